@@ -1,3 +1,5 @@
+mod frame;
+
 use lz4_flex::block::{compress_prepend_size, decompress_into};
 
 use super::{Codec, compression};
@@ -13,6 +15,9 @@ const MAX_RATIO: usize = 255;
 ///
 /// A compressed body is the original length, in four little-endian bytes, and an lz4 block. This is the format of
 /// `lz4.block` in Python, of `lz4-napi` in Node.js, and of `compress_prepend_size` in `lz4_flex`.
+///
+/// The codec also reads lz4 frames. A body with the encoding `lz4` can be a block or a frame. The encodings `lz4-block`
+/// and `lz4-frame` name one of the two.
 ///
 /// ```
 /// use windlass::Queue;
@@ -68,8 +73,23 @@ impl<C> Lz4<C> {
         Ok(())
     }
 
+    fn decompress(&self, label: &str, body: &[u8]) -> Result<Vec<u8>, BoxError> {
+        let is = |name| label.eq_ignore_ascii_case(name);
+        if is("lz4-frame") {
+            frame::decompress(body, self.max_bytes)
+        } else if is("lz4") && body.starts_with(frame::MAGIC) {
+            // A block of exactly 407,708,164 bytes starts like a frame.
+            frame::decompress(body, self.max_bytes)
+                .or_else(|error| self.decompress_block(body).or(Err(error)))
+        } else if is("lz4") || is("lz4-block") {
+            self.decompress_block(body)
+        } else {
+            Err(format!("the body is compressed as `{label}`, expected `lz4`").into())
+        }
+    }
+
     /// Checks the length in the body before allocating memory.
-    fn decompress(&self, body: &[u8]) -> Result<Vec<u8>, BoxError> {
+    fn decompress_block(&self, body: &[u8]) -> Result<Vec<u8>, BoxError> {
         let (length, block) = body.split_first_chunk::<4>().ok_or("the lz4 body has no length")?;
         let length = usize::try_from(u32::from_le_bytes(*length))?;
         if length > block.len().saturating_mul(MAX_RATIO) {
@@ -109,15 +129,12 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
         match compression(message) {
-            Some(label) if !label.eq_ignore_ascii_case("lz4") => {
-                Err(format!("the body is compressed as `{label}`, expected `lz4`").into())
-            }
             None if !self.always => {
                 self.check_size(message.body().len())?;
                 self.codec.decode(message)
             }
-            _ => {
-                let plain = self.decompress(message.body())?;
+            label => {
+                let plain = self.decompress(label.unwrap_or("lz4"), message.body())?;
                 self.codec.decode(&message.clone().with_body(plain).with_content_encoding("identity"))
             }
         }

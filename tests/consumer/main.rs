@@ -13,6 +13,9 @@ mod payloads;
 mod policies;
 #[cfg(feature = "tower")]
 mod service;
+mod stored;
+#[cfg(feature = "lz4")]
+mod stored_lz4;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(all(feature = "metrics", feature = "otel"))]

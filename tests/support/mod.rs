@@ -23,6 +23,7 @@ mod pump;
 pub(crate) mod rabbit;
 #[cfg(unix)]
 mod server;
+pub(crate) mod stored;
 #[cfg(unix)]
 mod supervisor;
 mod wait;

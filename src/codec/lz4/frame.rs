@@ -1,0 +1,43 @@
+//! Reads a body that is one lz4 frame.
+
+use std::io::{self, Read};
+
+use lz4_flex::frame::FrameDecoder;
+
+use crate::error::BoxError;
+
+/// The first bytes of a frame.
+pub(super) const MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+
+/// Stops after `max_bytes`, because a frame need not state its length. The decoder also has about 12 MiB of buffers at most.
+pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
+    if !body.starts_with(MAGIC) {
+        return Err("the body is not an lz4 frame; is its content encoding right?".into());
+    }
+    let (mut unread, mut plain) = (Unread(body), Vec::new());
+    FrameDecoder::new(&mut unread)
+        .take((max_bytes as u64).saturating_add(1))
+        .read_to_end(&mut plain)
+        .map_err(|error| format!("invalid lz4 frame: {error}"))?;
+    if plain.len() > max_bytes {
+        return Err(
+            format!("the body has more than the {max_bytes} bytes that are allowed (`max_bytes`)").into()
+        );
+    }
+    if !unread.0.is_empty() {
+        return Err(format!("the body has {} bytes after its lz4 frame", unread.0.len()).into());
+    }
+    Ok(plain)
+}
+
+/// The rest of a body. Reading past its end fails, because the decoder would accept a frame that ends after any block.
+struct Unread<'a>(&'a [u8]);
+
+impl Read for Unread<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if buffer.len() > self.0.len() {
+            return Err(io::Error::other("the body is cut off"));
+        }
+        self.0.read(buffer)
+    }
+}

@@ -1,0 +1,94 @@
+//! The message that the modules `stored` write and read.
+//!
+//! These modules have the literal data of two formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
+//! is that of commit 64a41b3. Queues outlive upgrades, and old and new processes share them. So never change a literal
+//! to make a test pass.
+
+use std::time::{Duration, SystemTime};
+
+use windlass::clock::{Clock, SystemClock};
+use windlass::source::{Cause, DeadLetter, Nack};
+use windlass::{Broker, Message};
+
+use super::wait::receive;
+
+pub(crate) const BODY: &[u8] = b"\x00\xff";
+
+/// The properties of [`order`] on PostgreSQL, Redis and SQS.
+pub(crate) const PROPERTIES: &str = concat!(
+    r#"{"content_encoding":"lz4","content_type":"image/png","correlation_id":"request-3","#,
+    r#""headers":{"tenant":"acme"}}"#,
+);
+
+/// The time of the literal dead letters, in seconds since the Unix epoch.
+pub(crate) const AT: u64 = 1_700_000_000;
+
+pub(crate) fn order() -> Message {
+    Message::new(BODY)
+        .with_id("order-7")
+        .with_content_type("image/png")
+        .with_content_encoding("lz4")
+        .with_correlation_id("request-3")
+        .with_header("tenant", "acme")
+}
+
+pub(crate) fn cause() -> Cause {
+    Cause::new("terminal").with_detail("declined")
+}
+
+/// Returns the properties of the dead-lettered [`order`] on PostgreSQL, Redis and SQS.
+pub(crate) fn dead_letter_properties(queue: &str, attempts: u32, at: u64) -> String {
+    let properties = concat!(
+        r#"{"content_encoding":"lz4","content_type":"image/png","correlation_id":"request-3","#,
+        r#""headers":{"tenant":"acme","windlass-attempts":ATTEMPTS,"windlass-cause":"terminal","#,
+        r#""windlass-cause-detail":"declined","windlass-dead-lettered-at":{"$timestamp":TIME},"#,
+        r#""windlass-origin-queue":"QUEUE"}}"#,
+    );
+    properties
+        .replace("ATTEMPTS", &attempts.to_string())
+        .replace("TIME", &at.to_string())
+        .replace("QUEUE", queue)
+}
+
+/// Checks that `message` is [`order`], with this attempt and this number of unsettled deliveries.
+#[track_caller]
+pub(crate) fn assert_order(message: &Message, counts: (u32, u32)) {
+    assert_eq!((message.id(), &message.body()[..], message.correlation_id()), ("order-7", BODY, "request-3"));
+    assert_eq!((message.content_type(), message.content_encoding()), (Some("image/png"), Some("lz4")));
+    assert_eq!(message.headers().get("tenant"), Some(&"acme".into()));
+    assert_eq!((message.attempt(), message.unsettled_deliveries()), counts);
+}
+
+/// Checks that `message` was dead-lettered at [`AT`], after 3 attempts.
+#[track_caller]
+pub(crate) fn assert_dead_letter(message: &Message, queue: &str) {
+    let letter = DeadLetter::of(message).unwrap();
+    let at = SystemTime::UNIX_EPOCH + Duration::from_secs(AT);
+    assert_eq!((letter.cause, letter.attempts, &*letter.queue, letter.at), (cause(), 3, queue, at));
+}
+
+/// Checks that a stored time is recent and in seconds, and returns it.
+#[track_caller]
+pub(crate) fn recent(seconds: u64) -> u64 {
+    let now = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    assert!(now.abs_diff(seconds) < 600, "{seconds} is far from {now}");
+    seconds
+}
+
+/// Returns the time in the properties of a new dead letter.
+#[track_caller]
+pub(crate) fn dead_lettered_at(properties: &str) -> u64 {
+    let properties: serde_json::Value = serde_json::from_str(properties).unwrap();
+    recent(properties["headers"]["windlass-dead-lettered-at"]["$timestamp"].as_u64().unwrap())
+}
+
+/// Receives a message, nacks it, and closes the source. Returns the message.
+pub(crate) async fn nack_next(broker: &Broker, queue: &str, nack: Nack) -> Message {
+    let source = broker.source(queue).await.unwrap();
+    let delivery = receive(&source).await;
+    // Otherwise the source could prefetch the next attempt.
+    source.release().await.unwrap();
+    source.nack(delivery.receipt, nack).await.unwrap();
+    source.close().await.unwrap();
+    delivery.message
+}
