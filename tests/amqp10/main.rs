@@ -7,6 +7,7 @@ mod conformance;
 mod faults;
 mod ledger;
 mod shared;
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 

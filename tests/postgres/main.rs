@@ -8,6 +8,7 @@ mod ledger;
 mod messages;
 mod processes;
 mod schema;
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 mod transactions;

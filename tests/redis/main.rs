@@ -9,6 +9,7 @@ mod faults;
 mod ledger;
 mod messages;
 mod settings;
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 

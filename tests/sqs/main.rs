@@ -10,6 +10,7 @@ mod fifo;
 mod ledger;
 mod messages;
 mod queues;
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -7,6 +7,7 @@ mod node;
 mod options;
 mod processes;
 mod raw;
+pub(crate) mod stored;
 
 use super::{certificates, ports, supervisor, wait};
 
