@@ -212,19 +212,28 @@ impl Shared {
                 set("x-queue-type", text("classic"));
                 set("x-expires", number(wait.delay + UNUSED));
             }
-            _ => {
+            // Older processes declare a wait queue with exactly these arguments, and fail if it has others. The queue
+            // has no consumers, so it needs no delivery limit.
+            Some(_) => {
+                set("x-queue-type", text("quorum"));
+                set("x-dead-letter-strategy", text("at-least-once"));
+                set("x-overflow", text("reject-publish")); // `at-least-once` needs it
+            }
+            None => {
                 set("x-queue-type", text("quorum"));
                 set("x-delivery-limit", AMQPValue::LongLongInt(DELIVERY_LIMIT));
-                if wait.is_some() {
-                    set("x-dead-letter-strategy", text("at-least-once"));
-                    set("x-overflow", text("reject-publish")); // `at-least-once` needs it
-                }
             }
         }
         let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
         let name = short("the name of the queue", queue)?;
         let declare = async |channel: &Channel| channel.queue_declare(name, options, arguments).await;
-        self.on_channel("create queue", declare).await.map(drop)
+        match self.on_channel("create queue", declare).await {
+            // A process of another version has just created the wait queue.
+            Err(error) if wait.is_some() && Chain(&error).to_string().contains("'x-delivery-limit'") => {
+                Ok(())
+            }
+            declared => declared.map(drop),
+        }
     }
 
     /// Returns the number of messages that wait in a queue.

@@ -16,6 +16,7 @@ mod ledger;
 mod messages;
 mod network;
 mod publishing;
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -1,0 +1,104 @@
+//! The queues and headers of [both formats](crate::support::stored).
+
+use std::time::Duration;
+
+use lapin::types::{AMQPValue, FieldTable};
+use windlass::source::Nack;
+
+use crate::broker_with;
+use crate::support::rabbit::stored::{
+    ATTEMPT_2, assert_reads_both_formats, assert_stored, dead_letter, store, take,
+};
+use crate::support::rabbit::{Node, QueueType, Raw};
+use crate::support::stored::{assert_order, cause, nack_next, order, recent};
+
+/// Returns the arguments of a wait queue in format 1.
+fn wait_arguments(queue: &str, milliseconds: i64) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-message-ttl".into(), AMQPValue::LongLongInt(milliseconds));
+    for (name, text) in [
+        ("x-dead-letter-exchange", ""),
+        ("x-dead-letter-routing-key", queue),
+        ("x-dead-letter-strategy", "at-least-once"),
+        ("x-overflow", "reject-publish"),
+    ] {
+        arguments.insert(name.into(), AMQPValue::LongString(text.into()));
+    }
+    arguments
+}
+
+/// Adds the argument that all quorum queues have in format 2.
+fn with_delivery_limit(mut arguments: FieldTable) -> FieldTable {
+    arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(1_000_000));
+    arguments
+}
+
+#[tokio::test]
+async fn the_queues_of_format_1_keep_working() {
+    let raw = Raw::connect(&Node::shared().await.uri()).await;
+    for kind in [QueueType::Classic, QueueType::Quorum] {
+        let queue = format!("format-1-{kind}");
+        let wait = format!("{queue}.wait.100");
+        raw.declare(&queue, kind, FieldTable::default()).await;
+        raw.declare(&format!("{queue}.dlq"), kind, FieldTable::default()).await;
+        raw.declare(&wait, QueueType::Quorum, wait_arguments(&queue, 100)).await;
+        store(&raw, &wait, ATTEMPT_2).await;
+
+        let (_, broker) = broker_with(&queue).await;
+        let retry = Nack::retry_after(Duration::from_millis(100), "test");
+        assert_order(&nack_next(&broker, &queue, retry).await, (2, 0));
+        assert_order(&nack_next(&broker, &queue, Nack::dead_letter(cause())).await, (3, 0));
+        let letter = take(&raw, &format!("{queue}.dlq")).await;
+        let at = letter.header("windlass-dead-lettered-at").unwrap().as_timestamp().unwrap();
+        assert_stored(&letter, &dead_letter(&queue, recent(at)));
+    }
+}
+
+#[tokio::test]
+async fn the_headers_of_both_formats_are_read() {
+    let (node, broker) = broker_with("stored-read").await;
+    assert_reads_both_formats(&broker, &Raw::connect(&node.uri()).await, "stored-read").await;
+}
+
+#[tokio::test]
+async fn messages_and_retries_are_written_as_in_both_formats() {
+    let (node, broker) = broker_with("stored").await;
+    let raw = Raw::connect(&node.uri()).await;
+    broker.publish("stored", order()).await.unwrap();
+    assert_stored(&take(&raw, "stored").await, b"");
+
+    store(&raw, "stored", b"").await;
+    nack_next(&broker, "stored", Nack::retry_after(Duration::from_secs(3_500), "test")).await;
+    assert_stored(&take(&raw, "stored.wait.3600000").await, ATTEMPT_2);
+}
+
+/// The broker refuses a declaration with other arguments.
+#[tokio::test]
+async fn format_2_can_declare_a_new_queue_again() {
+    let (node, _) = broker_with("format-2").await;
+    let raw = Raw::connect(&node.uri()).await;
+    for queue in ["format-2", "format-2.dlq"] {
+        assert!(raw.count(queue).await.is_some(), "{queue}");
+        raw.declare(queue, QueueType::Quorum, with_delivery_limit(FieldTable::default())).await;
+    }
+}
+
+#[tokio::test]
+async fn a_wait_queue_of_format_2_keeps_working() {
+    let (node, broker) = broker_with("limited-wait").await;
+    let raw = Raw::connect(&node.uri()).await;
+    let arguments = with_delivery_limit(wait_arguments("limited-wait", 100));
+    raw.declare("limited-wait.wait.100", QueueType::Quorum, arguments).await;
+    broker.publish_after("limited-wait", order(), Duration::from_millis(100)).await.unwrap();
+    assert_stored(&take(&raw, "limited-wait").await, b"");
+}
+
+/// Format 1 declares a wait queue before its first use, and cannot retry if that fails. Format 2 declares only missing ones.
+#[tokio::test]
+async fn format_1_can_declare_a_new_wait_queue_again() {
+    let (node, broker) = broker_with("shared-wait").await;
+    broker.publish_after("shared-wait", order(), Duration::from_secs(31)).await.unwrap();
+    let raw = Raw::connect(&node.uri()).await;
+    assert!(raw.count("shared-wait.wait.32000").await.is_some());
+    raw.declare("shared-wait.wait.32000", QueueType::Quorum, wait_arguments("shared-wait", 32_000)).await;
+}
