@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm # the crate `public-api` must be able to read the JSON of this rustdoc
       options: --privileged # the test servers are installed in folders of their own, with chroot
     steps:
       - uses: actions/checkout@v5
@@ -34,14 +34,3 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: EmbarkStudios/cargo-deny-action@v2
-
-  semver:
-    if: github.event_name == 'pull_request'
-    runs-on: ubuntu-latest
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
-      - run: rustup update stable
-      - uses: taiki-e/install-action@cargo-semver-checks
-      - run: cargo semver-checks --all-features --baseline-rev origin/${{ github.base_ref }}

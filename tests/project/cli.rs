@@ -125,3 +125,26 @@ async fn json_contains_binary_bodies_without_loss() {
     let letters = run_json(&memory, "dlq peek orders --id b").await;
     assert_eq!((&letters[0]["body"], &letters[0]["body_base64"]), (&Value::Null, &json!("/wA=")));
 }
+
+#[tokio::test]
+async fn the_released_flags_and_json_fields_are_still_there() {
+    let (memory, _) = orders_with(&["a"]).await;
+    let filters = "--cause terminal --id a --older-than 0s --newer-than 2h --limit 1";
+    for command in ["list", "peek"] {
+        let letters = run_json(&memory, &format!("dlq {command} orders {filters}")).await;
+        for (field, value) in [
+            ("/0/id", json!("a")),
+            ("/0/cause", json!("terminal")),
+            ("/0/attempts", json!(1)),
+            ("/0/content_type", Value::Null),
+            ("/0/content_encoding", Value::Null),
+            ("/0/headers/windlass-origin-queue", json!("orders")),
+            ("/0/body", json!("{\n  \"item\": \"\u{1b}[2J\"\n}")),
+            ("/0/body_base64", Value::Null),
+        ] {
+            assert_eq!(letters.pointer(field), Some(&value), "{command}: {field}");
+        }
+    }
+    let summary = run_json(&memory, &format!("dlq purge orders -y {filters}")).await;
+    assert_eq!(summary, json!({ "total": 1, "deleted": 1, "kept": 0, "foreign": 0 }));
+}

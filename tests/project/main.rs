@@ -1,7 +1,8 @@
-//! Tests of the program `windlass`, the README, the examples, the texts of common errors, and the layers of the modules.
+//! Tests of the public API, the program `windlass`, the README, the examples, common errors, and the layers of the modules.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod api;
 #[cfg(feature = "cli")]
 mod cli;
 #[cfg(feature = "cli")]

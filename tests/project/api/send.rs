@@ -1,0 +1,55 @@
+//! The futures of the released async functions are `Send`. Signatures do not show this, so the compiler checks it.
+
+#![allow(dead_code)] // only compiled
+
+use std::future::ready;
+
+use bytes::Bytes;
+use windlass::admin::Admin;
+use windlass::clock::{ControlledClock, within};
+use windlass::codec::Raw;
+use windlass::consumer::Journal;
+use windlass::dead_letters::DeadLetters;
+use windlass::deliveries::StreamDelivery;
+use windlass::handler::WithPolicies;
+use windlass::memory::MemoryQueue;
+use windlass::postgres::Postgres;
+use windlass::rabbitmq::RabbitMq;
+use windlass::redis::Redis;
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer};
+
+fn any<T>() -> T {
+    unreachable!()
+}
+
+fn is_send(_: impl Send) {}
+
+async fn handler(_: Bytes, _: Context) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+fn consumers(handle: &ConsumerHandle) {
+    is_send((handle.stop(), handle.wait(), handle.pause()));
+    is_send((windlass::run(Vec::new()), windlass::shutdown_signal()));
+    is_send(QueueConsumer::with_codec(any(), Raw, handler).run(ready(())));
+    is_send(WithPolicies::new(handler).call(any()));
+    is_send((StreamDelivery::ack(any()), StreamDelivery::nack(any(), any()), StreamDelivery::extend(any())));
+}
+
+fn brokers(broker: &Broker) {
+    is_send((windlass::open(""), RabbitMq::connect(any()), Postgres::connect(any()), Redis::connect(any())));
+    is_send((broker.source(""), broker.subscribe(""), broker.claim(""), broker.close()));
+    is_send((broker.publish("", ""), broker.publish_after("", "", any()), broker.broadcast("", "")));
+    is_send((broker.send::<Bytes, Raw>(any(), any()), broker.send_to_all::<Bytes, Raw>(any(), any())));
+    is_send((broker.create_queue(""), broker.delete_queue(""), broker.stats(""), broker.browse("", 1)));
+}
+
+fn operations(letters: &DeadLetters, admin: &Admin) {
+    is_send((letters.count(), letters.list(), letters.redrive(), letters.purge()));
+    is_send((admin.plan(any()), admin.apply(any())));
+}
+
+fn testing(clock: &ControlledClock, journal: &Journal, queue: &MemoryQueue) {
+    is_send((clock.advance(any()), clock.until_sleepers(1), clock.until_idle()));
+    is_send((within(clock, any(), ready(())), journal.until(|_| true), queue.until(|_| true)));
+}
