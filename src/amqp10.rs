@@ -45,7 +45,7 @@ use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing};
-use crate::source::MessageSource;
+use crate::source::{MessageSource, Prefetch};
 
 /// By default, a quorum queue drops a message after 20 lost connections. This limit is out of reach.
 const DELIVERY_LIMIT: i64 = 1_000_000;
@@ -243,7 +243,7 @@ impl Backend for Amqp10Backend {
             let driver = Amqp10Driver::new(Arc::clone(&self.0), queue.to_owned());
             let mut found = Vec::new();
             while found.len() < count {
-                driver.prefetch(count).await?;
+                driver.prefetch_within(count, Prefetch::default().with_ordered(true)).await?;
                 // After a lost connection, the broker delivers the same messages again.
                 if found.first().is_some_and(|(_, token)| driver.is_lost(token)) {
                     return Err(Error::new(ErrorKind::Disconnected, "browse").with_context("queue", queue));

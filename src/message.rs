@@ -88,6 +88,11 @@ impl Message {
         &self.content.headers
     }
 
+    /// Returns the size of the id, the headers and the body, for limits in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.id().len() + self.headers().size() + self.body().len()
+    }
+
     /// Returns the type of the body, such as `application/json`.
     pub fn content_type(&self) -> Option<&str> {
         self.content.content_type.as_deref()

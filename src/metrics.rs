@@ -83,7 +83,7 @@ fn record(queue: &SharedString, event: &ConsumerEvent) {
         Settlement::Ack => "ack",
         Settlement::Nack(Nack::Retry { .. }) => "retry",
         Settlement::Nack(Nack::DeadLetter { .. }) => "dead_letter",
-        Settlement::Nack(Nack::RequeueNow { .. }) => "requeue",
+        Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. }) => "requeue",
     };
     let labels = [("queue", queue.clone()), ("outcome", outcome.into()), ("settlement", settlement.into())];
     counter!(MESSAGES, &labels).increment(1);

@@ -45,6 +45,7 @@ mod driver;
 mod guard;
 mod message;
 mod publisher;
+mod subscription;
 
 use std::fmt;
 use std::sync::Arc;
@@ -63,7 +64,7 @@ pub use connection::ConnectionEvent;
 pub use message::Properties;
 
 use self::connection::{Connection, GetConfig, OnEvent, classify};
-use self::driver::{Access, MAX_COUNTED_REQUEUES, RabbitDriver};
+use self::driver::{Access, RabbitDriver};
 use self::message::short;
 use self::publisher::Publisher;
 use crate::broker::{self, Backend, Broker, QueueStats};
@@ -404,7 +405,7 @@ impl Backend for RabbitBackend {
             }
             let refuses = AtomicBool::new(false);
             let replace = async |(tag, message): &(u64, Message)| {
-                if message.unsettled_deliveries() < MAX_COUNTED_REQUEUES || refuses.load(Ordering::Relaxed) {
+                if !message::is_requeued_as_copy(message) || refuses.load(Ordering::Relaxed) {
                     return;
                 }
                 match self.shared.publish("", queue, message).await {

@@ -4,15 +4,17 @@
 //! does the rest.
 
 mod dead_letter;
+mod prefetch;
 mod settlement;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 
 pub use dead_letter::DeadLetter;
+pub use prefetch::Prefetch;
 pub use settlement::{Cause, Nack, Settlement};
 
 use crate::clock::{Clock, SystemClock};
@@ -56,6 +58,13 @@ pub trait MessageSource: Send + Sync + 'static {
         Arc::new(SystemClock)
     }
 
+    /// Sets the limits for fetching messages in advance. The default does nothing.
+    ///
+    /// A [`QueueConsumer`](crate::QueueConsumer) replaces them with [its own](crate::guide::prefetch) when it starts.
+    fn set_prefetch(&self, limits: Prefetch) {
+        let _ = limits;
+    }
+
     /// Waits for the next message. Cancel safe. Any number of tasks can wait at once.
     ///
     /// # Errors
@@ -95,7 +104,8 @@ pub trait MessageSource: Send + Sync + 'static {
     /// `Stale` if the lease is over.
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>>;
 
-    /// Returns prefetched messages to the queue, so that other consumers get them. Cancel safe.
+    /// Returns prefetched messages to the queue, so that other consumers get them. Completes the settlements that
+    /// have started. Cancel safe.
     ///
     /// Received messages are not affected. First end all calls of [`receive`](Self::receive), because they fetch again.
     ///
@@ -103,6 +113,20 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// The first error of the broker. The source keeps trying to return the messages.
     fn release(&self) -> BoxFuture<'_, Result<()>>;
+
+    /// Releases the source, and requeues these received messages ahead of the prefetched ones, to keep their order.
+    ///
+    /// # Errors
+    ///
+    /// Like [`release`](Self::release).
+    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let requeue = |receipt| self.nack(receipt, Nack::requeue_now("released"));
+            let requeued: Result<()> =
+                join_all(receipts.into_iter().map(requeue)).await.into_iter().collect();
+            requeued.and(self.release().await)
+        })
+    }
 
     /// Completes all settlements, returns all other messages to the queue, and stops receiving.
     ///
@@ -126,18 +150,30 @@ pub struct Delivery {
 
 /// Identifies one delivery. Settling uses it up, so a delivery is settled at most once.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Receipt(u64);
+pub struct Receipt {
+    number: u64,
+    /// The number of retries that a consumer ran during this delivery. The broker has not counted them.
+    retries: u32,
+}
 
 impl Receipt {
     /// Creates a receipt that is unique in this process. For authors of a [`MessageSource`].
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+        Self { number: NEXT.fetch_add(1, Ordering::Relaxed), retries: 0 }
     }
 
     pub(crate) fn number(&self) -> u64 {
-        self.0
+        self.number
+    }
+
+    pub(crate) fn retries(&self) -> u32 {
+        self.retries
+    }
+
+    pub(crate) fn count_retry(&mut self) {
+        self.retries = self.retries.saturating_add(1);
     }
 }
 
@@ -149,13 +185,15 @@ pub struct Capabilities {
     pub lease: Option<Duration>,
     /// True if only retries add to [`Message::attempt`]. False if every delivery does, as on SQS.
     pub exact_attempts: bool,
+    /// True if a message whose delay is over can overtake the messages that wait in the queue.
+    pub retries_overtake: bool,
 }
 
 impl Capabilities {
     /// Creates a value without leases and with exact attempts.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
-        Self { lease: None, exact_attempts: true }
+        Self { lease: None, exact_attempts: true, retries_overtake: false }
     }
 
     /// Sets [`lease`](Self::lease).
@@ -169,6 +207,13 @@ impl Capabilities {
     #[must_use]
     pub fn with_exact_attempts(mut self, exact: bool) -> Self {
         self.exact_attempts = exact;
+        self
+    }
+
+    /// Sets [`retries_overtake`](Self::retries_overtake). Default: false.
+    #[must_use]
+    pub fn with_retries_overtake(mut self, overtake: bool) -> Self {
+        self.retries_overtake = overtake;
         self
     }
 }

@@ -1,5 +1,5 @@
 use std::borrow::Cow;
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::future::poll_fn;
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,12 +21,12 @@ use super::server::IDLE_LIMIT;
 use super::wire::Session;
 use super::{ANSWER_LIMIT, Shared, address};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::engine::{Action, Driver};
+use crate::engine::{Action, Driver, Pushed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::{ATTEMPT, UNSETTLED};
 use crate::message::{HeaderValue, Message};
 use crate::queue::{dead_letter_queue, missing};
-use crate::source::{Capabilities, Cause, DeadLetter};
+use crate::source::{Capabilities, Cause, DeadLetter, Prefetch};
 
 /// Acks wait for this time, so that one write sends many.
 const ACK_DELAY: Duration = Duration::from_millis(1);
@@ -52,7 +52,7 @@ struct Link {
     alive: Arc<()>,
     session: Session,
     /// Messages that have arrived and were not fetched.
-    arrived: VecDeque<(Message, Token)>,
+    arrived: Pushed<Token>,
     /// The numbers of the deliveries that were fetched and not settled.
     fetched: HashSet<u32>,
     /// The time of the last fetch.
@@ -84,7 +84,7 @@ impl Link {
             let mut link = Self {
                 alive: Arc::default(),
                 session,
-                arrived: VecDeque::new(),
+                arrived: Pushed::new(),
                 fetched: HashSet::new(),
                 fetched_at: SystemClock.now(),
                 acked: Vec::new(),
@@ -144,7 +144,7 @@ impl Link {
             }) => {
                 let taken = first..=last.unwrap_or(first);
                 self.fetched.retain(|delivery| !taken.contains(delivery));
-                self.arrived.retain(|(_, token)| !taken.contains(&token.delivery));
+                self.arrived.retain(|token| !taken.contains(&token.delivery));
                 // `Accepted` does not delete the message. After `Released`, an idle queue would not deliver it again.
                 self.queue_outcome(taken.collect(), Accepted {}.into())?;
             }
@@ -187,7 +187,7 @@ impl Link {
                 (DeadLetter::mark_pending(letter.write_to(&Message::new(""))), None)
             }
         };
-        self.arrived.push_back((message, Token { link: Arc::downgrade(&self.alive), delivery, returned }));
+        self.arrived.push(message, Token { link: Arc::downgrade(&self.alive), delivery, returned });
     }
 
     /// Marks a delivery as settled. Returns `Stale` if it was settled before, or belongs to an earlier link.
@@ -219,13 +219,19 @@ impl Link {
         Ok(())
     }
 
+    /// Requeues the messages that were not fetched, except the first `keep` within the limit in bytes.
+    fn queue_release(&mut self, keep: usize) -> Result<()> {
+        let surplus = self.arrived.truncate(keep).into_iter().map(|token| token.delivery).collect();
+        self.queue_outcome(surplus, Released {}.into())
+    }
+
     /// Reads all frames that have arrived, and wakes the task that waits for messages.
     fn read_arrived(&mut self) -> Result<()> {
-        let (waker, known) = (self.waker.clone(), self.arrived.len());
+        let (waker, known) = (self.waker.clone(), (self.arrived.len(), self.confirmed));
         if let Poll::Ready(ended) = self.poll_until(&mut Context::from_waker(&waker), |_| false) {
             return ended;
         }
-        if self.arrived.len() > known {
+        if (self.arrived.len(), self.confirmed) != known {
             waker.wake();
         }
         Ok(())
@@ -332,6 +338,8 @@ pub(super) struct Amqp10Driver {
     shared: Arc<Shared>,
     queue: String,
     slot: Arc<Slot>,
+    /// Held while the credit changes, because only one task can wait for the reply.
+    changing: tokio::sync::Mutex<()>,
     closed: AtomicBool,
 }
 
@@ -344,11 +352,17 @@ impl Drop for Amqp10Driver {
 
 impl Amqp10Driver {
     pub(super) fn new(shared: Arc<Shared>, queue: String) -> Self {
-        Self { shared, queue, slot: Arc::default(), closed: AtomicBool::new(false) }
+        Self {
+            shared,
+            queue,
+            slot: Arc::default(),
+            changing: tokio::sync::Mutex::default(),
+            closed: AtomicBool::new(false),
+        }
     }
 
     /// Connects if necessary, and lets the broker send messages until `count` are unsettled.
-    async fn set_credit(&self, count: usize) -> Result<()> {
+    async fn set_credit(&self, count: usize, limits: Prefetch) -> Result<()> {
         if self.slot.lock().is_none() {
             if count == 0 {
                 return Ok(());
@@ -365,10 +379,16 @@ impl Amqp10Driver {
             slot.get_or_insert(link);
         }
         let falls = self.slot.with(|link| {
+            link.arrived.set_limit(limits);
             let wanted = count.saturating_sub(link.fetched.len()).min(MAX_AHEAD);
             let coming = link.arrived.len() + link.credit as usize;
             let is_slow = after(link.fetched_at, LONGEST_SURPLUS) <= SystemClock.now();
             let falls = wanted < coming && (is_slow || count * 4 < link.fetched.len() + coming);
+            if link.arrived.has_overflow() {
+                // Further messages would overtake the ones that must return.
+                link.queue_credit(0)?;
+                return Ok(Some(wanted));
+            }
             if falls || wanted > coming && coming <= wanted / 2 {
                 link.queue_credit(wanted.saturating_sub(link.arrived.len()))?;
             }
@@ -377,12 +397,11 @@ impl Amqp10Driver {
         self.slot.flush()?;
         let Some(wanted) = falls else { return Ok(()) };
         // Messages may still be on their way.
-        self.slot.wait_until(|link| link.confirmed).await?;
-        self.slot.with(|link| {
-            let surplus = link.arrived.split_off(wanted.min(link.arrived.len()));
-            let surplus: Vec<_> = surplus.into_iter().map(|(_, token)| token.delivery).collect();
-            link.queue_outcome(surplus, Released {}.into())
-        })?;
+        self.shared.answer("receive", self.slot.wait_until(|link| link.confirmed)).await?;
+        if count == 0 || limits.ordered {
+            return Ok(()); // `flush` requeues the surplus, after the older messages
+        }
+        self.slot.with(|link| link.queue_release(wanted))?;
         self.slot.flush()
     }
 
@@ -476,14 +495,18 @@ impl Driver for Amqp10Driver {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
+        Capabilities::new().with_retries_overtake(true)
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
         self.slot.with(|link| {
             link.read_arrived()?;
             link.fetched_at = SystemClock.now();
-            let messages: Vec<_> = link.arrived.drain(..max.min(link.arrived.len())).collect();
+            let messages = link.arrived.fetch(max, bytes);
             link.fetched.extend(messages.iter().map(|(_, token)| token.delivery));
             Ok(messages)
         })
@@ -515,11 +538,31 @@ impl Driver for Amqp10Driver {
         token.link.strong_count() == 0
     }
 
-    async fn prefetch(&self, count: usize) -> Result<()> {
-        self.slot.set_released(false);
-        self.set_credit(count).await?;
-        self.slot.set_released(count == 0);
-        Ok(())
+    async fn prefetch_within(&self, count: usize, limits: Prefetch) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        if count > 0 {
+            self.slot.set_released(false);
+        }
+        self.set_credit(count, limits).await
+    }
+
+    async fn flush(&self) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        if self.slot.lock().as_ref().is_none_or(|link| link.credit > 0) {
+            return Ok(());
+        }
+        self.slot.set_released(false); // keeps the link open for the reply
+        self.slot.with(|link| link.queue_release(0))?;
+        self.slot.flush()?;
+        // The reply comes after the broker has processed all earlier frames.
+        self.slot.with(|link| {
+            link.confirmed = false;
+            link.session.queue_flow(0, link.delivery_count, 0, true)
+        })?;
+        self.slot.flush()?;
+        let confirmed = self.shared.answer("release", self.slot.wait_until(|link| link.confirmed)).await;
+        self.slot.set_released(true);
+        confirmed
     }
 
     async fn close(&self) -> Result<()> {

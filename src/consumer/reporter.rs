@@ -67,7 +67,9 @@ impl Reporter {
                 (Ok(()), Settlement::Ack) => &mut stats.acked,
                 (Ok(()), Settlement::Nack(Nack::Retry { .. })) => &mut stats.retried,
                 (Ok(()), Settlement::Nack(Nack::DeadLetter { .. })) => &mut stats.dead_lettered,
-                (Ok(()), Settlement::Nack(Nack::RequeueNow { .. })) => &mut stats.requeued,
+                (Ok(()), Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. })) => {
+                    &mut stats.requeued
+                }
             } += 1;
         });
         let (queue, id) = (&*self.queue, message.id());

@@ -3,7 +3,14 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::Capabilities;
+use crate::source::{Capabilities, Prefetch};
+
+/// The time limit for one call of the driver.
+pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
+
+/// The time limit for a call that holds messages and exceeds [`CALL_LIMIT`]. It is not dropped earlier, because its
+/// messages would return only when their lease or connection ends.
+pub(super) const LATE_LIMIT: Duration = Duration::from_secs(600);
 
 /// Fetches and settles the messages of one queue, in batches. The contract for a new broker.
 ///
@@ -33,6 +40,19 @@ pub trait Driver: Send + Sync + 'static {
     /// If a call takes longer than 10 s, the engine starts another one. It requeues the messages of the slow one when
     /// they arrive.
     fn fetch(&self, max: usize) -> impl Future<Output = Result<Vec<(Message, Self::Token)>>> + Send;
+
+    /// Fetches like [`fetch`](Self::fetch), and stops after the message with which the batch reaches about `bytes`.
+    ///
+    /// The default ignores `bytes`. The engine adapts `max` to the sizes that it has seen, so the first large messages
+    /// after many small ones can exceed the [limit](Prefetch::bytes).
+    fn fetch_within(
+        &self,
+        max: usize,
+        bytes: usize,
+    ) -> impl Future<Output = Result<Vec<(Message, Self::Token)>>> + Send {
+        let _ = bytes;
+        self.fetch(max)
+    }
 
     /// Carries out all actions and returns one result for each, in order.
     ///
@@ -80,9 +100,25 @@ pub trait Driver: Send + Sync + 'static {
     /// Sets how many unsettled messages the broker may push. Only brokers that push need it.
     ///
     /// The engine calls it before each fetch, when the limit falls, and every 10 s while messages are in flight. With
-    /// 0, stop the deliveries, and requeue messages that were pushed but not fetched.
+    /// 0, stop the deliveries, and requeue messages that were pushed but not fetched, here or in
+    /// [`flush`](Self::flush).
     fn prefetch(&self, count: usize) -> impl Future<Output = Result<()>> + Send {
         let _ = count;
+        async { Ok(()) }
+    }
+
+    /// Sets the count like [`prefetch`](Self::prefetch), with `limits` for a driver that buffers messages itself, or
+    /// lets the broker push more than `count`. The default ignores them.
+    fn prefetch_within(&self, count: usize, limits: Prefetch) -> impl Future<Output = Result<()>> + Send {
+        let _ = limits;
+        self.prefetch(count)
+    }
+
+    /// Waits until the broker has all settlements, so that a crash cannot undo them. Only drivers need it whose
+    /// [`settle`](Self::settle) returns earlier.
+    ///
+    /// The engine calls it as the last step of a release, after it has requeued its own buffer.
+    fn flush(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
@@ -101,7 +137,7 @@ pub enum Action {
     Requeue,
     /// Replaces the message with this copy, which is delivered after the delay.
     Retry {
-        /// The copy. It has the attempt of its next delivery.
+        /// The copy. It has the attempt of its next delivery, which can be the same one.
         message: Message,
         /// The delay.
         delay: Duration,

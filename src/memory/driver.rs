@@ -64,13 +64,17 @@ impl Driver for MemoryDriver {
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, u64)>> {
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, u64)>> {
         let now = self.shared.clock.now();
         let messages = {
             let mut store = self.shared.lock();
             let queue = store.queue(&self.queue)?;
             queue.fail(Operation::Receive)?;
             queue.advance(now);
-            queue.fetch(max, self.source, self.lease, now)
+            queue.fetch(max, bytes, self.source, self.lease, now)
         };
         if !messages.is_empty() {
             self.shared.changed.notify_waiters();

@@ -163,12 +163,17 @@ impl Queue {
     pub(super) fn fetch(
         &mut self,
         max: usize,
+        bytes: usize,
         source: u64,
         lease: Option<Duration>,
         now: Instant,
     ) -> Vec<(Message, u64)> {
         let leased_until = lease.map(|lease| after(now, lease));
-        let count = max.min(self.ready.len());
+        let (mut count, mut size) = (0, 0);
+        while count < max.min(self.ready.len()) && size < bytes {
+            size += self.ready[count].message.size();
+            count += 1;
+        }
         let fetched = self.ready.drain(..count).map(|stored| {
             let (message, delivery) = (stored.message.clone(), next_number());
             self.in_flight.insert(delivery, InFlight { stored, source, lease, leased_until });

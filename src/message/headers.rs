@@ -71,6 +71,11 @@ impl Headers {
         self.0.is_empty()
     }
 
+    /// Returns the approximate size in memory.
+    pub(super) fn size(&self) -> usize {
+        self.iter().map(|(name, value)| name.len() + value.size()).sum()
+    }
+
     /// Returns the names in order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
@@ -89,6 +94,17 @@ impl<N: Into<String>, V: Into<HeaderValue>> FromIterator<(N, V)> for Headers {
 }
 
 impl HeaderValue {
+    fn size(&self) -> usize {
+        let content = match self {
+            Self::Text(text) => text.len(),
+            Self::RawText(bytes) | Self::Bytes(bytes) => bytes.len(),
+            Self::List(values) => values.iter().map(Self::size).sum(),
+            Self::Table(headers) => headers.size(),
+            _ => 0,
+        };
+        size_of::<Self>() + content
+    }
+
     /// Returns the string, if the value is one.
     pub fn as_str(&self) -> Option<&str> {
         match self {

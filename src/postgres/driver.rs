@@ -16,22 +16,26 @@ use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing};
 use crate::source::Capabilities;
 
-/// Leases messages. Returns no row if the queue does not exist, and one row without a number if it is empty.
+/// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
+/// without a number if it is empty.
 ///
 /// Without `MATERIALIZED`, the planner may run a subquery several times, and lease more messages than its limit.
 ///
 /// Deliveries are counted from a random number. If the tables were created again, the numbers of the messages start
 /// again, too, and a late settlement must not find another message.
 const FETCH: &str = "
-WITH ready AS MATERIALIZED (
-    SELECT number FROM windlass.messages
+WITH due AS MATERIALIZED (
+    SELECT number, due_at, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size
+    FROM windlass.messages
     WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
     ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
+), ready AS MATERIALIZED (
+    SELECT number, sum(size) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM due
 ), leased AS (
     UPDATE windlass.messages AS message SET
         leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,
         delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
-    FROM ready WHERE message.number = ready.number RETURNING message.*
+    FROM ready WHERE message.number = ready.number AND bytes_before < $4 RETURNING message.*
 )
 SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text
 FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number";
@@ -230,9 +234,18 @@ impl Driver for PostgresDriver {
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        let (max, lease) = (i64::try_from(max).unwrap_or(i64::MAX), self.lease.as_secs_f64());
-        let parameters =
-            [(&self.queue as _, Type::TEXT), (&max as _, Type::INT8), (&lease as _, Type::FLOAT8)];
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+        let lease = self.lease.as_secs_f64();
+        let parameters = [
+            (&self.queue as _, Type::TEXT),
+            (&max as _, Type::INT8),
+            (&lease as _, Type::FLOAT8),
+            (&bytes as _, Type::INT8),
+        ];
         let rows = self.connection.query("receive", FETCH, &parameters).await;
         // All errors are transient here. Even a refused password may work again after it was changed.
         let rows = rows.map_err(|error| error.with_transient(true))?;

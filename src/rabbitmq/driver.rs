@@ -1,42 +1,26 @@
 use std::borrow::Cow;
-use std::collections::VecDeque;
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
 
 use futures::future::join_all;
-use futures::stream::Peekable;
-use futures::{FutureExt, StreamExt};
-use lapin::message::Delivery;
 use lapin::options::{
-    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions,
-    ExchangeDeclareOptions, QueueDeclareOptions,
+    BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions,
 };
 use lapin::types::FieldTable;
 use lapin::{Channel, Consumer, ExchangeKind};
-use tokio::sync::Notify;
-use tokio_util::task::AbortOnDropHandle;
 
-use super::acks::Acks;
 use super::connection::classify;
-use super::message::received;
+use super::subscription::{Subscription, Token};
 use super::{Shared, Wait};
 use crate::clock::{Clock, SystemClock, after};
 use crate::engine::{Action, Driver};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
-use crate::source::{Capabilities, Cause, DeadLetter};
-
-/// From this number of unsettled deliveries on, a requeued message is replaced by a copy. RabbitMQ before 4.3 counts
-/// each requeue as an unsettled delivery, and can delete a message after 20.
-pub(super) const MAX_COUNTED_REQUEUES: u32 = 5;
-
-/// Acks wait for others, so that one frame acks many. They are sent after this time, or when they are a quarter of the
-/// messages that the broker may push.
-const ACK_DELAY: Duration = Duration::from_millis(5);
+use crate::source::{Capabilities, Cause, DeadLetter, Prefetch};
 
 /// The time after which messages that were pushed and not fetched are requeued.
 const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
@@ -65,128 +49,6 @@ pub(super) struct RabbitDriver {
     /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
     changing: tokio::sync::Mutex<()>,
     closed: AtomicBool,
-}
-
-/// A channel with a consumer.
-struct Subscription {
-    /// Distinguishes channels, because tags start again on each.
-    generation: u64,
-    channel: Channel,
-    acks: Acks,
-    /// Has the messages that were pushed after those in `earlier`. `None` while no messages are wanted.
-    consumer: Option<Peekable<Consumer>>,
-    /// Wakes the task that waits for messages.
-    waiting: Waker,
-    /// The number of unsettled messages that the broker may push to this consumer.
-    limit: usize,
-    /// The last tag of earlier consumers. Their messages do not count towards `limit`.
-    before: u64,
-    /// The time of the last fetch.
-    fetched_at: Instant,
-    /// The first messages that were pushed and not fetched. `consumer` has the others.
-    earlier: VecDeque<Delivery>,
-    /// Wakes the task that sends delayed acks.
-    acked: Arc<Notify>,
-    _acking: AbortOnDropHandle<()>,
-}
-
-impl Subscription {
-    fn new(channel: Channel, place: &Arc<Mutex<Option<Self>>>) -> Self {
-        static GENERATIONS: AtomicU64 = AtomicU64::new(1);
-        let acked = Arc::new(Notify::new());
-        let acking = send_delayed_acks(Arc::downgrade(place), Arc::clone(&acked));
-        Self {
-            generation: GENERATIONS.fetch_add(1, Ordering::Relaxed),
-            channel,
-            acks: Acks::default(),
-            consumer: None,
-            waiting: Waker::noop().clone(),
-            limit: 0,
-            before: 0,
-            fetched_at: SystemClock.now(),
-            earlier: VecDeque::new(),
-            acked,
-            _acking: AbortOnDropHandle::new(tokio::spawn(acking)),
-        }
-    }
-
-    /// Sends the acks that wait. Frames must be queued in the order of their tags, so the caller holds the lock.
-    fn send_acks(&mut self) {
-        for (tag, multiple) in self.acks.frames() {
-            // The first poll queues the frame. The broker does not reply.
-            let _ = self.channel.basic_ack(tag, BasicAckOptions { multiple }).now_or_never();
-        }
-    }
-
-    /// Returns the highest possible number of unsettled messages.
-    fn total_limit(&self) -> usize {
-        let own = if self.consumer.is_some() { self.limit } else { 0 };
-        own + self.acks.unsettled.range(..=self.before).count()
-    }
-
-    /// Returns true if the broker has ended the consumer. The channel stays open, so its status does not show this.
-    fn has_ended(&mut self) -> bool {
-        let Some(consumer) = &mut self.consumer else { return false };
-        loop {
-            match Pin::new(&mut *consumer).poll_peek(&mut Context::from_waker(&self.waiting)) {
-                Poll::Pending => return false,
-                Poll::Ready(None | Some(Err(_))) => return true,
-                Poll::Ready(Some(Ok(_))) => {}
-            }
-            // The end comes after all messages that were pushed.
-            if let Some(Some(Ok(delivery))) = consumer.next().now_or_never() {
-                self.earlier.push_back(delivery);
-            }
-        }
-    }
-
-    fn has(&self, token: &Token) -> bool {
-        self.generation == token.generation && self.acks.unsettled.contains(&token.tag)
-    }
-
-    /// Converts a delivery, and counts it as unsettled.
-    fn accept(&mut self, delivery: Delivery) -> (Message, Token) {
-        let tag = delivery.delivery_tag;
-        self.acks.unsettled.insert(tag);
-        let message = received(delivery);
-        let requeue_as = (message.unsettled_deliveries() >= MAX_COUNTED_REQUEUES).then(|| message.clone());
-        (message, Token { generation: self.generation, tag, requeue_as })
-    }
-
-    fn requeue(&mut self, tag: u64) {
-        let options = BasicNackOptions { requeue: true, multiple: false };
-        let _ = self.channel.basic_nack(tag, options).now_or_never();
-        self.acks.unsettled.remove(&tag);
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        self.send_acks();
-        // lapin cancels a dropped consumer in the background, unless its channel is closing. The broker ends the
-        // connection if the cancel arrives after the close.
-        let _ = self.channel.close(200, "".into()).now_or_never();
-    }
-}
-
-/// Sends acks once they have waited for [`ACK_DELAY`].
-async fn send_delayed_acks(subscription: Weak<Mutex<Option<Subscription>>>, acked: Arc<Notify>) {
-    loop {
-        acked.notified().await;
-        SystemClock.sleep(ACK_DELAY).await;
-        let Some(subscription) = subscription.upgrade() else { return };
-        if let Some(subscription) = &mut *subscription.lock().unwrap_or_else(PoisonError::into_inner) {
-            subscription.send_acks();
-        }
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct Token {
-    generation: u64,
-    tag: u64,
-    /// The copy to publish instead of a requeue. See [`MAX_COUNTED_REQUEUES`].
-    requeue_as: Option<Message>,
 }
 
 /// Receives messages.
@@ -233,13 +95,10 @@ impl RabbitDriver {
         Err(Error::new(ErrorKind::Stale, "settle"))
     }
 
-    /// Starts a consumer, so that there are up to `total` unsettled messages.
-    pub(super) async fn subscribe(&self, total: usize) -> Result<()> {
-        let (open, unsettled) = match &*self.lock() {
-            Some(open) => (Some(open.channel.clone()), open.acks.unsettled.len()),
-            None => (None, 0),
-        };
-        let limit = total.saturating_sub(unsettled).min(u16::MAX.into());
+    /// Starts a consumer to which the broker pushes up to `limit` unsettled messages.
+    pub(super) async fn subscribe(&self, limit: usize) -> Result<()> {
+        let open = self.lock().as_ref().map(|open| open.channel.clone());
+        let limit = limit.min(u16::MAX.into());
         if limit == 0 {
             return Ok(()); // 0 would mean no limit
         }
@@ -269,8 +128,7 @@ impl RabbitDriver {
             *subscription = new;
         }
         if let Some(subscription) = &mut *subscription {
-            (subscription.consumer, subscription.limit) = (Some(consumer.peekable()), limit);
-            subscription.before = subscription.acks.unsettled.last().copied().unwrap_or(0);
+            subscription.start(consumer, limit);
         }
         Ok(())
     }
@@ -317,62 +175,67 @@ impl RabbitDriver {
         channel.close(200, "".into()).await.map_err(|error| classify("close", &error))
     }
 
-    async fn change_limit(&self, wanted: usize) -> Result<()> {
+    async fn change_limit(&self, wanted: usize, limits: Prefetch) -> Result<()> {
+        if wanted == 0 {
+            return self.unsubscribe().await; // `flush` requeues the pushed messages, after the older ones
+        }
         let now = SystemClock.now();
-        let (limit, fetched_at) =
-            self.lock().as_ref().map_or((0, now), |open| (open.total_limit(), open.fetched_at));
+        let (limit, fetched_at, overflows) = match &*self.lock() {
+            Some(open) => (open.total_limit(), open.fetched_at, open.pushed.has_overflow()),
+            None => (0, now, false),
+        };
         // A new limit needs a new consumer. So it grows by twice the missing number, and shrinks only when most of it is
         // surplus, or when a slow handler leaves messages unused for a while.
         let is_slow = after(fetched_at, LONGEST_SURPLUS) <= now;
-        if wanted == limit || wanted < limit && wanted > limit / 4 && !is_slow {
+        let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
+        if wanted <= limit && !shrinks && !overflows {
             return Ok(());
         }
-        let raised = wanted > limit;
-        self.unsubscribe(raised).await?;
-        match wanted {
-            0 => Ok(()),
-            _ if raised && limit > 0 => self.subscribe(wanted * 2 - limit).await,
-            _ => self.subscribe(wanted).await,
+        self.unsubscribe().await?;
+        self.requeue_pushed(if shrinks && !limits.ordered { 0 } else { usize::MAX }).await?;
+        let total = if (1..wanted).contains(&limit) { wanted * 2 - limit } else { wanted };
+        let earlier = self.lock().as_ref().map_or(0, |open| open.acks.unsettled.len());
+        match total.saturating_sub(earlier) {
+            // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.
+            1.. if total >= limits.messages => self.subscribe(limits.messages).await,
+            missing => self.subscribe(missing).await,
         }
     }
 
-    /// Ends the consumer. If `keep` is false, requeues the messages that were pushed but not fetched.
-    async fn unsubscribe(&self, keep: bool) -> Result<()> {
-        let (channel, mut consumer, earlier) = match &mut *self.lock() {
-            Some(open) if open.consumer.is_some() => {
-                open.send_acks(); // before the cancel, whose reply confirms them
-                (open.channel.clone(), open.consumer.take(), std::mem::take(&mut open.earlier))
-            }
-            _ => return Ok(()),
+    /// Ends the consumer, and waits for the messages that are on their way.
+    async fn unsubscribe(&self) -> Result<()> {
+        let running = self.lock().as_mut().and_then(|open| {
+            open.send_acks();
+            Some((open.cancel()?, open.channel.clone()))
+        });
+        let Some((tag, channel)) = running else { return Ok(()) };
+        let cancelled = async {
+            channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
+            self.wait_until(|open| !open.is_consuming()).await;
+            Ok(())
         };
-        let mut pushed: Vec<_> = earlier.into();
-        if let Some(consumer) = &mut consumer {
-            let tag = consumer.get_ref().tag();
-            let cancelled = channel.basic_cancel(tag, BasicCancelOptions::default());
-            self.shared.consuming.answer("release", cancelled).await?;
-            // Ends, because the consumer is cancelled.
-            while let Some(Ok(delivery)) = consumer.next().await {
-                pushed.push(delivery);
-            }
-        }
-        let mut requeued = Vec::new();
-        if let Some(subscription) = &mut *self.lock() {
-            for delivery in pushed {
-                if keep {
-                    subscription.acks.unsettled.insert(delivery.delivery_tag);
-                    subscription.earlier.push_back(delivery);
-                } else {
-                    requeued.push((subscription.accept(delivery).1, Action::Requeue));
-                }
-            }
-        }
+        self.shared.consuming.answer("release", cancelled).await
+    }
+
+    /// Requeues the messages that were pushed but not fetched, except the first `keep` within the limit in bytes.
+    async fn requeue_pushed(&self, keep: usize) -> Result<()> {
+        let surplus = self.lock().as_mut().map(|open| open.pushed.truncate(keep)).unwrap_or_default();
+        let requeued: Vec<_> = surplus.into_iter().map(|token| (token, Action::Requeue)).collect();
         self.settle(&requeued).await.map(drop)
+    }
+
+    /// Waits until `is_done`, or until the subscription has ended.
+    async fn wait_until(&self, is_done: impl Fn(&Subscription) -> bool) {
+        poll_fn(|context| {
+            self.lock().as_mut().map_or(Poll::Ready(()), |open| open.poll_until(context, &is_done))
+        })
+        .await;
     }
 }
 
 /// Settles deliveries.
 impl RabbitDriver {
-    /// Records acks. They are sent after [`ACK_DELAY`] or earlier.
+    /// Records acks. They are sent a moment later, with others.
     fn ack<'a>(&self, tokens: impl Iterator<Item = &'a Token>) -> Vec<Result<()>> {
         let mut subscription = self.lock();
         let has_ended = subscription.as_mut().is_some_and(Subscription::has_ended);
@@ -385,11 +248,7 @@ impl RabbitDriver {
         });
         let results = results.collect();
         if let Some(open) = &mut *subscription {
-            if open.acks.unsent.len() * 4 >= open.limit {
-                open.send_acks();
-            } else {
-                open.acked.notify_one();
-            }
+            open.send_acks_soon();
         }
         results
     }
@@ -435,7 +294,11 @@ impl RabbitDriver {
             published = publish().await;
         }
         published?;
-        self.ack([token].into_iter()).remove(0)
+        // Without a delay, because a crash before the ack duplicates the message.
+        self.with(token, |open| {
+            open.acks.ack(token.tag);
+            open.send_acks();
+        })
     }
 
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
@@ -496,34 +359,21 @@ impl Driver for RabbitDriver {
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
         let mut subscription = self.lock();
         let Some(open) = &mut *subscription else {
             return Err(Error::new(ErrorKind::Disconnected, "receive"));
         };
-        open.fetched_at = SystemClock.now();
-        let mut fetched = Vec::new();
-        while fetched.len() < max {
-            let next = match open.earlier.pop_front() {
-                Some(delivery) => Some(Some(Ok(delivery))),
-                None => open.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never()),
-            };
-            let delivery = match next {
-                None => break,
-                Some(Some(Ok(delivery))) => delivery,
-                Some(end) => {
-                    // Closes the channel. The broker may have requeued its deliveries already.
-                    *subscription = None;
-                    let error = match end {
-                        Some(Err(error)) => classify("receive", &error),
-                        _ => Error::new(ErrorKind::Disconnected, "receive")
-                            .with_message("the broker ended the consumer; was the queue deleted?"),
-                    };
-                    return Err(error.with_context("queue", &self.queue));
-                }
-            };
-            fetched.push(open.accept(delivery));
+        if let Some(error) = open.collect().cloned() {
+            // Closes the channel. The broker may have requeued its deliveries already.
+            *subscription = None;
+            return Err(error.with_context("queue", &self.queue));
         }
-        Ok(fetched)
+        open.fetched_at = SystemClock.now();
+        Ok(open.pushed.fetch(max, bytes))
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
@@ -534,28 +384,21 @@ impl Driver for RabbitDriver {
     }
 
     async fn wait(&self) {
-        let pushed = std::future::poll_fn(|context| match &mut *self.lock() {
-            Some(open) if open.earlier.is_empty() => {
-                open.waiting.clone_from(context.waker());
-                match &mut open.consumer {
-                    Some(consumer) => Pin::new(consumer).poll_peek(context).map(drop),
-                    None => Poll::Pending,
-                }
-            }
-            _ => Poll::Ready(()),
-        });
-        pushed.await;
+        self.wait_until(|open| !open.pushed.is_empty()).await;
     }
 
     fn is_lost(&self, token: &Token) -> bool {
         self.with(token, |_| ()).is_err()
     }
 
-    async fn prefetch(&self, count: usize) -> Result<()> {
+    async fn prefetch_within(&self, count: usize, limits: Prefetch) -> Result<()> {
         let _guard = self.changing.lock().await;
         // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
         self.lock().take_if(Subscription::has_ended);
-        let changed = self.change_limit(count).await;
+        let changed = self.change_limit(count, limits).await;
+        if let Some(open) = &mut *self.lock() {
+            open.pushed.set_limit(limits);
+        }
         if self.closed.load(Ordering::Relaxed) {
             return self.end().await; // the engine did not wait for this call
         }
@@ -564,6 +407,20 @@ impl Driver for RabbitDriver {
             *self.lock() = None;
         }
         changed
+    }
+
+    async fn flush(&self) -> Result<()> {
+        let _guard = self.changing.lock().await;
+        if self.lock().as_ref().is_some_and(|open| !open.is_consuming()) {
+            self.requeue_pushed(0).await?;
+        }
+        let channel = self.lock().as_mut().map(|open| {
+            open.send_acks();
+            open.channel.clone()
+        });
+        let Some(channel) = channel else { return Ok(()) };
+        // The reply comes after the broker has processed all earlier frames. Each consumer sets this limit again.
+        self.shared.consuming.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await
     }
 
     async fn close(&self) -> Result<()> {

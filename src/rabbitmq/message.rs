@@ -28,6 +28,16 @@ pub struct Properties {
     pub timestamp: Option<u64>,
 }
 
+/// Returns true if a copy must replace this message instead of a requeue.
+///
+/// RabbitMQ before 4.3 counts each requeue as an unsettled delivery, and can delete a message after 20. Later releases
+/// count requeues in a header of their own. They get no copy, because a crash can leave both messages in the queue.
+pub(super) fn is_requeued_as_copy(message: &Message) -> bool {
+    const MAX_COUNTED_REQUEUES: u32 = 5;
+    message.unsettled_deliveries() >= MAX_COUNTED_REQUEUES
+        && message.headers().get("x-acquired-count").is_none()
+}
+
 pub(super) fn received(delivery: Delivery) -> Message {
     let Delivery { exchange, routing_key, redelivered, properties, data, .. } = delivery;
     let mut headers = properties.headers().as_ref().map(read_table).unwrap_or_default();

@@ -1,10 +1,10 @@
 use std::future::pending;
 use std::time::Duration;
 
-use redis::{Value, cmd};
+use redis::cmd;
 
 use super::connection::Connection;
-use super::queue::{Entry, GROUP, Queue, milliseconds};
+use super::queue::{Entry, Queue, milliseconds};
 use crate::engine::{Action, Driver, json};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -12,6 +12,7 @@ use crate::queue::{dead_letter_queue, missing};
 use crate::source::Capabilities;
 
 const ACK: &str = include_str!("ack.lua");
+const FETCH: &str = concat!(include_str!("queue.lua"), include_str!("sweep.lua"), include_str!("fetch.lua"));
 const SETTLE: &str = concat!(include_str!("queue.lua"), include_str!("settle.lua"));
 
 /// The longest wait of the server for a message, in milliseconds. Then the engine polls anyway.
@@ -94,13 +95,14 @@ impl Driver for RedisDriver {
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, String)>> {
-        self.queue.sweep("receive", self.lease).await?;
-        let mut read = cmd("XREADGROUP");
-        read.arg("GROUP").arg(GROUP).arg(&self.consumer).arg("COUNT").arg(max);
-        read.arg("STREAMS").arg(self.queue.stream()).arg(">");
-        let streams: Vec<(Value, Vec<Entry>)> = self.queue.run("receive", &read).await?;
-        let entries = streams.into_iter().flat_map(|(_, entries)| entries);
-        Ok(entries.map(|entry| self.queue.message(entry)).collect())
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, String)>> {
+        let mut script = self.queue.script(FETCH);
+        let entries: Vec<Entry> =
+            self.queue.run("receive", script.arg(&self.consumer).arg(max).arg(bytes)).await?;
+        Ok(entries.into_iter().map(|entry| self.queue.message(entry)).collect())
     }
 
     async fn settle(&self, batch: &[(String, Action)]) -> Result<Vec<Result<()>>> {

@@ -1,5 +1,5 @@
 -- Moves messages back to their queue when their delay or their lease is over. `ARGV[2]` is the consumer.
-if redis.call('EXISTS', stream) == 0 then return end
+if redis.call('EXISTS', stream) == 0 then return redis.error_reply('NOGROUP no such stream') end
 allow_writes()
 for _, packed in ipairs(redis.call('ZRANGEBYSCORE', delayed, '-inf', now, 'LIMIT', 0, 100)) do
   add(stream, cmsgpack.unpack(packed)[2])

@@ -49,6 +49,14 @@ pub enum Nack {
         /// The reason.
         cause: Cause,
     },
+    /// Delivers the message again after a delay, as the same attempt. On SQS, only the same source knows that.
+    #[non_exhaustive]
+    RequeueAfter {
+        /// The delay.
+        delay: Duration,
+        /// The reason.
+        cause: Cause,
+    },
 }
 
 impl Nack {
@@ -73,10 +81,18 @@ impl Nack {
         Self::RequeueNow { cause: cause.into() }
     }
 
+    /// Creates a [`RequeueAfter`](Self::RequeueAfter).
+    pub fn requeue_after(delay: Duration, cause: impl Into<Cause>) -> Self {
+        Self::RequeueAfter { delay, cause: cause.into() }
+    }
+
     /// Returns the reason.
     pub fn cause(&self) -> &Cause {
         match self {
-            Self::Retry { cause, .. } | Self::DeadLetter { cause } | Self::RequeueNow { cause } => cause,
+            Self::Retry { cause, .. }
+            | Self::DeadLetter { cause }
+            | Self::RequeueNow { cause }
+            | Self::RequeueAfter { cause, .. } => cause,
         }
     }
 }
@@ -88,6 +104,7 @@ impl fmt::Display for Nack {
             Self::Retry { delay: None, cause } => write!(f, "retry ({cause})"),
             Self::DeadLetter { cause } => write!(f, "dead-letter ({cause})"),
             Self::RequeueNow { cause } => write!(f, "requeue ({cause})"),
+            Self::RequeueAfter { delay, cause } => write!(f, "requeue in {delay:?} ({cause})"),
         }
     }
 }

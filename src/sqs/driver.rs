@@ -190,7 +190,7 @@ impl Driver for SqsDriver {
 
     fn capabilities(&self) -> Capabilities {
         let lease = Some(self.requests.visibility_timeout);
-        Capabilities::new().with_lease(lease).with_exact_attempts(false)
+        Capabilities::new().with_lease(lease).with_exact_attempts(false).with_retries_overtake(true)
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {

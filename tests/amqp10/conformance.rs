@@ -33,7 +33,7 @@ impl Harness for OnAmqp10 {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
+        Capabilities::new().with_retries_overtake(true)
     }
 
     async fn source(&self) -> Result<Arc<dyn MessageSource>> {

@@ -30,7 +30,7 @@ impl Harness for OnSqs {
 
     fn capabilities(&self) -> Capabilities {
         let lease = Some(VISIBILITY_TIMEOUT);
-        Capabilities::new().with_lease(lease).with_exact_attempts(false)
+        Capabilities::new().with_lease(lease).with_exact_attempts(false).with_retries_overtake(true)
     }
 
     fn counts_unsettled(&self) -> bool {

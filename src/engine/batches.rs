@@ -1,0 +1,153 @@
+//! Groups actions into batches, and limits the size of calls that take too long.
+
+use std::time::Duration;
+
+use super::driver::{Action, CALL_LIMIT};
+
+/// The largest number of messages in one call of the driver.
+#[derive(Clone, Copy)]
+pub(super) enum BatchSize {
+    Unlimited,
+    /// A larger call took too long.
+    AtMost(usize),
+}
+
+impl BatchSize {
+    pub(super) fn limit(self, wanted: usize) -> usize {
+        match self {
+            Self::Unlimited => wanted,
+            Self::AtMost(max) => wanted.min(max),
+        }
+    }
+
+    pub(super) fn was_slow(&mut self, size: usize) {
+        *self = Self::AtMost((size / 2).max(1));
+    }
+
+    pub(super) fn was_fast(&mut self, size: usize) {
+        if let Self::AtMost(max) = self
+            && size >= *max
+        {
+            *max = max.saturating_mul(2);
+        }
+    }
+}
+
+/// A kind of action with batches of its own, so that an ack never waits for a slow retry.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Lane {
+    Acks,
+    Others,
+}
+
+/// The actions that have started and not ended. Each has a value `P` of the caller.
+///
+/// A lane sends one batch at a time, in the order of its actions. It is `Idle` only while it has no actions.
+pub(super) struct Batches<P> {
+    lanes: [Line<P>; 2],
+    settling: usize,
+}
+
+struct Line<P> {
+    waiting: Vec<(Action, P)>,
+    progress: Progress,
+    size: BatchSize,
+}
+
+#[derive(PartialEq)]
+enum Progress {
+    Idle,
+    /// A task is about to take the next batch.
+    Due,
+    Sent {
+        actions: usize,
+        settlements: usize,
+    },
+}
+
+fn is_settlement(action: &Action) -> bool {
+    !matches!(action, Action::Extend)
+}
+
+impl<P> Batches<P> {
+    pub(super) fn new() -> Self {
+        let line = || Line { waiting: Vec::new(), progress: Progress::Idle, size: BatchSize::Unlimited };
+        Self { lanes: [line(), line()], settling: 0 }
+    }
+
+    /// Returns the number of deliveries whose settlement has started but not ended.
+    pub(super) fn settling(&self) -> usize {
+        self.settling
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.lanes.iter().all(|line| line.progress == Progress::Idle)
+    }
+
+    /// Adds an action. Returns its lane if the lane was idle, and needs a task.
+    pub(super) fn push(&mut self, action: Action, value: P) -> Option<Lane> {
+        let lane = if matches!(action, Action::Remove) { Lane::Acks } else { Lane::Others };
+        self.settling += usize::from(is_settlement(&action));
+        let line = &mut self.lanes[lane as usize];
+        line.waiting.push((action, value));
+        (line.progress == Progress::Idle).then(|| {
+            line.progress = Progress::Due;
+            lane
+        })
+    }
+
+    /// Ends the last batch of a lane, which `took` this long, and returns the next one.
+    pub(super) fn next(&mut self, lane: Lane, took: Duration) -> Option<Vec<(Action, P)>> {
+        let line = &mut self.lanes[lane as usize];
+        if let Progress::Sent { actions, settlements } = line.progress {
+            self.settling -= settlements;
+            // Some drivers give up after half of the limit.
+            if took >= CALL_LIMIT / 2 {
+                line.size.was_slow(actions);
+            } else if took < CALL_LIMIT / 4 {
+                line.size.was_fast(actions);
+            }
+        }
+        if line.waiting.is_empty() {
+            line.progress = Progress::Idle;
+            return None;
+        }
+        let batch: Vec<_> = line.waiting.drain(..line.size.limit(line.waiting.len())).collect();
+        let settlements = batch.iter().filter(|(action, _)| is_settlement(action)).count();
+        line.progress = Progress::Sent { actions: batch.len(), settlements };
+        Some(batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Action, Batches, Lane};
+
+    #[test]
+    fn each_lane_needs_one_task_and_renewals_are_no_settlements() {
+        let mut batches = Batches::new();
+        let actions = [Action::Remove, Action::Remove, Action::Extend, Action::Requeue];
+        let tasks = actions.map(|action| batches.push(action, ()));
+        assert_eq!(tasks, [Some(Lane::Acks), None, Some(Lane::Others), None]);
+        for (lane, settling) in [(Lane::Acks, 3), (Lane::Others, 1)] {
+            assert_eq!(batches.next(lane, Duration::ZERO).unwrap().len(), 2);
+            assert_eq!((batches.settling(), batches.is_idle()), (settling, false));
+            assert!(batches.next(lane, Duration::ZERO).is_none());
+        }
+        assert_eq!((batches.settling(), batches.is_idle()), (0, true));
+    }
+
+    #[test]
+    fn batches_shrink_after_a_slow_call_and_grow_after_a_fast_one() {
+        let mut batches = Batches::new();
+        let sizes = [0, 5, 5, 3, 0, 0].map(|seconds| {
+            for _ in 0..8 {
+                batches.push(Action::Remove, ());
+            }
+            batches.next(Lane::Acks, Duration::from_secs(seconds)).unwrap().len()
+        });
+        assert_eq!(sizes, [8, 4, 2, 2, 4, 8]);
+    }
+}

@@ -1,0 +1,167 @@
+//! Holds the deliveries of a source, from their fetch until their settlement starts.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::take;
+use std::time::Instant;
+
+use crate::message::Message;
+use crate::source::{Delivery, Receipt};
+
+/// The broker's reservation of a message for this source.
+#[derive(Clone)]
+pub(super) struct Claim<T> {
+    pub(super) token: T,
+    /// The time at which the lease began or was renewed.
+    pub(super) leased_at: Instant,
+}
+
+pub(super) struct Held<T> {
+    pub(super) message: Message,
+    pub(super) claim: Claim<T>,
+    size: usize,
+    /// The time of the fetch, or of the last call of [`Buffer::keep`].
+    since: Instant,
+}
+
+/// The deliveries that wait for `receive`, and those in flight.
+///
+/// Receipts are numbered in the order of the queue, and both collections are sorted by them. `bytes` is their total size.
+pub(super) struct Buffer<T> {
+    ready: VecDeque<(Receipt, Held<T>)>,
+    in_flight: BTreeMap<u64, Held<T>>,
+    bytes: usize,
+}
+
+impl<T> Buffer<T> {
+    pub(super) fn new() -> Self {
+        Self { ready: VecDeque::new(), in_flight: BTreeMap::new(), bytes: 0 }
+    }
+
+    pub(super) fn ready(&self) -> usize {
+        self.ready.len()
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.ready() + self.in_flight()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the time since which the next message waits.
+    pub(super) fn ready_since(&self) -> Option<Instant> {
+        self.ready.front().map(|(_, held)| held.since)
+    }
+
+    pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
+        let size = message.size();
+        self.bytes += size;
+        self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now }));
+    }
+
+    /// Puts the next message in flight. Forgets messages whose claim has ended.
+    pub(super) fn deliver(&mut self, is_valid: impl Fn(&Claim<T>) -> bool) -> Option<Delivery> {
+        loop {
+            let (receipt, held) = self.ready.pop_front()?;
+            if is_valid(&held.claim) {
+                let message = held.message.clone();
+                self.in_flight.insert(receipt.number(), held);
+                return Some(Delivery { message, receipt });
+            }
+            self.bytes -= held.size;
+        }
+    }
+
+    /// Makes a message in flight ready again, at its former place.
+    pub(super) fn restore(&mut self, receipt: Receipt) {
+        if let Some(held) = self.in_flight.remove(&receipt.number()) {
+            let place = self.ready.partition_point(|(other, _)| other.number() < receipt.number());
+            self.ready.insert(place, (receipt, held));
+        }
+    }
+
+    /// Removes a message in flight.
+    pub(super) fn remove(&mut self, receipt: &Receipt) -> Option<Held<T>> {
+        self.in_flight.remove(&receipt.number()).inspect(|held| self.bytes -= held.size)
+    }
+
+    /// Returns the claim that belongs to the number of a receipt.
+    pub(super) fn claim(&mut self, number: u64) -> Option<&mut Claim<T>> {
+        let held = self.in_flight.get_mut(&number).or_else(|| {
+            let place = self.ready.binary_search_by_key(&number, |(receipt, _)| receipt.number()).ok()?;
+            Some(&mut self.ready[place].1)
+        })?;
+        Some(&mut held.claim)
+    }
+
+    /// Starts the wait of the ready messages again. Returns the numbers of their receipts.
+    pub(super) fn keep(&mut self, now: Instant) -> Vec<u64> {
+        self.ready.iter_mut().for_each(|(_, held)| held.since = now);
+        self.ready.iter().map(|(receipt, _)| receipt.number()).collect()
+    }
+
+    /// Forgets the messages in flight whose claim has ended.
+    pub(super) fn forget_lost(&mut self, is_valid: impl Fn(&Claim<T>) -> bool) {
+        self.in_flight.retain(|_, held| {
+            let stays = is_valid(&held.claim);
+            self.bytes -= if stays { 0 } else { held.size };
+            stays
+        });
+    }
+
+    pub(super) fn take_ready(&mut self) -> Vec<Claim<T>> {
+        self.bytes -= self.ready.iter().map(|(_, held)| held.size).sum::<usize>();
+        self.ready.drain(..).map(|(_, held)| held.claim).collect()
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<Claim<T>> {
+        let ready = self.take_ready();
+        self.bytes = 0;
+        take(&mut self.in_flight).into_values().map(|held| held.claim).chain(ready).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Buffer, Claim};
+    use crate::clock::{Clock, SystemClock};
+    use crate::message::Message;
+
+    /// Returns a buffer with the tokens 0 to 4. Each message has 10 bytes.
+    fn buffer() -> Buffer<u32> {
+        let (mut buffer, now) = (Buffer::new(), SystemClock.now());
+        for token in 0..5 {
+            buffer.push(Message::new("12345678").with_id("id"), Claim { token, leased_at: now }, now);
+        }
+        buffer
+    }
+
+    #[test]
+    fn each_way_out_frees_the_bytes_of_a_message() {
+        let mut buffer = buffer();
+        let second = buffer.deliver(|claim| claim.token > 0).unwrap();
+        let _third = buffer.deliver(|_| true).unwrap();
+        assert_eq!((buffer.ready(), buffer.in_flight(), buffer.bytes()), (2, 2, 40));
+        assert_eq!(buffer.remove(&second.receipt).unwrap().claim.token, 1);
+        assert!(buffer.remove(&second.receipt).is_none());
+        buffer.forget_lost(|_| false);
+        assert_eq!(buffer.bytes(), 20);
+        assert_eq!((buffer.take_ready().len(), buffer.bytes()), (2, 0));
+    }
+
+    #[test]
+    fn restored_messages_keep_their_place() {
+        let mut buffer = buffer();
+        let [first, second] = [(); 2].map(|()| buffer.deliver(|_| true).unwrap().receipt);
+        buffer.restore(first);
+        buffer.restore(second);
+        let numbers = buffer.keep(SystemClock.now()).into_iter();
+        let tokens: Vec<_> = numbers.map(|number| buffer.claim(number).unwrap().token).collect();
+        assert_eq!(tokens, [0, 1, 2, 3, 4]);
+    }
+}

@@ -1,0 +1,239 @@
+//! Fills the buffer from the broker, and passes its messages to `receive`.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::FutureExt;
+use tokio::runtime::Handle;
+
+use super::buffer::Claim;
+use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
+use super::recovery::Call;
+use super::shared::{Locked, Shared};
+use super::state::{Phase, Plan, Task};
+use crate::clock::within;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{DeadLetter, Delivery, Prefetch};
+
+impl<D: Driver> Shared<D> {
+    pub(super) async fn receive(self: &Arc<Self>) -> Result<Delivery> {
+        self.runtime.get_or_init(Handle::current);
+        // In a busy queue, the next message is already there.
+        let (ready, failures) = self.with(|state| {
+            let delivery = self.deliver(state);
+            (delivery, state.recovery.fault(Call::Fetch).map(|fault| fault.in_a_row))
+        });
+        if let Some(delivery) = ready? {
+            return Ok(delivery);
+        }
+        loop {
+            let mut arrived = pin!(self.arrived.notified());
+            arrived.as_mut().enable();
+            if let Some(delivery) = self.with(|state| self.deliver_or_wait(state))? {
+                return Ok(delivery);
+            }
+            let _waiting = Waiting(self);
+            // Reports only failures that happen during this call.
+            self.with(|state| match state.recovery.fault(Call::Fetch) {
+                Some(fault) if Some(fault.in_a_row) != failures => Err(fault.error.clone()),
+                _ => Ok(()),
+            })?;
+            arrived.await;
+        }
+    }
+
+    /// Takes the next message from the buffer.
+    fn deliver(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Result<Option<Delivery>> {
+        match state.phase {
+            Phase::Open => {}
+            Phase::Released => {
+                state.phase = Phase::Open;
+                self.progressed.notify_waiters();
+                self.wake_receivers(state);
+            }
+            Phase::Closing { .. } => return Err(self.error(ErrorKind::Closed, "receive")),
+        }
+        if state.recovery.is_paused() {
+            return Ok(None);
+        }
+        let Some(delivery) = state.buffer.deliver(|claim| self.owns(claim)) else { return Ok(None) };
+        state.pace.count_received();
+        if state.runs_low() {
+            self.fetch_if_needed(state);
+        }
+        Ok(Some(delivery))
+    }
+
+    /// Takes the next message. If there is none, counts the caller as waiting, until it drops a [`Waiting`].
+    fn deliver_or_wait(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Result<Option<Delivery>> {
+        let delivery = self.deliver(state)?;
+        if delivery.is_none() {
+            state.receivers.count += 1;
+            // A consumer that keeps an order receives one message at a time, so all its free workers wait for this one.
+            if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
+                state.pace.starve(self.clock.now());
+            }
+            self.fetch_if_needed(state);
+        }
+        Ok(delivery)
+    }
+
+    pub(super) fn wake_receivers(&self, state: &Locked<'_, D>) {
+        for _ in 0..state.receivers.count.min(state.buffer.ready()) {
+            self.arrived.notify_one();
+        }
+    }
+
+    pub(super) fn fetch_if_needed(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if state.fetching == Task::Idle && state.room() > 0 {
+            self.start_fetching(state);
+        }
+    }
+
+    /// Starts the task that fetches messages and sets the window of the broker, unless it runs.
+    pub(super) fn start_fetching(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if state.fetching.start() {
+            state.pace.measure(self.clock.now());
+            state.spawn(Arc::clone(self).fetch_messages());
+        }
+    }
+
+    /// Fetches until a fetch fails, or no more messages are needed.
+    async fn fetch_messages(self: Arc<Self>) {
+        let mut last = None;
+        while let Some((plan, limits)) = self.next_plan(last) {
+            last = Some(plan);
+            let leased_at = self.clock.now();
+            let mut fetch = pin!(self.call("receive", || self.follow(plan, limits)));
+            match (within(&*self.clock, CALL_LIMIT, fetch.as_mut()).await, plan) {
+                (Some(Ok(_)), Plan::SetWindow(_) | Plan::StopDeliveries) => {}
+                (Some(Ok(messages)), _) if messages.is_empty() => self.wait_for_messages().await,
+                (Some(Ok(messages)), Plan::Fetch { max, .. }) => self.accept(max, messages, leased_at),
+                (Some(Err(error)), _) => return self.fail_fetch(plan, &error),
+                (None, _) => {
+                    self.fail_fetch(plan, &self.error(ErrorKind::Timeout, "receive"));
+                    let late = within(&*self.clock, LATE_LIMIT, fetch);
+                    if let Some(Some(Ok(late))) = self.closing.run_until_cancelled(late).await {
+                        let claims = late.into_iter().map(|(_, token)| Claim { token, leased_at });
+                        self.with(|state| self.requeue(state, claims));
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Returns the next plan, or ends the fetching.
+    fn next_plan(&self, last: Option<Plan>) -> Option<(Plan, Prefetch)> {
+        self.with(|state| {
+            let plan = state.plan(last, self.clock.now());
+            if plan.is_none() {
+                state.fetching = Task::Idle;
+                self.progressed.notify_waiters();
+            }
+            plan
+        })
+    }
+
+    async fn follow(&self, plan: Plan, limits: Prefetch) -> Result<Vec<(Message, D::Token)>> {
+        self.driver.prefetch_within(plan.window(), limits).await?;
+        match plan {
+            Plan::Fetch { max, bytes, .. } => self.driver.fetch_within(max, bytes).await,
+            Plan::SetWindow(_) | Plan::StopDeliveries => Ok(Vec::new()),
+        }
+    }
+
+    async fn wait_for_messages(&self) {
+        let interrupted = self.interrupt.notified();
+        let may_fetch = self.with(|state| {
+            state.recovery.succeed(Call::Fetch);
+            state.may_fetch()
+        });
+        if may_fetch {
+            tokio::select! {
+                biased;
+                () = interrupted => {}
+                Ok(()) = AssertUnwindSafe(self.driver.wait()).catch_unwind() => {}
+                () = self.clock.sleep(self.driver.poll_interval()) => {}
+            }
+        }
+    }
+
+    fn accept(self: &Arc<Self>, max: usize, messages: Vec<(Message, D::Token)>, leased_at: Instant) {
+        let (received_at, now) = (self.clock.wall(), self.clock.now());
+        self.with(|state| {
+            state.recovery.succeed(Call::Fetch);
+            // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
+            if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
+                state.fetch_size.was_fast(max);
+            }
+            state.pace.feed(now);
+            for (message, token) in messages {
+                let claim = Claim { token, leased_at };
+                state.budget.observe(message.size());
+                if state.is_closing() {
+                    self.requeue(state, [claim]);
+                } else if let Some(letter) = DeadLetter::pending(&message) {
+                    // The dead-letter queue refused this message before.
+                    drop(self.start(state, claim, Action::DeadLetter(letter)));
+                } else {
+                    let message = state.attempts.correct(message).with_received_at(received_at);
+                    state.buffer.push(message, claim, now);
+                }
+            }
+            self.start_tending(state);
+            self.wake_receivers(state);
+        });
+    }
+
+    fn fail_fetch(self: &Arc<Self>, plan: Plan, error: &Error) {
+        self.with(|state| {
+            if let (Plan::Fetch { max, .. }, ErrorKind::Timeout) = (plan, error.kind()) {
+                state.fetch_size.was_slow(max);
+            }
+            state.fetching = Task::Idle;
+            self.progressed.notify_waiters();
+            let until = self.record(state, Call::Fetch, error);
+            self.pause(state, until, Vec::new());
+        });
+        self.arrived.notify_waiters();
+    }
+
+    /// Stops fetching and receiving for a while, after a failure. Then requeues the messages that `failed`.
+    pub(super) fn pause(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        until: Instant,
+        failed: Vec<Claim<D::Token>>,
+    ) {
+        state.recovery.pause(until, failed);
+        state.spawn(Arc::clone(self).resume_at(until));
+        self.interrupt.notify_waiters();
+    }
+
+    async fn resume_at(self: Arc<Self>, until: Instant) {
+        self.closing.run_until_cancelled(self.clock.sleep_until(until)).await;
+        self.with(|state| {
+            let failed = state.recovery.resume(until);
+            self.requeue(state, failed);
+            self.wake_receivers(state);
+            self.fetch_if_needed(state);
+        });
+    }
+}
+
+/// A `receive` that waits.
+struct Waiting<'a, D: Driver>(&'a Arc<Shared<D>>);
+
+impl<D: Driver> Drop for Waiting<'_, D> {
+    fn drop(&mut self) {
+        self.0.with(|state| {
+            state.receivers.count -= 1;
+            state.receivers.left_at = self.0.clock.now();
+            self.0.start_tending(state);
+        });
+    }
+}

@@ -1,0 +1,111 @@
+//! Measures how fast messages are received, so that a slow consumer leaves messages to others.
+
+use std::time::{Duration, Instant};
+
+use crate::clock::after;
+
+/// The largest number of messages to buffer.
+pub(super) const MAX_AHEAD: usize = 1_000;
+
+/// The longest wait for messages that counts as latency of the broker. Only a longer wait lowers the measured pace.
+const LONGEST_LAG: Duration = Duration::from_secs(1);
+
+/// The number of messages that a consumer needs within `horizon`. It never exceeds [`MAX_AHEAD`].
+pub(super) struct Pace {
+    horizon: Duration,
+    ahead: usize,
+    /// The number of messages that were received since `measured_at`.
+    received: usize,
+    measured_at: Instant,
+    /// The time since which the consumer is held up by the broker.
+    starved_since: Option<Instant>,
+}
+
+impl Pace {
+    pub(super) fn new(horizon: Duration, now: Instant) -> Self {
+        Self { horizon, ahead: 0, received: 0, measured_at: now, starved_since: None }
+    }
+
+    /// Returns the number of messages to buffer.
+    pub(super) fn ahead(&self) -> usize {
+        self.ahead
+    }
+
+    pub(super) fn measured_at(&self) -> Instant {
+        self.measured_at
+    }
+
+    pub(super) fn count_received(&mut self) {
+        self.received += 1;
+    }
+
+    /// Begins a wait for messages.
+    pub(super) fn starve(&mut self, now: Instant) {
+        self.starved_since.get_or_insert(now);
+    }
+
+    /// Ends a wait for messages. Leaves a wait of up to [`LONGEST_LAG`] out of the measured pace.
+    pub(super) fn feed(&mut self, now: Instant) {
+        if let Some(lag) = self.lag(now) {
+            self.measured_at += lag;
+            if self.received > 0 {
+                self.measure(now);
+            }
+        }
+        self.starved_since = None;
+    }
+
+    fn lag(&self, now: Instant) -> Option<Duration> {
+        self.starved_since.map(|since| now.saturating_duration_since(since)).filter(|lag| *lag < LONGEST_LAG)
+    }
+
+    pub(super) fn measure_if_outdated(&mut self, now: Instant) {
+        if after(self.measured_at, self.horizon * 2) < now && self.lag(now).is_none() {
+            self.measure(now);
+        }
+    }
+
+    pub(super) fn measure(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.measured_at).max(Duration::from_micros(1));
+        let needed = self.received as f64 * self.horizon.as_secs_f64() / elapsed.as_secs_f64();
+        // Grows step by step, because the first messages say little about the pace.
+        self.ahead = (needed as usize).min(self.ahead * 2 + 1).min(MAX_AHEAD);
+        (self.received, self.measured_at) = (0, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::Pace;
+    use crate::clock::{Clock, SystemClock};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn the_pace_grows_in_steps_and_falls_at_once() {
+        let mut now = SystemClock.now();
+        let mut pace = Pace::new(SECOND, now);
+        let found = [10, 10, 10, 10, 10, 2, 0].map(|received| {
+            (0..received).for_each(|_| pace.count_received());
+            now += SECOND;
+            pace.measure(now);
+            pace.ahead()
+        });
+        assert_eq!(found, [1, 3, 7, 10, 10, 2, 0]);
+    }
+
+    #[test]
+    fn only_a_long_wait_for_the_broker_lowers_the_pace() {
+        for (wait, ahead) in [(SECOND / 2, 1), (SECOND * 2, 0)] {
+            let start = SystemClock.now();
+            let mut pace = Pace::new(SECOND / 10, start);
+            pace.count_received();
+            pace.starve(start);
+            pace.feed(start + wait);
+            pace.measure_if_outdated(start + wait);
+            assert_eq!(pace.ahead(), ahead);
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Remembers failed calls of the driver, and the pauses that follow from them.
+
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+use crate::backoff::Backoff;
+use crate::clock::after;
+use crate::error::Error;
+
+/// The delay before a dead letter is offered again to a queue that refused it.
+pub(super) const DEAD_LETTER_DELAY: Duration = Duration::from_secs(30);
+
+/// The time for which `health` reports a failure, unless a later call succeeds. Must exceed [`DEAD_LETTER_DELAY`].
+const FAULT_LIMIT: Duration = Duration::from_secs(60);
+
+/// The pauses after failures in a row.
+pub(super) const PAUSES: Backoff =
+    Backoff::new(Duration::from_millis(50)).with_max(Duration::from_millis(3_200)).with_jitter(0.0);
+
+/// A kind of call. Each kind fails and recovers by itself.
+#[derive(Clone, Copy)]
+pub(super) enum Call {
+    Fetch,
+    Settle,
+    DeadLetter,
+}
+
+/// The last error of one kind of call, and the number of failures since its last success.
+pub(super) struct Fault {
+    pub(super) error: Error,
+    pub(super) in_a_row: u32,
+    at: Instant,
+}
+
+enum Flow<C> {
+    Running,
+    /// No message is fetched or received. `failed` has the claims whose settlement failed.
+    Paused {
+        until: Instant,
+        failed: Vec<C>,
+    },
+}
+
+/// The faults of a source. Each claim that enters with [`pause`](Self::pause) leaves with [`resume`](Self::resume).
+pub(super) struct Recovery<C> {
+    faults: [Option<Fault>; 3],
+    flow: Flow<C>,
+    /// The number of messages whose retry was refused. They wait without pausing the others.
+    pub(super) refused: usize,
+}
+
+impl<C> Recovery<C> {
+    pub(super) fn new() -> Self {
+        Self { faults: [None, None, None], flow: Flow::Running, refused: 0 }
+    }
+
+    pub(super) fn fault(&self, call: Call) -> Option<&Fault> {
+        self.faults[call as usize].as_ref()
+    }
+
+    /// Returns the last error, unless it is old: another consumer may have settled the message since.
+    pub(super) fn recent_error(&self, call: Call, now: Instant) -> Option<&Error> {
+        self.fault(call).filter(|fault| now < after(fault.at, FAULT_LIMIT)).map(|fault| &fault.error)
+    }
+
+    pub(super) fn succeed(&mut self, call: Call) {
+        self.faults[call as usize] = None;
+    }
+
+    /// Records a failure. Returns the time for the next try.
+    pub(super) fn fail(&mut self, call: Call, error: Error, now: Instant) -> Instant {
+        let in_a_row = self.fault(call).map_or(1, |fault| fault.in_a_row.saturating_add(1));
+        self.faults[call as usize] = Some(Fault { error, in_a_row, at: now });
+        after(now, PAUSES.delay(in_a_row, 0))
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        matches!(self.flow, Flow::Paused { .. })
+    }
+
+    pub(super) fn pause(&mut self, end: Instant, claims: Vec<C>) {
+        match &mut self.flow {
+            Flow::Running => self.flow = Flow::Paused { until: end, failed: claims },
+            Flow::Paused { until, failed } => {
+                *until = end.max(*until);
+                failed.extend(claims);
+            }
+        }
+    }
+
+    /// Ends the pause, unless it lasts beyond `end`. Returns the claims to requeue.
+    pub(super) fn resume(&mut self, end: Instant) -> Vec<C> {
+        let Flow::Paused { until, failed } = &mut self.flow else { return Vec::new() };
+        let failed = take(failed);
+        if *until <= end {
+            self.flow = Flow::Running;
+        }
+        failed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Call, FAULT_LIMIT, Recovery};
+    use crate::clock::{Clock, SystemClock};
+    use crate::error::{Error, ErrorKind};
+
+    #[test]
+    fn pauses_grow_until_the_same_kind_of_call_succeeds() {
+        let (mut recovery, now) = (Recovery::<()>::new(), SystemClock.now());
+        let pauses = [Call::Settle, Call::Settle, Call::DeadLetter, Call::Fetch].map(|succeeded| {
+            recovery.succeed(succeeded);
+            (recovery.fail(Call::Fetch, Error::new(ErrorKind::Refused, "test"), now) - now).as_millis()
+        });
+        assert_eq!(pauses, [50, 100, 200, 50]);
+        assert!(recovery.recent_error(Call::Fetch, now).is_some());
+        assert!(recovery.recent_error(Call::Fetch, now + FAULT_LIMIT).is_none());
+    }
+
+    #[test]
+    fn the_longer_of_two_pauses_holds_and_no_claim_is_left() {
+        let (mut recovery, early) = (Recovery::new(), SystemClock.now());
+        let late = early + FAULT_LIMIT;
+        recovery.pause(late, vec![1]);
+        recovery.pause(early, vec![2]);
+        assert_eq!((recovery.resume(early), recovery.is_paused()), (vec![1, 2], true));
+        assert_eq!((recovery.resume(late), recovery.is_paused()), (vec![], false));
+    }
+}

@@ -1,0 +1,167 @@
+//! Shares the driver and the state of a source among its tasks.
+//!
+//! A mutex protects the state, and is never held across an await. Only tasks fetch and settle, so dropping a future
+//! interrupts neither.
+
+use std::ops::{Deref, DerefMut};
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OnceCell};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::buffer::Claim;
+use super::driver::Driver;
+use super::recovery::Call;
+use super::state::State;
+use crate::clock::{Clock, after, within};
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::source::Capabilities;
+
+/// The target of all logs of the engine.
+pub(super) const LOG: &str = "windlass::engine";
+
+pub(super) struct Shared<D: Driver> {
+    pub(super) driver: D,
+    pub(super) capabilities: Capabilities,
+    pub(super) clock: Arc<dyn Clock>,
+    state: Mutex<State<D::Token>>,
+    /// Wakes `receive` calls that wait.
+    pub(super) arrived: Notify,
+    /// Interrupts the wait for messages.
+    pub(super) interrupt: Notify,
+    /// Wakes a release when a task has ended, or the phase has changed.
+    pub(super) progressed: Notify,
+    /// Ends the waits of tasks.
+    pub(super) closing: CancellationToken,
+    /// The runtime of the first `receive`, which runs all tasks.
+    pub(super) runtime: OnceLock<Handle>,
+    pub(super) tasks: TaskTracker,
+    pub(super) closed: OnceCell<Result<()>>,
+}
+
+/// The locked state, and the tasks to start when the lock is released.
+pub(super) struct Locked<'a, D: Driver> {
+    state: &'a mut State<D::Token>,
+    tracker: &'a TaskTracker,
+    tasks: &'a mut Vec<BoxFuture<'static, ()>>,
+}
+
+impl<D: Driver> Locked<'_, D> {
+    /// Adds a task. Closing waits for it.
+    pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.push(Box::pin(self.tracker.track_future(task)));
+    }
+}
+
+impl<D: Driver> Deref for Locked<'_, D> {
+    type Target = State<D::Token>;
+
+    fn deref(&self) -> &Self::Target {
+        self.state
+    }
+}
+
+impl<D: Driver> DerefMut for Locked<'_, D> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        self.state
+    }
+}
+
+impl<D: Driver> Shared<D> {
+    pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            capabilities: driver.capabilities(),
+            state: Mutex::new(State::new(driver.prefetch_time(), clock.now())),
+            driver,
+            clock,
+            arrived: Notify::new(),
+            interrupt: Notify::new(),
+            progressed: Notify::new(),
+            closing: CancellationToken::new(),
+            runtime: OnceLock::new(),
+            tasks: TaskTracker::new(),
+            closed: OnceCell::new(),
+        }
+    }
+
+    /// Runs `work` on the locked state. Then polls each task that it added, and spawns those that have to wait.
+    pub(super) fn with<R>(&self, work: impl FnOnce(&mut Locked<'_, D>) -> R) -> R {
+        let mut tasks = Vec::new();
+        let result = {
+            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            work(&mut Locked { state: &mut state, tracker: &self.tasks, tasks: &mut tasks })
+        };
+        for mut task in tasks {
+            if let Some(runtime) = self.runtime() {
+                let _entered = runtime.enter();
+                if (&mut task).now_or_never().is_none() {
+                    runtime.spawn(task);
+                }
+            }
+        }
+        result
+    }
+
+    /// Returns the runtime of the first `receive`. Later callers may use another one, which can end earlier, or none.
+    pub(super) fn runtime(&self) -> Option<Handle> {
+        self.runtime.get().cloned().or_else(|| Handle::try_current().ok())
+    }
+
+    /// Returns true if the broker still reserves this message for this source.
+    pub(super) fn owns(&self, claim: &Claim<D::Token>) -> bool {
+        let in_time = |lease| self.clock.now() < after(claim.leased_at, lease);
+        !self.driver.is_lost(&claim.token) && self.capabilities.lease.is_none_or(in_time)
+    }
+
+    /// Records a failure, and logs the first one of its kind. Returns the time for the next try.
+    pub(super) fn record(&self, state: &mut State<D::Token>, call: Call, error: &Error) -> Instant {
+        let now = self.clock.now();
+        if state.recovery.recent_error(call, now).is_none() {
+            let text = match call {
+                Call::Fetch => "cannot receive messages; trying again",
+                Call::Settle => "cannot settle a message; it will be delivered again",
+                Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
+            };
+            tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Chain(error), "{text}");
+        }
+        state.recovery.fail(call, error.clone(), now)
+    }
+
+    /// Calls the driver. A panic becomes an error, and a call that fails because of a lost connection is repeated once.
+    pub(super) async fn call<T, F: Future<Output = Result<T>>>(
+        &self,
+        operation: &'static str,
+        mut call: impl FnMut() -> F,
+    ) -> Result<T> {
+        let panicked = |_| Err(self.error(ErrorKind::Other, operation).with_message("the driver panicked"));
+        let mut lost = false;
+        loop {
+            let result =
+                AssertUnwindSafe(async { call().await }).catch_unwind().await.unwrap_or_else(panicked);
+            match &result {
+                Err(error) if error.kind() == ErrorKind::Disconnected && !lost => lost = true,
+                _ => return result,
+            }
+        }
+    }
+
+    pub(super) async fn limit(
+        &self,
+        operation: &'static str,
+        limit: Duration,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let done = within(&*self.clock, limit, work).await;
+        done.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, operation)))
+    }
+
+    pub(super) fn error(&self, kind: ErrorKind, operation: &'static str) -> Error {
+        Error::new(kind, operation).with_context("queue", self.driver.queue_name())
+    }
+}

@@ -1,0 +1,53 @@
+//! The limits for fetching messages in advance.
+
+/// The limits within which a source fetches messages in advance. See [`set_prefetch`](super::MessageSource::set_prefetch).
+///
+/// All unsettled messages count, also those that were received. At a limit, the source fetches only for calls of
+/// `receive` that wait. So a message that exceeds the limit is still delivered.
+///
+/// ```
+/// use windlass::source::Prefetch;
+///
+/// let source = windlass::memory::MemoryBroker::new().queue("images").source();
+/// source.set_prefetch(Prefetch::default().with_messages(100).with_bytes(8 << 20));
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Prefetch {
+    /// The limit for the number of messages. Default: none, but a source buffers at most 1,000.
+    pub messages: usize,
+    /// The limit for the size of their ids, headers and bodies. Default: 64 MiB.
+    pub bytes: usize,
+    /// True if prefetched messages stay until they are received or the source is released. Default: false, so they
+    /// return to the queue after 10 s, and can lose their place.
+    pub ordered: bool,
+}
+
+impl Prefetch {
+    /// Sets [`messages`](Self::messages).
+    #[must_use]
+    pub fn with_messages(mut self, messages: usize) -> Self {
+        self.messages = messages;
+        self
+    }
+
+    /// Sets [`bytes`](Self::bytes).
+    #[must_use]
+    pub fn with_bytes(mut self, bytes: usize) -> Self {
+        self.bytes = bytes;
+        self
+    }
+
+    /// Sets [`ordered`](Self::ordered).
+    #[must_use]
+    pub fn with_ordered(mut self, ordered: bool) -> Self {
+        self.ordered = ordered;
+        self
+    }
+}
+
+impl Default for Prefetch {
+    fn default() -> Self {
+        Self { messages: usize::MAX, bytes: 64 << 20, ordered: false }
+    }
+}
