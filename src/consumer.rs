@@ -7,14 +7,22 @@
 //! `otel`, the parent of this span is the span that published the message. This needs a layer of
 //! `tracing-opentelemetry` 0.34 in your subscriber. With another version, no trace context is passed on.
 
+mod announcer;
+mod call;
 mod control;
+mod drain;
 mod event;
+mod handle;
+mod in_flight;
 mod journal;
 mod on_result;
-mod order;
+mod recall;
 mod reporter;
 mod retry_policy;
-mod shutdown;
+mod scheduler;
+mod signal;
+mod status;
+mod supervisor;
 mod worker;
 
 use std::fmt;
@@ -22,35 +30,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-pub use control::{ConsumerHandle, PauseReason, Stats, Status};
 pub use event::{ConsumerEvent, Outcome};
+pub use handle::ConsumerHandle;
 pub use journal::Journal;
 pub use on_result::default_on_result;
 pub use retry_policy::RetryPolicy;
-pub use shutdown::{ShutdownReport, run, shutdown_signal};
+pub use signal::{run, shutdown_signal};
+pub use status::{PauseReason, ShutdownReport, Stats, Status, ThrottleReason};
 
+use self::call::{Caller, Decode, OnResult};
 use self::control::Control;
-use self::order::Order;
-use crate::clock::Clock;
+use self::reporter::OnEvent;
+use self::scheduler::{Order, Rules};
+use self::worker::KeyOf;
 use crate::codec::Codec;
-use crate::error::{BoxError, Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::handler::{CircuitBreaker, Handler, HandlerError};
 use crate::message::Message;
-use crate::source::{MessageSource, Settlement};
+use crate::source::{MessageSource, Prefetch, Settlement};
 
 /// The highest `max_concurrent`. Each needs a task.
 const MOST_WORKERS: usize = 65_536;
 
-type Decode<T> = Arc<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
-type OnResult<O> = Arc<dyn Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync>;
-type OnEvent = Box<dyn Fn(&ConsumerEvent) + Send + Sync>;
+/// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
+/// typically to 30 minutes, and count a longer one against the message.
+const LONGEST_UNLEASED_WAIT: Duration = Duration::from_secs(15 * 60);
 
 /// Runs a handler for each message of a source, and settles the message according to the result.
 ///
 /// By default, it handles one message at a time, retries failed messages after 1 s, 2 s and 4 s, and then dead-letters
-/// them. It pauses after 20 retryable failures in a row, see [`circuit_breaker`](Self::circuit_breaker). By itself, it ends only
-/// after a broker error that is not [transient](Error::is_transient).
+/// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::failures#outages), and slows down.
+/// By itself, it ends only after a broker error that is not [transient](Error::is_transient).
 ///
 /// A message can arrive more than once, for example after a crash. After 20 crashes or lost connections, it is
 /// dead-lettered with the cause `too_many_deliveries`. Some [brokers](crate::guide::brokers) have another limit.
@@ -84,13 +96,16 @@ pub struct QueueConsumer<H: Handler<T>, T> {
     decode: Decode<T>,
     on_result: OnResult<H::Output>,
     on_event: Vec<OnEvent>,
-    clock: Arc<dyn Clock>,
     max_concurrent: usize,
     retry_policy: RetryPolicy,
     drain_timeout: Duration,
     readiness: Option<watch::Receiver<bool>>,
     circuit_breaker: Option<CircuitBreaker>,
-    order: Option<Order>,
+    watches_outages: bool,
+    key_of: Option<KeyOf>,
+    retries_in_place: bool,
+    max_prefetch: usize,
+    max_prefetch_bytes: usize,
 }
 
 impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
@@ -110,20 +125,22 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 
     fn with_decoder(source: Arc<dyn MessageSource>, decode: Decode<T>, handler: H) -> Self {
-        let clock = source.clock();
         Self {
             source,
             handler,
             decode,
             on_result: Arc::new(|result, _| default_on_result(result)),
             on_event: Vec::new(),
-            clock,
             max_concurrent: 1,
             retry_policy: RetryPolicy::default(),
             drain_timeout: Duration::from_secs(10),
             readiness: None,
-            circuit_breaker: Some(CircuitBreaker::after_failures(20)),
-            order: None,
+            circuit_breaker: None,
+            watches_outages: true,
+            key_of: None,
+            retries_in_place: false,
+            max_prefetch: 2_000,
+            max_prefetch_bytes: Prefetch::default().bytes,
         }
     }
 
@@ -134,7 +151,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
-    /// retries the message.
+    /// retries the message. During an [outage](crate::guide::failures#outages), a retryable failure is postponed instead
+    /// of being retried or dead-lettered.
     ///
     /// ```
     /// # #[cfg(feature = "json")]
@@ -192,12 +210,13 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         self
     }
 
-    /// Sets the circuit breaker that pauses the consumer when too many messages fail. `None` removes it. Default: opens
-    /// after 20 failures in a row.
+    /// Replaces the default rule for [outages](crate::guide::failures#outages) with a circuit breaker, which stops all
+    /// calls while it is open. Bad messages can open it, too, and then hold up the others.
     ///
-    /// Without it, an outage of a database can dead-letter a whole queue.
+    /// With `None`, the consumer has neither, and an outage of a database can dead-letter a whole queue.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         self.circuit_breaker = breaker.into();
+        self.watches_outages = false;
         self
     }
 
@@ -214,15 +233,43 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// # }
     /// ```
     ///
-    /// Waiting messages count toward [`max_concurrent`](Self::max_concurrent), so a busy key can delay the others. A
-    /// message that returns to the queue can lose its [place](crate::guide::prefetch). To repeat failed calls without
-    /// returning the message, use [`WithPolicies::retry`](crate::handler::WithPolicies::retry). Several consumers of a
-    /// queue do not wait for each other.
+    /// A message that waits for its key occupies no worker. The consumer reads past it, up to
+    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#keys), unless you
+    /// add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other.
     pub fn ordered_by<K: Into<String>>(
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        self.order = Some(Order::new(move |message| key(message).map(Into::into)));
+        self.key_of = Some(Box::new(move |message| key(message).map(Into::into)));
+        self
+    }
+
+    /// Keeps the order of each key of [`ordered_by`](Self::ordered_by) through retries.
+    ///
+    /// A failed message waits for its retry in the process, without a worker. Later messages of its key wait until it is
+    /// acked or dead-lettered. The broker does not count these attempts, so they start again after a pause or a restart.
+    ///
+    /// On RabbitMQ, all attempts of a message must fit into the broker's `consumer_timeout`, 30 minutes by default.
+    pub fn retry_in_place(mut self) -> Self {
+        self.retries_in_place = true;
+        self
+    }
+
+    /// Limits the number of messages that the consumer holds beyond one for each worker. Default: 2,000.
+    ///
+    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key. With 0, the consumer
+    /// fetches only for free workers.
+    pub fn max_prefetch(mut self, messages: usize) -> Self {
+        self.max_prefetch = messages;
+        self
+    }
+
+    /// Stops [prefetching](crate::guide::prefetch#prefetch) while the consumer holds messages of this total size.
+    /// Default: 64 MiB.
+    ///
+    /// Larger messages are still handled.
+    pub fn max_prefetch_bytes(mut self, bytes: usize) -> Self {
+        self.max_prefetch_bytes = bytes;
         self
     }
 
@@ -230,19 +277,56 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// # Errors
     ///
-    /// `Invalid` if `max_concurrent` is 0 or over 65,536, or if the retry policy has a zero delay.
+    /// `Invalid` if `max_concurrent` is 0 or over 65,536, if the retry policy has a zero delay, or if `retry_in_place`
+    /// is set without `ordered_by`.
     pub fn start(self) -> Result<ConsumerHandle> {
+        let rules = self.rules()?;
+        self.source.set_prefetch(Prefetch {
+            messages: self.max_prefetch.saturating_add(self.max_concurrent),
+            bytes: self.max_prefetch_bytes,
+            ordered: rules.order != Order::None,
+        });
+        let breakers = self.circuit_breaker.iter().cloned().chain(self.handler.circuit_breakers()).collect();
+        let control = Control::new(self.source, rules, self.readiness, breakers);
+        let caller = Caller {
+            control: Arc::clone(&control),
+            handler: self.handler,
+            decode: self.decode,
+            circuit_breaker: self.circuit_breaker,
+            on_result: self.on_result,
+            retry_policy: self.retry_policy,
+            cancellation: CancellationToken::new(),
+            interrupt: CancellationToken::new(),
+        };
+        tokio::spawn(supervisor::run(caller, self.key_of, self.on_event, self.drain_timeout));
+        Ok(ConsumerHandle::new(control))
+    }
+
+    /// Checks the settings, and returns those of the scheduler.
+    fn rules(&self) -> Result<Rules> {
         if !(1..=MOST_WORKERS).contains(&self.max_concurrent) {
             let text = format!("`max_concurrent` is {}; use 1 to {MOST_WORKERS}", self.max_concurrent);
             return Err(invalid(text));
         }
-        self.retry_policy.validate()?;
-        let breakers = self.circuit_breaker.iter().cloned().chain(self.handler.circuit_breakers()).collect();
-        let control =
-            Control::new(Arc::clone(&self.source), Arc::clone(&self.clock), self.readiness.clone(), breakers);
-        let handle = ConsumerHandle::new(Arc::clone(&control));
-        tokio::spawn(shutdown::supervise(self, control));
-        Ok(handle)
+        if self.retry_policy.has_zero_delay() {
+            return Err(invalid("the retry policy has a zero delay; use at least 1 ms"));
+        }
+        let order = match (&self.key_of, self.retries_in_place) {
+            (None, false) => Order::None,
+            (None, true) => {
+                return Err(invalid("`retry_in_place` has no keys to keep in order; add `ordered_by`"));
+            }
+            (Some(_), false) => Order::ByKey,
+            (Some(_), true) => Order::ByKeyThroughRetries,
+        };
+        Ok(Rules {
+            concurrency: self.max_concurrent,
+            max_waiting: self.max_prefetch,
+            max_waiting_bytes: self.max_prefetch_bytes,
+            longest_wait: self.source.capabilities().lease.is_none().then_some(LONGEST_UNLEASED_WAIT),
+            order,
+            watches_outages: self.watches_outages,
+        })
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.

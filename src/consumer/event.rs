@@ -6,7 +6,8 @@ use crate::handler::HandlerError;
 use crate::message::Message;
 use crate::source::{Nack, Settlement};
 
-/// The result of one delivery. Consumers emit one event per delivery, after its settlement.
+/// The result of one delivery. Consumers emit one event per delivery, after its settlement, and one for each
+/// [retry in place](super::QueueConsumer::retry_in_place).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConsumerEvent {

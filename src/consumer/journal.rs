@@ -3,7 +3,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::ConsumerEvent;
+use super::event::ConsumerEvent;
 use crate::clock::until;
 use crate::error::Result;
 

@@ -1,8 +1,6 @@
 use std::time::Duration;
 
-use super::invalid;
 use crate::backoff::{Backoff, seed};
-use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Cause, Nack};
 
@@ -46,13 +44,8 @@ impl RetryPolicy {
         }
     }
 
-    pub(super) fn validate(&self) -> Result<()> {
-        match &self.0 {
-            Delays::List(delays) if delays.iter().any(Duration::is_zero) => {
-                Err(invalid("the retry policy has a zero delay; use at least 1 ms"))
-            }
-            _ => Ok(()),
-        }
+    pub(super) fn has_zero_delay(&self) -> bool {
+        matches!(&self.0, Delays::List(delays) if delays.iter().any(Duration::is_zero))
     }
 
     /// Sets the delay of a retry that has none, or turns it into a dead letter after the last attempt.

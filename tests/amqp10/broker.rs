@@ -11,6 +11,7 @@ broker_tests! {
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     a_retry_can_have_any_delay,
+    a_delayed_requeue_keeps_the_attempt,
     a_slow_consumer_leaves_messages_to_others,
     claims_and_broadcasts_are_unsupported,
     a_closed_broker_publishes_nothing,

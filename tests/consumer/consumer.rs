@@ -9,54 +9,14 @@ use tokio::sync::watch;
 use windlass::backoff::Backoff;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
-use windlass::consumer::{
-    ConsumerHandle, Journal, PauseReason, RetryPolicy, ShutdownReport, Status, default_on_result,
-};
-use windlass::handler::{CircuitBreaker, Handler, WithPolicies};
-use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
+use windlass::consumer::{PauseReason, RetryPolicy, Status, default_on_result};
+use windlass::handler::{CircuitBreaker, WithPolicies};
+use windlass::memory::{MemoryBroker, Operation};
 use windlass::source::{Health, Nack, Settlement};
 use windlass::{Context, Error, ErrorKind, HandlerError, Message, QueueConsumer};
 
-use crate::support::{bounded, drive, receive};
-
-const fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
-
-struct Bench {
-    clock: ControlledClock,
-    queue: MemoryQueue,
-    journal: Journal,
-}
-
-/// Creates a queue with the messages `m-0`, `m-1` and so on.
-fn bench(messages: usize) -> Bench {
-    let clock = ControlledClock::new();
-    let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
-    let bench = Bench { clock, queue, journal: Journal::new() };
-    bench.publish(0, messages);
-    bench
-}
-
-impl Bench {
-    fn publish(&self, first: usize, count: usize) {
-        (first..first + count)
-            .for_each(|number| self.queue.publish(Message::new("").with_id(format!("m-{number}"))));
-    }
-
-    fn consumer<H: Handler<Bytes>>(&self, handler: H) -> QueueConsumer<H, Bytes> {
-        QueueConsumer::with_codec(self.queue.source(), Raw, handler).on_event(self.journal.recorder())
-    }
-
-    async fn stop(&self, consumer: ConsumerHandle) -> ShutdownReport {
-        drive(&self.clock, async move { consumer.stop().await }).await
-    }
-
-    fn expect(&self, lines: &[&str]) {
-        let journal = self.journal.to_string();
-        assert_eq!(journal.lines().collect::<Vec<_>>(), lines);
-    }
-}
+use crate::bench::{Bench, bench, secs};
+use crate::support::{bounded, receive};
 
 async fn succeed(_: Bytes, _: Context) -> Result<(), HandlerError> {
     Ok(())
@@ -360,16 +320,7 @@ async fn a_message_that_fails_while_the_service_is_not_ready_keeps_its_attempt()
 }
 
 #[tokio::test]
-async fn a_consumer_pauses_after_20_failures_in_a_row() {
-    let bench = bench(30);
-    let consumer = bench.consumer(fail).start().unwrap();
-    bench.clock.until_idle().await;
-    let found = (bench.journal.events().len(), consumer.status());
-    assert_eq!(found, (20, Status::Paused(PauseReason::CircuitOpen)));
-}
-
-#[tokio::test]
-async fn an_outage_pauses_the_consumer_and_costs_few_attempts() {
+async fn a_circuit_breaker_stops_the_calls_during_an_outage() {
     let bench = bench(1_000);
     let down = Arc::new(Mutex::new(true));
     let is_down = Arc::clone(&down);
@@ -377,7 +328,8 @@ async fn an_outage_pauses_the_consumer_and_costs_few_attempts() {
         let down = *is_down.lock().unwrap();
         async move { if down { Err(HandlerError::failed("down")) } else { Ok(()) } }
     });
-    let consumer = consumer.max_concurrent(8).start().unwrap();
+    let consumer =
+        consumer.max_concurrent(8).circuit_breaker(CircuitBreaker::after_failures(20)).start().unwrap();
     bench.clock.advance(secs(600)).await;
     assert_eq!(consumer.status(), Status::Paused(PauseReason::CircuitOpen));
     let events = bench.journal.events().len();

@@ -3,12 +3,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod backoff;
+mod bench;
 mod circuit_breaker;
 mod consumer;
 mod errors;
 mod forward;
 #[cfg(feature = "json")]
 mod http;
+mod keys;
+mod outages;
+mod overtaking;
 mod payloads;
 mod policies;
 #[cfg(feature = "tower")]

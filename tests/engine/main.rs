@@ -3,9 +3,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod conformance;
+mod crashes;
 #[allow(clippy::disallowed_methods)] // some faults need real time
 mod faults;
 mod hooked;
+mod prefetch;
 mod rules;
 #[path = "../support/mod.rs"]
 mod support;

@@ -63,3 +63,24 @@ fn wrong_imports_are_found() {
     assert!(!is_allowed("source", "engine"));
     assert!(is_allowed("engine", "source"));
 }
+
+/// Returns the names that a file imports from its parent module, outside of its tests.
+fn siblings(file: &Path) -> Vec<String> {
+    let text = fs::read_to_string(file).unwrap();
+    let paths = text.lines().filter_map(|line| line.strip_prefix("use super::"));
+    paths.map(|path| path.split([':', ';']).next().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn the_parts_of_the_consumer_and_of_the_engine_import_in_no_circle() {
+    fn visit(file: &Path, path: &[&Path]) {
+        assert!(file.exists(), "{:?} imports from its parent", path.last());
+        assert!(!path.contains(&file), "a circle: {path:?}");
+        for sibling in siblings(file) {
+            visit(&file.with_file_name(sibling + ".rs"), &[path, &[file]].concat());
+        }
+    }
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let parts = ["consumer", "engine"].into_iter().flat_map(|folder| files(&src.join(folder)));
+    parts.filter(|file| !file.ends_with("tests.rs")).for_each(|file| visit(&file, &[]));
+}

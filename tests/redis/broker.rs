@@ -19,6 +19,8 @@ broker_tests! {
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     a_retry_can_have_any_delay,
+    a_delayed_requeue_keeps_the_attempt,
+    a_fetch_stops_at_the_limit_in_bytes,
     a_slow_consumer_leaves_messages_to_others,
     a_message_is_published_after_its_delay,
     claims_and_broadcasts_are_unsupported,

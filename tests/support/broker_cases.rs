@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw;
-use windlass::source::{Health, Nack};
+use windlass::source::{Health, Nack, Prefetch};
 use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer, Result};
 
 use super::wait::{receive, until, until_some};
@@ -183,4 +183,37 @@ pub(crate) async fn a_closed_broker_publishes_nothing(broker: &Broker) {
     broker.create_queue("closed").await.unwrap();
     broker.close().await.unwrap();
     assert_eq!(kind(broker.publish("closed", "{}").await), ErrorKind::Closed);
+}
+
+pub(crate) async fn a_delayed_requeue_keeps_the_attempt(broker: &Broker) {
+    let (queue, delay) = ("postponed", Duration::from_secs(1));
+    broker.create_queue(queue).await.unwrap();
+    broker.publish(queue, "{}").await.unwrap();
+    let (source, start, later) =
+        (broker.source(queue).await.unwrap(), SystemClock.now(), Nack::requeue_after(delay, "test"));
+    for (attempt, nack) in
+        [(1, later.clone()), (1, Nack::retry("test")), (2, later), (2, Nack::dead_letter("test"))]
+    {
+        let delivery = receive(&source).await;
+        assert_eq!(delivery.message.attempt(), attempt);
+        source.nack(delivery.receipt, nack).await.unwrap();
+    }
+    assert!(SystemClock.now() - start > delay);
+}
+
+/// Only for brokers that can limit the size of a fetch.
+pub(crate) async fn a_fetch_stops_at_the_limit_in_bytes(broker: &Broker) {
+    let queue = "large";
+    broker.create_queue(queue).await.unwrap();
+    for size in [1; 500].into_iter().chain([100_000; 100]) {
+        broker.publish(queue, vec![0; size]).await.unwrap();
+    }
+    let source = broker.source(queue).await.unwrap();
+    source.set_prefetch(Prefetch::default().with_bytes(500_000));
+    for _ in 0..500 {
+        drop(source.ack(receive(&source).await.receipt));
+    }
+    assert_eq!(receive(&source).await.message.body().len(), 100_000);
+    let ready = broker.stats(queue).await.unwrap().ready;
+    assert!(ready >= 78, "only {ready} large messages were left in the queue");
 }

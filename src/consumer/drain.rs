@@ -1,0 +1,81 @@
+//! Ends a consumer in steps, each with a time limit.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::control::Control;
+use super::scheduler::Order;
+use super::status::{ShutdownReport, Stats};
+use crate::clock::{after, within};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The time limit for each last step: cancelled handlers end, remaining ones are dropped, and results are reported.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The time limit for closing the source. The engine needs at most this long.
+const CLOSE_LIMIT: Duration = Duration::from_secs(7);
+
+/// The target of logs about the end of a consumer or a worker.
+pub(super) const LOG: &str = "windlass::consumer::shutdown";
+
+/// The tasks of a consumer, and the tokens that end its handlers.
+pub(super) struct Tasks {
+    pub(super) workers: JoinSet<Result<()>>,
+    pub(super) reporting: JoinSet<()>,
+    pub(super) recalling: JoinSet<()>,
+    pub(super) cancellation: CancellationToken,
+    pub(super) interrupt: CancellationToken,
+}
+
+/// Ends the tasks of a consumer that is stopping, closes its source, and sets its report.
+pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration, error: Option<Error>) {
+    let Control { clock, queue, rules, .. } = control;
+    let (began, before, in_flight) =
+        control.update(|state, now| (now, state.stats, state.scheduler.in_flight()));
+    // With retries in place, a running message may fail, and must then return ahead of the others of its key.
+    if rules.order != Order::ByKeyThroughRetries {
+        drop(control.recall());
+    }
+    end_workers(control, &mut tasks, timeout).await;
+    if rules.order != Order::None {
+        // Closing would return the messages, too, but not in order.
+        let left = after(began, timeout.saturating_add(GRACE * 2)).saturating_duration_since(clock.now());
+        within(&**clock, left, control.recall()).await;
+    }
+    let closed = within(&**clock, CLOSE_LIMIT, control.source.close()).await;
+    let closed = closed.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "close")));
+    let reported =
+        async { tokio::join!(join(&mut tasks.reporting), control.until(|view| !view.is_recalling)) };
+    within(&**clock, GRACE, reported).await;
+    tasks.reporting.abort_all();
+    tasks.recalling.abort_all();
+
+    let stats = control.read(|state| state.stats);
+    let settled = |stats: Stats| stats.acked + stats.retried + stats.dead_lettered;
+    let (finished, requeued) = (settled(stats) - settled(before), stats.requeued - before.requeued);
+    let (abandoned, took) = ((in_flight as u64).saturating_sub(finished + requeued), clock.now() - began);
+    tracing::info!(target: LOG, %queue, finished, requeued, abandoned, ?took, "the consumer has stopped");
+    let report = ShutdownReport { finished, requeued, abandoned, stats, took, error: error.or(closed.err()) };
+    control.update(|state, _| state.report = Some(report));
+}
+
+/// Waits for the handlers, then cancels them, and then drops them.
+async fn end_workers(Control { clock, queue, .. }: &Control, tasks: &mut Tasks, timeout: Duration) {
+    for (limit, next_step) in [(timeout, &tasks.cancellation), (GRACE, &tasks.interrupt)] {
+        if within(&**clock, limit, join(&mut tasks.workers)).await.is_some() {
+            return;
+        }
+        next_step.cancel();
+    }
+    if within(&**clock, GRACE, join(&mut tasks.workers)).await.is_none() {
+        let text = "a handler blocks its thread and cannot be stopped; use `spawn_blocking` in it";
+        tracing::error!(target: LOG, %queue, "{text}");
+        tasks.workers.abort_all();
+    }
+}
+
+async fn join<R: 'static>(tasks: &mut JoinSet<R>) {
+    while tasks.join_next().await.is_some() {}
+}

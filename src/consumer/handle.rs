@@ -1,0 +1,80 @@
+//! The user's control of a running consumer.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::control::Control;
+use super::scheduler::Mode;
+use super::status::{ShutdownReport, Stats, Status};
+use crate::source::Health;
+
+/// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
+#[derive(Clone)]
+#[must_use = "the consumer stops when its last handle is dropped"]
+pub struct ConsumerHandle(Arc<StopOnDrop>);
+
+struct StopOnDrop(Arc<Control>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.set_mode(Mode::Stopping);
+    }
+}
+
+impl ConsumerHandle {
+    pub(super) fn new(control: Arc<Control>) -> Self {
+        Self(Arc::new(StopOnDrop(control)))
+    }
+
+    /// Shuts the consumer down: returns prefetched messages, waits for handlers, settles, and closes the source.
+    ///
+    /// Takes at most 20 s by default, see [`drain_timeout`](super::QueueConsumer::drain_timeout). Dropping the future
+    /// does not stop the shutdown.
+    pub async fn stop(&self) -> ShutdownReport {
+        self.0.0.set_mode(Mode::Stopping);
+        self.wait().await
+    }
+
+    /// Waits until the consumer has ended. Cancel safe.
+    pub async fn wait(&self) -> ShutdownReport {
+        self.0.0.until(|view| view.status == Status::Stopped).await;
+        self.0.0.read(|state| state.report.clone()).unwrap_or_default()
+    }
+
+    /// Stops receiving messages, and returns waiting and prefetched ones to the queue. Running handlers continue.
+    pub async fn pause(&self) {
+        self.0.0.set_mode(Mode::Paused);
+        self.0.0.recall().await;
+    }
+
+    /// Receives messages again after a [`pause`](Self::pause).
+    pub fn resume(&self) {
+        self.0.0.set_mode(Mode::Running);
+    }
+
+    /// Returns the state of the consumer.
+    pub fn status(&self) -> Status {
+        self.0.0.view().status
+    }
+
+    /// Returns the number of messages that wait for their turn, or are being handled or settled.
+    pub fn in_flight(&self) -> usize {
+        self.0.0.read(|state| state.scheduler.in_flight())
+    }
+
+    /// Returns the numbers of messages since the start.
+    pub fn stats(&self) -> Stats {
+        self.0.0.read(|state| state.stats)
+    }
+
+    /// Returns the health of the source. Failing handlers do not change it, but the [`status`](Self::status).
+    pub fn health(&self) -> Health {
+        self.0.0.source.health()
+    }
+}
+
+impl fmt::Debug for ConsumerHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsumerHandle").field("status", &self.status()).finish_non_exhaustive()
+    }
+}

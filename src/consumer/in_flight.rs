@@ -1,0 +1,163 @@
+//! A received message, which keeps its lease whether it waits or runs.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending, ready};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::event::Outcome;
+use crate::clock::after;
+use crate::error::{Chain, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{Delivery, MessageSource, Nack, Receipt, Settlement};
+
+/// The result of a settlement that has started.
+pub(super) type Settled = BoxFuture<'static, Result<()>>;
+
+/// A message and its receipt. If it is dropped with the receipt, the message is requeued.
+pub(super) struct InFlight {
+    pub(super) message: Message,
+    /// The time at which the message was received, or its retry in place was due.
+    pub(super) since: Instant,
+    /// The number of times that it was requeued in place.
+    pub(super) requeues: u32,
+    /// The outcome to report if the message is recalled.
+    pub(super) unreported: Option<Box<Outcome>>,
+    lease: Arc<Lease>,
+    /// Only a message that has waited has a task. The worker renews the leases of the others, which costs less.
+    renewing: Option<AbortOnDropHandle<()>>,
+}
+
+struct Lease {
+    source: Arc<dyn MessageSource>,
+    term: Mutex<Term>,
+}
+
+struct Term {
+    /// `None` after the settlement.
+    receipt: Option<Receipt>,
+    renewal: Renewal,
+    /// The token of the handler that runs.
+    handler: Option<CancellationToken>,
+}
+
+#[derive(Clone, Copy)]
+enum Renewal {
+    /// The delivery lasts as long as its connection.
+    Unneeded,
+    Due(Instant),
+    Lost,
+}
+
+impl InFlight {
+    pub(super) fn new(delivery: Delivery, source: Arc<dyn MessageSource>, now: Instant) -> Self {
+        let Delivery { message, receipt } = delivery;
+        let renewal = source
+            .capabilities()
+            .lease
+            .map_or(Renewal::Unneeded, |lease| Renewal::Due(after(now, lease / 3)));
+        let term = Mutex::new(Term { receipt: Some(receipt), renewal, handler: None });
+        let lease = Arc::new(Lease { source, term });
+        Self { message, since: now, requeues: 0, unreported: None, lease, renewing: None }
+    }
+
+    /// Prepares the message for a wait: from now on, a task renews its lease.
+    pub(super) fn park(&mut self) {
+        if self.renewing.is_none() && matches!(self.lease.lock().renewal, Renewal::Due(_)) {
+            let lease = Arc::clone(&self.lease);
+            self.renewing = Some(AbortOnDropHandle::new(tokio::spawn(async move { lease.renew().await })));
+        }
+    }
+
+    /// Keeps the lease while a handler runs. Cancels its token if the lease is lost. Never returns.
+    pub(super) async fn keep_lease<R>(&self, handler: &CancellationToken) -> R {
+        {
+            let mut term = self.lease.lock();
+            match term.renewal {
+                Renewal::Unneeded => {}
+                Renewal::Due(_) => term.handler = Some(handler.clone()),
+                Renewal::Lost => handler.cancel(),
+            }
+        }
+        if self.renewing.is_none() {
+            self.lease.renew().await;
+        }
+        pending().await
+    }
+
+    /// Returns the cause if the broker has taken the message back while it waited.
+    pub(super) fn loss(&self, now: Instant) -> Option<&'static str> {
+        let cause = match self.lease.lock().renewal {
+            Renewal::Unneeded => "connection_lost",
+            Renewal::Due(due) if now < due => return None,
+            Renewal::Due(_) => "lease_lost",
+            Renewal::Lost => return Some("lease_lost"),
+        };
+        let error = self.lease.extend()?.now_or_never()?.err()?;
+        (error.kind() == ErrorKind::Stale).then_some(cause)
+    }
+
+    /// Begins the next attempt within the same delivery.
+    pub(super) fn count_retry(&mut self) {
+        self.message = self.message.clone().with_attempt(self.message.attempt().saturating_add(1));
+        self.lease.lock().receipt.iter_mut().for_each(Receipt::count_retry);
+    }
+
+    /// Passes the duty to settle the message to the caller.
+    pub(super) fn take_receipt(&self) -> Option<Receipt> {
+        self.lease.lock().receipt.take()
+    }
+
+    pub(super) fn settle(self, settlement: &Settlement) -> Settled {
+        match (self.take_receipt(), settlement) {
+            (None, _) => Box::pin(ready(Ok(()))),
+            (Some(receipt), Settlement::Ack) => self.lease.source.ack(receipt),
+            (Some(receipt), Settlement::Nack(nack)) => self.lease.source.nack(receipt, nack.clone()),
+        }
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        if let Some(receipt) = self.take_receipt() {
+            drop(self.lease.source.nack(receipt, Nack::requeue_now("worker_dropped")));
+        }
+    }
+}
+
+impl Lease {
+    /// Renews the lease three times as often as necessary, until it is lost or the message is settled. Cancel safe.
+    async fn renew(&self) {
+        let Some(length) = self.source.capabilities().lease else { return };
+        let clock = self.source.clock();
+        loop {
+            let Renewal::Due(due) = self.lock().renewal else { return };
+            clock.sleep_until(due).await;
+            let (started, Some(extended)) = (clock.now(), self.extend()) else { return };
+            let Err(error) = extended.await else {
+                self.lock().renewal = Renewal::Due(after(started, length / 3));
+                continue;
+            };
+            let queue = self.source.queue_name();
+            tracing::warn!(target: "windlass::consumer::worker", %queue, error = %Chain(&error), "could not renew a lease");
+            let mut term = self.lock();
+            if error.kind() == ErrorKind::Stale {
+                term.renewal = Renewal::Lost;
+                term.handler.iter().for_each(CancellationToken::cancel);
+            } else {
+                term.renewal = Renewal::Due(after(clock.now(), length / 30));
+            }
+        }
+    }
+
+    fn extend(&self) -> Option<Settled> {
+        self.lock().receipt.as_ref().map(|receipt| self.source.extend(receipt))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Term> {
+        self.term.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,350 @@
+//! Decides which message may start now. Does no I/O, and takes the time as an argument.
+//!
+//! ```text
+//!            arrive            next            finish             leave
+//! receiving -------> waiting -------> running -------> settling ------->
+//!                     |   ^                               |
+//!              recall v   +------------- rest ------------+
+//! ```
+
+mod backlog;
+mod gate;
+mod outage;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+pub(super) use backlog::{Profile, Ticket};
+pub(super) use gate::{Mode, Verdict};
+pub(super) use outage::Comeback;
+
+use self::backlog::Backlog;
+use self::gate::{Admission, Gate};
+use self::outage::Outage;
+use super::status::{PauseReason, Status, ThrottleReason};
+use crate::clock::after;
+
+/// The time limits for the other messages to end before a suspect starts, and for its time alone. Handlers may hang.
+const CLEARING_LIMIT: Duration = Duration::from_secs(30);
+const ALONE_LIMIT: Duration = Duration::from_secs(60);
+
+/// The time between two checks whether waiting messages must return to the queue.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+pub(super) struct Rules {
+    pub(super) concurrency: usize,
+    /// The limits for messages that wait, beyond one for each free worker.
+    pub(super) max_waiting: usize,
+    pub(super) max_waiting_bytes: usize,
+    /// The time after which messages that wait for their key return to the queue.
+    pub(super) longest_wait: Option<Duration>,
+    pub(super) order: Order,
+    pub(super) watches_outages: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Order {
+    None,
+    ByKey,
+    ByKeyThroughRetries,
+}
+
+/// The next step of a free worker.
+pub(super) enum Step<T> {
+    Start(Ticket, T),
+    /// Receive a message, and then call [`Scheduler::end_receive`].
+    Receive,
+    Wait,
+    Stop,
+}
+
+/// The waiting messages that return to the queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Unpinned,
+    All,
+}
+
+/// The return of waiting and prefetched messages. Nothing starts meanwhile, or it could overtake them.
+#[derive(Clone, Copy, PartialEq)]
+enum Recall {
+    Idle,
+    Wanted(Scope),
+    Running { messages: usize, next: Option<Scope> },
+}
+
+/// The steps for a message that may be killing the process. A crash counts against each message that the process holds,
+/// and duplicates one whose settlement is half done. So the suspect runs between two recalls.
+#[derive(Clone, Copy, PartialEq)]
+enum Isolation {
+    None,
+    Clearing { until: Instant },
+    Cleared,
+    Alone { number: u64, until: Instant },
+}
+
+#[derive(Clone, Copy)]
+struct Review {
+    at: Instant,
+    was_blocked: bool,
+}
+
+/// The messages of a consumer, each as a `T`.
+///
+/// At most `concurrency` messages run, and at most one of each key runs or settles. A message is received only while a
+/// worker is free and no waiting message may start. Call [`advance`](Self::advance) after each change, and at the
+/// [`deadline`](Self::deadline).
+pub(super) struct Scheduler<T> {
+    rules: Rules,
+    gate: Gate,
+    backlog: Backlog<T>,
+    recall: Recall,
+    isolation: Isolation,
+    review: Option<Review>,
+    receiving: usize,
+    running: usize,
+    settling: usize,
+}
+
+/// Answers questions.
+impl<T> Scheduler<T> {
+    /// Returns the messages that may start now. All decisions to start or to receive follow from this.
+    fn admission(&self, now: Instant) -> Admission {
+        match (self.recall, self.isolation) {
+            (Recall::Idle, Isolation::None | Isolation::Cleared) if self.running < self.rules.concurrency => {
+                self.gate.admission(now)
+            }
+            _ => Admission::None,
+        }
+    }
+
+    pub(super) fn may_start(&self, now: Instant) -> bool {
+        self.backlog.peek().is_some() && self.admission(now) != Admission::None
+    }
+
+    /// Returns true if a message with this profile would start without waiting.
+    pub(super) fn would_start(&self, profile: &Profile, now: Instant) -> bool {
+        !profile.is_suspect && self.backlog.would_lead(profile) && self.admission(now) != Admission::None
+    }
+
+    /// Returns the number of workers that may wait for a message.
+    pub(super) fn max_receiving(&self, now: Instant) -> usize {
+        let free = self.rules.concurrency - self.running;
+        let room = self.rules.max_waiting.saturating_add(free).saturating_sub(self.backlog.len());
+        match self.admission(now) {
+            _ if self.backlog.bytes() > self.rules.max_waiting_bytes => 0,
+            Admission::All => room.min(free),
+            Admission::One => room.min(1),
+            Admission::None => 0,
+        }
+    }
+
+    pub(super) fn receiving(&self) -> usize {
+        self.receiving
+    }
+
+    /// Returns the number of messages that are received and not settled.
+    pub(super) fn in_flight(&self) -> usize {
+        let recalled = if let Recall::Running { messages, .. } = self.recall { messages } else { 0 };
+        self.backlog.len() + self.running + self.settling + recalled
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.gate.mode() == Mode::Stopping
+    }
+
+    pub(super) fn is_recalling(&self) -> bool {
+        self.recall != Recall::Idle
+    }
+
+    pub(super) fn may_recall(&self) -> bool {
+        matches!(self.recall, Recall::Wanted(_)) && self.receiving == 0
+    }
+
+    pub(super) fn status(&self, now: Instant) -> Status {
+        match self.gate.status(now) {
+            Status::Running if self.isolation != Isolation::None => {
+                Status::Throttled(ThrottleReason::SuspectMessage)
+            }
+            status => status,
+        }
+    }
+
+    /// Returns the next time at which an answer can change by itself.
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let isolation = match self.isolation {
+            Isolation::Clearing { until } | Isolation::Alone { until, .. } => Some(until),
+            Isolation::None | Isolation::Cleared => None,
+        };
+        let review = self.review.map(|review| review.at);
+        [self.gate.deadline(now), self.backlog.next_due(), isolation, review].into_iter().flatten().min()
+    }
+}
+
+/// Moves messages from state to state.
+impl<T> Scheduler<T> {
+    pub(super) fn new(rules: Rules) -> Self {
+        let outage =
+            if rules.watches_outages { Outage::Unsuspected { failures: 0 } } else { Outage::Unwatched };
+        Self {
+            rules,
+            gate: Gate::new(outage),
+            backlog: Backlog::new(),
+            recall: Recall::Idle,
+            isolation: Isolation::None,
+            review: None,
+            receiving: 0,
+            running: 0,
+            settling: 0,
+        }
+    }
+
+    pub(super) fn set_mode(&mut self, mode: Mode) {
+        self.gate.set_mode(mode);
+    }
+
+    /// Records the readiness, and the time of the next call that circuit breakers allow if one is not closed.
+    pub(super) fn observe(&mut self, is_ready: bool, circuit: Option<Instant>) {
+        self.gate.observe(is_ready, circuit);
+    }
+
+    pub(super) fn next(&mut self, now: Instant) -> Step<T> {
+        self.isolate(now);
+        if self.may_start(now)
+            && let Some((ticket, item)) = self.backlog.pop()
+        {
+            self.running += 1;
+            self.gate.start(ticket.number, now);
+            if self.isolation == Isolation::Cleared {
+                self.isolation = Isolation::Alone { number: ticket.number, until: after(now, ALONE_LIMIT) };
+            }
+            Step::Start(ticket, item)
+        } else if self.receiving < self.max_receiving(now) {
+            self.receiving += 1;
+            Step::Receive
+        } else if self.is_stopping() {
+            Step::Stop
+        } else {
+            Step::Wait
+        }
+    }
+
+    pub(super) fn end_receive(&mut self) {
+        self.receiving -= 1;
+    }
+
+    pub(super) fn arrive(&mut self, profile: Profile, item: T, now: Instant) {
+        self.backlog.push(profile, item, now);
+    }
+
+    /// Frees the worker of a message. Returns a delay if the message is postponed because of an outage.
+    pub(super) fn finish(&mut self, ticket: &Ticket, verdict: Verdict, now: Instant) -> Option<Duration> {
+        self.running -= 1;
+        self.settling += 1;
+        self.gate.finish(ticket.number, verdict, now)
+    }
+
+    /// Frees the key of a message whose settlement has ended.
+    pub(super) fn leave(&mut self, ticket: Ticket) {
+        self.end_turn(&ticket);
+        self.backlog.pass_key(&ticket);
+    }
+
+    /// Keeps a finished message for a retry in place.
+    pub(super) fn rest(&mut self, ticket: Ticket, item: T, until: Instant) {
+        self.end_turn(&ticket);
+        self.backlog.rest(ticket, item, until);
+    }
+
+    fn end_turn(&mut self, ticket: &Ticket) {
+        self.settling -= 1;
+        // Another message may run alone by now.
+        if matches!(self.isolation, Isolation::Alone { number, .. } if number == ticket.number) {
+            self.isolation = Isolation::None;
+            self.want_recall(Scope::Unpinned);
+        }
+    }
+
+    /// Takes the steps that follow from the time, and from the last change.
+    pub(super) fn advance(&mut self, now: Instant) {
+        self.backlog.wake_due(now);
+        self.isolate(now);
+        self.review(now);
+    }
+
+    fn isolate(&mut self, now: Instant) {
+        let is_needed = self.backlog.peek().is_some_and(|ticket| ticket.profile.is_suspect);
+        self.isolation = match self.isolation {
+            Isolation::Alone { until, .. } if now < until => return,
+            _ if !is_needed => Isolation::None,
+            Isolation::None | Isolation::Alone { .. } => {
+                Isolation::Clearing { until: after(now, CLEARING_LIMIT) }
+            }
+            step => step,
+        };
+        if let Isolation::Clearing { until } = self.isolation
+            && (self.running + self.settling == 0 || until <= now)
+        {
+            self.backlog.pin_next();
+            self.want_recall(Scope::Unpinned);
+            self.isolation = Isolation::Cleared;
+        }
+    }
+}
+
+/// Returns messages to the queue.
+impl<T> Scheduler<T> {
+    pub(super) fn recall_all(&mut self) {
+        self.want_recall(Scope::All);
+    }
+
+    fn want_recall(&mut self, scope: Scope) {
+        match &mut self.recall {
+            Recall::Idle => self.recall = Recall::Wanted(scope),
+            Recall::Wanted(wanted) => *wanted = scope.max(*wanted),
+            Recall::Running { next, .. } => *next = Some(scope).max(*next),
+        }
+    }
+
+    /// Returns the messages to requeue, if a recall can begin. Then the caller releases the source.
+    pub(super) fn begin_recall(&mut self) -> Option<Vec<T>> {
+        self.may_recall().then(|| {
+            let keeps_pinned = self.recall == Recall::Wanted(Scope::Unpinned);
+            let messages = self.backlog.drain(|ticket| keeps_pinned && ticket.is_pinned);
+            self.recall = Recall::Running { messages: messages.len(), next: None };
+            messages
+        })
+    }
+
+    pub(super) fn end_recall(&mut self) {
+        if let Recall::Running { next, .. } = self.recall {
+            self.recall = next.map_or(Recall::Idle, Recall::Wanted);
+        }
+    }
+
+    /// Recalls messages that wait for too long, or that another consumer could handle while this one is blocked.
+    fn review(&mut self, now: Instant) {
+        let is_blocked = self.rules.order != Order::ByKeyThroughRetries
+            && matches!(
+                self.gate.status(now),
+                Status::Paused(PauseReason::NotReady | PauseReason::CircuitOpen)
+            );
+        if let Some(review) = self.review.take_if(|review| review.at <= now)
+            && !self.is_recalling()
+        {
+            let oldest = self.backlog.oldest_in_line().zip(self.rules.longest_wait);
+            if review.was_blocked && is_blocked {
+                self.want_recall(Scope::All);
+            } else if oldest.is_some_and(|(since, limit)| after(since, limit) <= now) {
+                self.want_recall(Scope::Unpinned);
+            }
+        }
+        // An ordered source does not return its prefetched messages by itself.
+        if self.review.is_none() && (self.backlog.len() > 0 || is_blocked && self.rules.order != Order::None)
+        {
+            self.review = Some(Review { at: after(now, REVIEW_INTERVAL), was_blocked: is_blocked });
+        }
+    }
+}

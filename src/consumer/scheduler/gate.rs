@@ -1,0 +1,180 @@
+//! Decides whether messages may start, from the wishes of the user and the state of the service behind the handler.
+
+use std::time::{Duration, Instant};
+
+use super::outage::{Comeback, Outage};
+use crate::clock::after;
+use crate::consumer::status::{PauseReason, Status, ThrottleReason};
+
+/// The longest time that other messages wait for a trial, in case its handler hangs.
+const TRIAL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The wish of the user.
+#[derive(Clone, Copy, PartialEq)]
+pub(in crate::consumer) enum Mode {
+    Running,
+    Paused,
+    Stopping,
+}
+
+/// The meaning of a handler's result for the service behind it.
+#[derive(Clone, Copy)]
+pub(in crate::consumer) enum Verdict {
+    Success,
+    /// A failure that an outage can cause, and that would cost the message an attempt.
+    Failure(Comeback),
+    Inconclusive,
+    /// The message did not reach the service.
+    Skipped,
+}
+
+/// The messages that may start now.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Admission {
+    All,
+    /// The gate closes again behind the next message.
+    One,
+    None,
+}
+
+#[derive(PartialEq)]
+enum Readiness {
+    NotReady,
+    /// The service is ready again, and no message has succeeded since.
+    Unproven,
+    Proven,
+}
+
+/// The one message that runs while the service is unproven, or a circuit is not closed.
+struct Trial {
+    number: u64,
+    until: Instant,
+}
+
+/// The conditions that hold for all messages alike. Once the mode is `Stopping`, it stays so.
+pub(super) struct Gate {
+    mode: Mode,
+    readiness: Readiness,
+    /// The time of the next call that all circuit breakers allow. `None` if they are closed.
+    circuit: Option<Instant>,
+    trial: Option<Trial>,
+    outage: Outage,
+}
+
+impl Gate {
+    pub(super) fn new(outage: Outage) -> Self {
+        Self { mode: Mode::Running, readiness: Readiness::Proven, circuit: None, trial: None, outage }
+    }
+
+    pub(super) fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    pub(super) fn set_mode(&mut self, mode: Mode) {
+        if self.mode != Mode::Stopping {
+            self.mode = mode;
+        }
+    }
+
+    pub(super) fn observe(&mut self, is_ready: bool, circuit: Option<Instant>) {
+        self.circuit = circuit;
+        if !is_ready {
+            self.readiness = Readiness::NotReady;
+        } else if self.readiness == Readiness::NotReady {
+            self.readiness = Readiness::Unproven;
+        }
+    }
+
+    fn needs_trial(&self) -> bool {
+        self.readiness != Readiness::Proven || self.circuit.is_some()
+    }
+
+    /// Returns the next time at which a reason to keep the gate closed ends by itself.
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let trial = self.trial.as_ref().filter(|_| self.needs_trial()).map(|trial| trial.until);
+        [self.circuit, trial, self.outage.next_start()]
+            .into_iter()
+            .flatten()
+            .filter(|until| *until > now)
+            .min()
+    }
+
+    pub(super) fn admission(&self, now: Instant) -> Admission {
+        if self.mode != Mode::Running || self.readiness == Readiness::NotReady {
+            Admission::None
+        } else if !self.needs_trial() && self.outage.next_start().is_none() {
+            Admission::All
+        } else if self.deadline(now).is_none() {
+            Admission::One
+        } else {
+            Admission::None
+        }
+    }
+
+    pub(super) fn status(&self, now: Instant) -> Status {
+        match self.mode {
+            Mode::Stopping => Status::Stopping,
+            Mode::Paused => Status::Paused(PauseReason::Requested),
+            _ if self.readiness == Readiness::NotReady => Status::Paused(PauseReason::NotReady),
+            _ if self.circuit.is_some_and(|until| until > now) => Status::Paused(PauseReason::CircuitOpen),
+            _ if self.outage.next_start().is_some() => Status::Throttled(ThrottleReason::SuspectedOutage),
+            Mode::Running => Status::Running,
+        }
+    }
+
+    pub(super) fn start(&mut self, number: u64, now: Instant) {
+        self.trial = self.needs_trial().then(|| Trial { number, until: after(now, TRIAL_LIMIT) });
+        self.outage.start(now);
+    }
+
+    /// Records a result. Returns a delay if the message is postponed.
+    pub(super) fn finish(&mut self, number: u64, verdict: Verdict, now: Instant) -> Option<Duration> {
+        // Another message may be the trial by now.
+        self.trial.take_if(|trial| trial.number == number);
+        match verdict {
+            Verdict::Success => {
+                self.outage.succeed();
+                if self.readiness == Readiness::Unproven {
+                    self.readiness = Readiness::Proven;
+                }
+            }
+            Verdict::Failure(comeback) => return self.outage.fail(comeback, now),
+            Verdict::Inconclusive => {}
+            Verdict::Skipped => self.outage.skip(now),
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Admission, Gate, Mode, Outage, TRIAL_LIMIT, Verdict};
+    use crate::clock::{Clock, SystemClock};
+
+    #[test]
+    fn a_service_that_is_ready_again_gets_one_message_at_a_time_until_one_succeeds() {
+        let (mut gate, now) = (Gate::new(Outage::Unwatched), SystemClock.now());
+        gate.observe(false, None);
+        assert_eq!(gate.admission(now), Admission::None);
+        gate.observe(true, None);
+        for (number, verdict) in [(0, Verdict::Inconclusive), (1, Verdict::Success)] {
+            assert_eq!(gate.admission(now), Admission::One);
+            gate.start(number, now);
+            gate.finish(7, Verdict::Inconclusive, now);
+            assert_eq!((gate.admission(now), gate.deadline(now)), (Admission::None, Some(now + TRIAL_LIMIT)));
+            gate.finish(number, verdict, now);
+        }
+        assert_eq!(gate.admission(now), Admission::All);
+    }
+
+    #[test]
+    fn an_open_circuit_closes_the_gate_for_a_while_and_a_stop_for_good() {
+        let (mut gate, now) = (Gate::new(Outage::Unwatched), SystemClock.now());
+        let later = now + TRIAL_LIMIT;
+        gate.observe(true, Some(later));
+        assert_eq!((gate.admission(now), gate.admission(later)), (Admission::None, Admission::One));
+        gate.set_mode(Mode::Stopping);
+        gate.set_mode(Mode::Running);
+        assert_eq!(gate.admission(later), Admission::None);
+    }
+}

@@ -1,0 +1,163 @@
+//! Notices outages of the service behind a handler, without stopping for bad messages.
+//!
+//! A run of failures can be either, and only trying other messages can tell which. So the consumer goes on slowly, and
+//! postpones failed messages instead of using up their attempts.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::clock::after;
+
+/// The number of failures in a row that begins a suspicion.
+const FAILURES: u32 = 20;
+
+/// The time between two starts during a suspicion: 50 messages a second.
+const SPACING: Duration = Duration::from_millis(20);
+
+/// One failure in this time counts as an attempt, so that bad messages on a quiet queue end as dead letters.
+const COUNT_EVERY: Duration = Duration::from_secs(30);
+
+/// The delays in seconds. They are few, because RabbitMQ needs a queue for each.
+const DELAYS: [u64; 6] = [1, 2, 4, 8, 16, 32];
+const LONGEST_DELAY: Duration = Duration::from_secs(60);
+
+/// The limit for a delay that is stretched to let unread messages through.
+const LONGEST_STRETCH: Duration = Duration::from_secs(3_600);
+
+/// The place of a postponed message when its delay is over.
+#[derive(Clone, Copy)]
+pub(in crate::consumer) enum Comeback {
+    EndOfQueue,
+    FrontOfQueue,
+    /// The message waits in the scheduler, and holds up its key.
+    InPlace,
+}
+
+pub(super) enum Outage {
+    /// The user has replaced this rule.
+    Unwatched,
+    Unsuspected {
+        failures: u32,
+    },
+    Suspected(Suspicion),
+}
+
+pub(super) struct Suspicion {
+    since: Instant,
+    next_start: Instant,
+    next_counted: Instant,
+    /// The times at which postponed messages come back.
+    postponed: VecDeque<Instant>,
+}
+
+impl Outage {
+    /// Returns the earliest time of the next start, if an outage is suspected.
+    pub(super) fn next_start(&self) -> Option<Instant> {
+        if let Self::Suspected(suspicion) = self { Some(suspicion.next_start) } else { None }
+    }
+
+    pub(super) fn start(&mut self, now: Instant) {
+        if let Self::Suspected(suspicion) = self {
+            suspicion.next_start = after(now, SPACING);
+        }
+    }
+
+    /// Lets the next message start at once, because the last one did not reach the service.
+    pub(super) fn skip(&mut self, now: Instant) {
+        if let Self::Suspected(suspicion) = self {
+            suspicion.next_start = now;
+        }
+    }
+
+    pub(super) fn succeed(&mut self) {
+        if !matches!(self, Self::Unwatched) {
+            *self = Self::Unsuspected { failures: 0 };
+        }
+    }
+
+    /// Records a failure. Returns a delay if the message is postponed, and keeps its attempt.
+    pub(super) fn fail(&mut self, comeback: Comeback, now: Instant) -> Option<Duration> {
+        match self {
+            Self::Unwatched => {}
+            Self::Unsuspected { failures } if *failures + 1 < FAILURES => *failures += 1,
+            Self::Unsuspected { .. } => {
+                *self = Self::Suspected(Suspicion {
+                    since: now,
+                    next_start: after(now, SPACING),
+                    next_counted: after(now, COUNT_EVERY),
+                    postponed: VecDeque::new(),
+                });
+            }
+            // Catches up by one failure, because postponed messages come back in groups.
+            Self::Suspected(Suspicion { next_counted, .. }) if *next_counted <= now => {
+                *next_counted = after(*next_counted, COUNT_EVERY).max(now);
+            }
+            Self::Suspected(suspicion) => return Some(suspicion.postpone(comeback, now)),
+        }
+        None
+    }
+}
+
+impl Suspicion {
+    fn postpone(&mut self, comeback: Comeback, now: Instant) -> Duration {
+        while self.postponed.front().is_some_and(|due| *due <= now) {
+            self.postponed.pop_front();
+        }
+        let elapsed = now.saturating_duration_since(self.since);
+        let mut delays = DELAYS.into_iter().map(Duration::from_secs);
+        let grown = delays.find(|delay| *delay >= elapsed).unwrap_or(LONGEST_DELAY);
+        // Messages that come back ahead of unread ones would take every start, unless they wait for longer than this.
+        let round = SPACING.saturating_mul(u32::try_from(self.postponed.len()).unwrap_or(u32::MAX));
+        let delay = match comeback {
+            Comeback::EndOfQueue => grown,
+            Comeback::FrontOfQueue => (round * 5 / 4).clamp(grown, LONGEST_STRETCH),
+            // It does not grow with the outage, because no other message may be able to show its end.
+            Comeback::InPlace => (round * 2).clamp(Duration::from_secs(1), LONGEST_STRETCH),
+        };
+        self.postponed.push_back(after(now, delay));
+        delay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::{Comeback, Outage};
+    use crate::clock::{Clock, SystemClock};
+
+    fn suspected(now: Instant) -> Outage {
+        let mut outage = Outage::Unsuspected { failures: 0 };
+        for _ in 0..20 {
+            assert_eq!((outage.next_start(), outage.fail(Comeback::EndOfQueue, now)), (None, None));
+        }
+        outage
+    }
+
+    #[test]
+    fn delays_grow_with_the_outage_and_one_failure_in_30_s_counts() {
+        let start = SystemClock.now();
+        let mut outage = suspected(start);
+        let delays = [0, 2, 3, 29, 30, 31, 59, 900, 900, 900].map(|seconds| {
+            outage
+                .fail(Comeback::EndOfQueue, start + Duration::from_secs(seconds))
+                .unwrap_or_default()
+                .as_secs()
+        });
+        assert_eq!(delays, [1, 2, 4, 32, 0, 32, 60, 0, 0, 60]);
+        outage.succeed();
+        assert_eq!(outage.next_start(), None);
+    }
+
+    #[test]
+    fn many_messages_that_come_back_first_wait_longer() {
+        let now = SystemClock.now();
+        for (comeback, seconds) in
+            [(Comeback::EndOfQueue, 1), (Comeback::FrontOfQueue, 100), (Comeback::InPlace, 160)]
+        {
+            let mut outage = suspected(now);
+            let longest = (0..=4_000).filter_map(|_| outage.fail(comeback, now)).max();
+            assert_eq!(longest, Some(Duration::from_secs(seconds)));
+        }
+    }
+}

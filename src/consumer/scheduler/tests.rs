@@ -1,0 +1,156 @@
+//! Tests of the scheduler. A message is a name such as `a1`, whose letter is its key. `!` marks a suspect.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::{Mode, Order, Profile, Rules, Scheduler, Step, Ticket, Verdict};
+use crate::clock::{Clock, SystemClock};
+
+const RULES: Rules = Rules {
+    concurrency: 2,
+    max_waiting: 100,
+    max_waiting_bytes: 1_000,
+    longest_wait: None,
+    order: Order::ByKey,
+    watches_outages: true,
+};
+
+struct Run {
+    scheduler: Scheduler<&'static str>,
+    queue: VecDeque<&'static str>,
+    started: HashMap<&'static str, Ticket>,
+    now: Instant,
+}
+
+impl Run {
+    fn new(rules: Rules, queue: &'static str) -> Self {
+        let (queue, started) = (queue.split(' ').collect(), HashMap::new());
+        Self { scheduler: Scheduler::new(rules), queue, started, now: SystemClock.now() }
+    }
+
+    /// Takes all steps that the scheduler allows. Returns the messages that start.
+    fn work(&mut self) -> String {
+        let mut started = Vec::new();
+        loop {
+            self.scheduler.advance(self.now);
+            match self.scheduler.next(self.now) {
+                Step::Start(ticket, name) => {
+                    self.started.insert(name, ticket);
+                    started.push(name);
+                }
+                Step::Receive => {
+                    self.scheduler.end_receive();
+                    let Some(name) = self.queue.pop_front() else { break };
+                    let profile =
+                        Profile { key: Some(name[..1].into()), size: 10, is_suspect: name.ends_with('!') };
+                    self.scheduler.arrive(profile, name, self.now);
+                }
+                Step::Wait | Step::Stop => break,
+            }
+        }
+        started.join(" ")
+    }
+
+    fn finish(&mut self, name: &str) -> Ticket {
+        let ticket = self.started.remove(name).unwrap();
+        self.scheduler.finish(&ticket, Verdict::Success, self.now);
+        ticket
+    }
+
+    fn settle(&mut self, name: &str) -> String {
+        let ticket = self.finish(name);
+        self.scheduler.leave(ticket);
+        self.work()
+    }
+
+    fn wait(&mut self, seconds: u64) -> String {
+        self.now += Duration::from_secs(seconds);
+        self.work()
+    }
+
+    fn recall(&mut self) -> String {
+        let messages = self.scheduler.begin_recall().expect("a recall is due");
+        assert_eq!(self.work(), "", "a message started during the recall");
+        self.scheduler.end_recall();
+        messages.join(" ")
+    }
+}
+
+#[test]
+fn messages_are_received_only_for_free_workers() {
+    let mut run = Run::new(RULES, "a1 a2 a3 b1 c1 d1");
+    assert_eq!((&*run.work(), run.queue.len()), ("a1 b1", 2));
+    assert_eq!((&*run.settle("a1"), run.queue.len()), ("a2", 2));
+    assert_eq!((&*run.settle("b1"), run.queue.len()), ("c1", 1));
+}
+
+#[test]
+fn a_key_is_reserved_until_the_settlement_ends_and_keys_take_turns() {
+    let mut run = Run::new(Rules { concurrency: 1, ..RULES }, "a1 a2 a3 b1 b2 b3");
+    run.work();
+    let first = run.finish("a1");
+    assert_eq!(run.work(), "b1");
+    let second = run.finish("b1");
+    assert_eq!(run.work(), "");
+    run.scheduler.leave(first);
+    run.scheduler.leave(second);
+    assert_eq!([run.work(), run.settle("a2"), run.settle("b2"), run.settle("a3")], ["a2", "b2", "a3", "b3"]);
+}
+
+#[test]
+fn waiting_messages_are_limited_in_number_and_in_size() {
+    for rules in [Rules { max_waiting: 2, ..RULES }, Rules { max_waiting_bytes: 25, ..RULES }] {
+        let mut run = Run::new(rules, "a1 a2 a3 a4 b1");
+        assert_eq!((&*run.work(), run.scheduler.in_flight()), ("a1", 4));
+        assert_eq!(run.settle("a1"), "a2 b1");
+    }
+}
+
+#[test]
+fn a_resting_message_keeps_its_key_and_frees_its_worker() {
+    let mut run = Run::new(Rules { concurrency: 1, ..RULES }, "a1 a2 b1");
+    run.work();
+    let (ticket, due) = (run.finish("a1"), run.now + Duration::from_secs(2));
+    run.scheduler.rest(ticket, "a1", due);
+    assert_eq!([run.work(), run.settle("b1"), run.wait(1)], ["b1", "", ""]);
+    assert_eq!(run.scheduler.deadline(run.now), Some(due));
+    assert_eq!([run.wait(1), run.settle("a1")], ["a1", "a2"]);
+}
+
+#[test]
+fn a_suspect_runs_alone_between_two_recalls() {
+    let mut run = Run::new(RULES, "a1 a2 b1! c1");
+    assert_eq!((&*run.work(), run.scheduler.may_recall()), ("a1", false));
+    assert_eq!([run.settle("a1"), run.recall(), run.work()], ["", "a2", "b1!"]);
+    assert_eq!([run.settle("b1!"), run.recall(), run.work()], ["", "", "c1"]);
+}
+
+#[test]
+fn hanging_handlers_delay_an_isolation_only_for_a_while() {
+    let mut run = Run::new(Rules { concurrency: 3, ..RULES }, "a1 b1! c1");
+    assert_eq!([run.work(), run.wait(30), run.recall(), run.work()], ["a1", "", "", "b1!"]);
+    assert_eq!([run.wait(59), run.wait(1)], ["", "c1"]);
+}
+
+#[test]
+fn a_recall_returns_messages_in_order_and_running_ones_keep_their_key() {
+    let mut run = Run::new(Rules { concurrency: 3, ..RULES }, "a1 b1 b2 a2 b3");
+    run.work();
+    run.scheduler.set_mode(Mode::Paused);
+    run.scheduler.recall_all();
+    assert_eq!([run.settle("b1"), run.recall()], ["", "b2 a2 b3"]);
+    run.queue.extend(["b2", "a2", "b3"]);
+    run.scheduler.set_mode(Mode::Running);
+    assert_eq!([run.work(), run.settle("a1")], ["b2", "a2"]);
+}
+
+#[test]
+fn waiting_messages_are_recalled_after_a_long_wait_or_while_the_service_is_down() {
+    for (longest_wait, is_ready) in [(Some(Duration::from_secs(15)), true), (None, false)] {
+        let mut run = Run::new(Rules { longest_wait, ..RULES }, "a1 a2");
+        run.work();
+        run.scheduler.observe(is_ready, None);
+        assert_eq!((&*run.wait(10), run.scheduler.may_recall()), ("", false));
+        assert_eq!([run.wait(10), run.recall()], ["", "a2"]);
+    }
+}

@@ -1,0 +1,220 @@
+//! Runs of failures, from bad messages and from outages, on three kinds of broker.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use bytes::Bytes;
+use windlass::backoff::Backoff;
+use windlass::clock::ControlledClock;
+use windlass::codec::Raw;
+use windlass::consumer::{PauseReason, Status, ThrottleReason};
+use windlass::engine::Engine;
+use windlass::handler::{CircuitBreaker, Handler, WithPolicies};
+use windlass::memory::{MemoryBroker, MemoryQueue};
+use windlass::source::Nack;
+use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
+
+use crate::overtaking::Overtaking;
+
+#[derive(Debug, Clone, Copy)]
+enum Kind {
+    /// Retries go to the end of the queue.
+    Plain,
+    /// Retries come first, as over AMQP 1.0.
+    Overtaking,
+    /// Each delivery is an attempt, too, as on SQS.
+    Counting,
+}
+
+const KINDS: [Kind; 3] = [Kind::Plain, Kind::Overtaking, Kind::Counting];
+const SUSPECTED: Status = Status::Throttled(ThrottleReason::SuspectedOutage);
+
+struct Service {
+    clock: ControlledClock,
+    queue: MemoryQueue,
+    source: Arc<dyn MessageSource>,
+    is_down: Arc<AtomicBool>,
+}
+
+impl Service {
+    fn new(kind: Kind) -> Self {
+        let clock = ControlledClock::new();
+        let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+        let source = match kind {
+            Kind::Plain => queue.source(),
+            _ => {
+                let driver = Overtaking::new(queue.driver(), clock.clone(), matches!(kind, Kind::Counting));
+                Arc::new(Engine::new(driver, Arc::new(clock.clone())))
+            }
+        };
+        Self { clock, queue, source, is_down: Arc::default() }
+    }
+
+    fn publish(&self, count: usize, body: &'static str) {
+        (0..count).for_each(|_| self.queue.publish(body));
+    }
+
+    fn handler(&self) -> impl Handler<Bytes, Output = ()> + use<> {
+        let is_down = Arc::clone(&self.is_down);
+        move |body: Bytes, _: Context| {
+            std::future::ready(match &body[..] {
+                b"invalid" => Err(HandlerError::invalid_input("invalid")),
+                b"healthy" if !is_down.load(SeqCst) => Ok(()),
+                _ => Err(HandlerError::failed("down")),
+            })
+        }
+    }
+
+    fn consumer(&self, workers: usize) -> QueueConsumer<impl Handler<Bytes, Output = ()> + use<>, Bytes> {
+        QueueConsumer::with_codec(Arc::clone(&self.source), Raw, self.handler()).max_concurrent(workers)
+    }
+
+    /// Lets time pass. Returns the numbers of acked and of dead-lettered messages.
+    async fn after(&self, seconds: u64) -> (u64, usize) {
+        self.clock.advance(Duration::from_secs(seconds)).await;
+        (self.queue.acked(), self.queue.dead_letters().len())
+    }
+}
+
+#[tokio::test]
+async fn healthy_messages_run_within_1_s_after_10_bad_ones() {
+    for kind in KINDS {
+        let service = Service::new(kind);
+        service.publish(10, "bad");
+        let _consumer = service.consumer(4).start().unwrap();
+        service.after(10).await;
+        service.publish(100, "healthy");
+        assert_eq!(service.after(1).await.0, 100, "{kind:?}");
+        assert_eq!(service.after(30).await, (100, 10), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn healthy_messages_get_past_a_run_of_bad_ones() {
+    for kind in KINDS {
+        for (bad, healthy, workers, seconds) in [(100, 1_000, 16, 10), (1_000, 1, 1, 60), (5_000, 1, 4, 500)]
+        {
+            let service = Service::new(kind);
+            service.publish(bad, "bad");
+            service.publish(healthy, "healthy");
+            let _consumer = service.consumer(workers).start().unwrap();
+            assert_eq!(service.after(seconds).await.0, healthy as u64, "{bad} bad messages, {kind:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_outage_of_10_minutes_costs_at_most_20_messages_and_ends_within_2_s() {
+    for (kind, waiting) in KINDS.into_iter().flat_map(|kind| [(kind, 30), (kind, 10_000)]) {
+        let service = Service::new(kind);
+        service.is_down.store(true, SeqCst);
+        service.publish(waiting, "healthy");
+        let consumer = service.consumer(16).start().unwrap();
+        service.after(600).await;
+        let stats = consumer.stats();
+        assert!(
+            stats.retried + stats.dead_lettered <= 40 && stats.requeued <= 50 * 600,
+            "{kind:?}: {stats:?}"
+        );
+        assert_eq!(consumer.status(), SUSPECTED);
+
+        service.is_down.store(false, SeqCst);
+        service.publish(1, "healthy");
+        service.after(2).await;
+        assert_eq!((service.queue.stats().ready, consumer.status()), (0, Status::Running), "{kind:?}");
+        let (acked, dead) = service.after(if matches!(kind, Kind::Plain) { 60 } else { 250 }).await;
+        assert!(dead <= 20 && acked as usize + dead == waiting + 1, "{kind:?}: {acked} acked, {dead} dead");
+    }
+}
+
+#[tokio::test]
+async fn bad_messages_on_a_quiet_queue_get_all_attempts_and_end_as_dead_letters() {
+    for kind in KINDS {
+        let service = Service::new(kind);
+        service.publish(30, "bad");
+        let consumer = service.consumer(4).start().unwrap();
+        assert_eq!((service.after(3_600).await, consumer.stats().retried), ((0, 30), 90), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_messages_are_not_throttled() {
+    let service = Service::new(Kind::Plain);
+    for (count, body) in [(20, "bad"), (500, "invalid"), (1, "healthy")] {
+        service.publish(count, body);
+    }
+    let _consumer = service.consumer(1).start().unwrap();
+    assert_eq!(service.after(1).await, (1, 500));
+}
+
+#[tokio::test]
+async fn an_outage_spares_the_queue_of_a_handler_that_retries_by_itself() {
+    let service = Service::new(Kind::Plain);
+    service.publish(500, "bad");
+    let handler = WithPolicies::new(service.handler()).retry(2, Backoff::new(Duration::from_millis(1)));
+    let _consumer = QueueConsumer::with_codec(service.queue.source(), Raw, handler).start().unwrap();
+    assert_eq!(service.after(29).await, (0, 20));
+}
+
+#[tokio::test]
+async fn a_delay_that_the_user_asked_for_is_no_failure() {
+    let service = Service::new(Kind::Plain);
+    service.publish(100, "bad");
+    let later = Nack::retry_after(Duration::from_secs(60), "busy");
+    let consumer = service.consumer(1).on_result(move |_, _| later.clone().into()).start().unwrap();
+    service.after(0).await;
+    assert_eq!((consumer.stats().retried, consumer.status()), (100, Status::Running));
+}
+
+#[tokio::test]
+async fn a_circuit_breaker_replaces_the_default_rule() {
+    let open = Status::Paused(PauseReason::CircuitOpen);
+    for (breaker, expected) in
+        [(Some(CircuitBreaker::after_failures(30)), (30, open)), (None, (100, Status::Running))]
+    {
+        let service = Service::new(Kind::Plain);
+        service.publish(100, "bad");
+        let consumer = service.consumer(1).circuit_breaker(breaker).start().unwrap();
+        service.after(0).await;
+        assert_eq!((consumer.stats().retried, consumer.status()), expected);
+    }
+}
+
+#[tokio::test]
+async fn retries_in_place_go_on_within_2_s_of_the_end_of_an_outage() {
+    let service = Service::new(Kind::Plain);
+    service.is_down.store(true, SeqCst);
+    service.publish(100, "healthy");
+    let _consumer = service.consumer(4).ordered_by(|_| Some("key")).retry_in_place().start().unwrap();
+    let (_, dead) = service.after(600).await;
+    service.is_down.store(false, SeqCst);
+    assert!(dead <= 20, "{dead} dead letters");
+    assert_eq!(service.after(2).await, (100 - dead as u64, dead));
+}
+
+#[cfg(feature = "metrics")]
+#[tokio::test]
+async fn the_log_and_a_metric_say_when_and_why_a_consumer_holds_back() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let logs = crate::support::Logs::default();
+    let _guards = (metrics::set_default_local_recorder(&recorder), crate::support::log_to(logs.clone()));
+    let expect = |reason: &str, value: u8, line: &str| {
+        let gauge = format!(r#"windlass_consumers_holding_back{{queue="work",reason="{reason}"}} {value}"#);
+        let (page, logs) = (recorder.handle().render(), logs.text());
+        assert!(page.contains(&gauge) && logs.contains(line), "{page}\n{logs}");
+    };
+    let service = Service::new(Kind::Plain);
+    service.publish(5, "bad");
+    let consumer = service.consumer(1).start().unwrap();
+    service.after(10).await;
+    expect("suspected_outage", 1, "WARN message=the consumer holds back: 20 messages failed in a row");
+    service.publish(1, "healthy");
+    service.after(0).await;
+    expect("suspected_outage", 0, r#"no longer holds back queue="work" reason="suspected_outage" lasted=3s"#);
+    consumer.pause().await;
+    service.after(0).await;
+    expect("paused", 1, "INFO message=the consumer holds back: it was paused");
+    consumer.stop().await;
+    expect("paused", 0, "the consumer has stopped");
+}

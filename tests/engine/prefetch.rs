@@ -1,0 +1,111 @@
+//! The limits of the prefetch, in bytes and in messages.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use windlass::clock::ControlledClock;
+use windlass::codec::Raw;
+use windlass::engine::{Action, Engine};
+use windlass::handler::Handler;
+use windlass::memory::{MemoryBroker, MemoryQueue};
+use windlass::source::Prefetch;
+use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
+
+use crate::hooked::hooked;
+use crate::support::receive;
+
+const MB: usize = 1_000_000;
+
+struct Traffic {
+    clock: ControlledClock,
+    queue: MemoryQueue,
+    /// The largest number of messages that the consumer held while it handled a large one.
+    peak: Arc<AtomicU64>,
+}
+
+impl Traffic {
+    fn new(small: usize, large: usize) -> Self {
+        let clock = ControlledClock::new();
+        let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+        let body = Bytes::from(vec![0; MB]);
+        (0..small).for_each(|_| queue.publish("small"));
+        (0..large).for_each(|_| queue.publish(body.clone()));
+        Self { clock, queue, peak: Arc::default() }
+    }
+
+    fn consumer(&self, source: Arc<dyn MessageSource>) -> QueueConsumer<impl Handler<Bytes> + use<>, Bytes> {
+        let (queue, peak) = (self.queue.clone(), Arc::clone(&self.peak));
+        let handle = move |body: Bytes, context: Context| {
+            let is_large = u64::from(body.len() == MB);
+            peak.fetch_max(is_large * queue.stats().in_flight.unwrap(), SeqCst);
+            context.clock().sleep(Duration::from_millis(is_large)).map(Ok::<_, HandlerError>)
+        };
+        QueueConsumer::with_codec(source, Raw, handle).max_concurrent(4)
+    }
+
+    /// Handles all messages, and returns the peak.
+    async fn run(&self, consumer: QueueConsumer<impl Handler<Bytes>, Bytes>) -> u64 {
+        let (count, _consumer) = (self.queue.stats().ready, consumer.start().unwrap());
+        self.clock.advance(Duration::from_secs(2)).await;
+        assert_eq!(self.queue.acked(), count);
+        self.peak.load(SeqCst)
+    }
+}
+
+#[tokio::test]
+async fn large_messages_after_many_small_ones_stay_within_64_mib() {
+    let traffic = Traffic::new(5_000, 800);
+    let peak = traffic.run(traffic.consumer(traffic.queue.source())).await;
+    assert!((32..=68).contains(&peak), "{peak} MB");
+}
+
+#[tokio::test]
+async fn a_driver_that_limits_only_the_count_gets_one_from_the_sizes_seen() {
+    let traffic = Traffic::new(0, 800);
+    let source = Arc::new(Engine::new(hooked(&traffic.queue), Arc::new(traffic.clock.clone())));
+    let peak = traffic.run(traffic.consumer(source)).await;
+    assert!((32..=68).contains(&peak), "{peak} MB");
+}
+
+#[tokio::test]
+async fn the_limits_of_the_user_cover_prefetched_and_waiting_messages() {
+    for (messages, bytes, most) in
+        [(10, usize::MAX, 14), (0, usize::MAX, 4), (usize::MAX, 10 * MB, 14), (9, 0, 4)]
+    {
+        for key in [None, Some("busy")] {
+            let traffic = Traffic::new(2_000, 200);
+            let consumer = traffic.consumer(traffic.queue.source()).ordered_by(move |_| key);
+            let peak = traffic.run(consumer.max_prefetch(messages).max_prefetch_bytes(bytes)).await;
+            assert!((most / 2..=most).contains(&peak), "{peak} with {messages}, {bytes}, {key:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_ordered_source_keeps_its_buffer_and_returns_it_oldest_first() {
+    let Traffic { clock, queue, .. } = Traffic::new(100, 0);
+    queue.set_lease(Duration::from_secs(30));
+    let (mut driver, requeued) = (hooked(&queue), Arc::new(Mutex::new(Vec::new())));
+    let log = Arc::clone(&requeued);
+    driver.settle = Box::new(move |batch| {
+        let requeues = batch.iter().filter(|(_, action)| matches!(action, Action::Requeue));
+        log.lock().unwrap().extend(requeues.map(|(token, _)| *token));
+        std::future::ready(()).boxed()
+    });
+    let source: Arc<dyn MessageSource> = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
+    source.set_prefetch(Prefetch::default().with_ordered(true));
+    for _ in 0..20 {
+        source.ack(receive(&source).await.receipt).await.unwrap();
+    }
+    let held = queue.stats().in_flight;
+    clock.advance(Duration::from_secs(100)).await;
+    assert!(held > Some(2) && queue.stats().in_flight == held && requeued.lock().unwrap().is_empty());
+
+    let (first, second) = (receive(&source).await, receive(&source).await);
+    source.release_with(vec![second.receipt, first.receipt]).await.unwrap();
+    assert_eq!(queue.stats().ready, 80);
+    assert!(requeued.lock().unwrap().is_sorted());
+}
