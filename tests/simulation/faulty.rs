@@ -15,8 +15,16 @@ use crate::random::Random;
 pub(crate) struct Truth {
     /// The attempt of the next delivery of each message.
     pub(crate) attempts: BTreeMap<String, u32>,
+    /// True if the run has outages or retries in place. Then the attempts do not follow from the settlements.
+    pub(crate) hides_attempts: bool,
     pub(crate) acked: Vec<String>,
     pub(crate) dead: Vec<(String, DeadLetter)>,
+}
+
+impl Truth {
+    pub(crate) fn attempt(&self, id: &str) -> Option<u32> {
+        (!self.hides_attempts).then(|| self.attempts.get(id).copied().unwrap_or(1))
+    }
 }
 
 /// A driver whose calls fail in every possible way.

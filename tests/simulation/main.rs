@@ -1,4 +1,4 @@
-//! Simulates consumers on a broker with faults, and checks the fate of every message.
+//! Simulates consumers with faults of the broker and with bad messages, and checks the fate of every message.
 //!
 //! Each run follows from a seed. A failed run prints the command that repeats it. `WINDLASS_SIM_RUNS` sets the number of
 //! runs, `WINDLASS_SIM_SEED` selects one.
@@ -6,13 +6,12 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod faulty;
+mod progress;
 mod random;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::OnceLock;
-
-use world::simulate;
+use std::sync::{Once, OnceLock};
 
 const RUNS: u64 = 2_000;
 
@@ -22,17 +21,30 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn no_fault_loses_a_message() {
+    for_each_seed("no_fault", 1, world::simulate);
+}
+
+#[test]
+fn healthy_messages_finish_in_time_whatever_is_mixed_in() {
+    for_each_seed("healthy_messages", 10, progress::simulate);
+}
+
+/// Runs a simulation, of which one run counts as `weight` runs. `test` selects the calling test.
+fn for_each_seed(test: &str, weight: u64, simulate: fn(u64, bool)) {
     // The handlers and drivers of the simulation panic on purpose.
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        if panic.payload().downcast_ref::<&str>() != Some(&"simulated") {
-            print(panic);
-        }
-    }));
+    static QUIET: Once = Once::new();
+    QUIET.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if panic.payload().downcast_ref::<&str>() != Some(&"simulated") {
+                print(panic);
+            }
+        }));
+    });
     if let Some(seed) = setting("WINDLASS_SIM_SEED") {
         return simulate(seed, true);
     }
-    let runs = setting("WINDLASS_SIM_RUNS").unwrap_or(RUNS);
+    let runs = setting("WINDLASS_SIM_RUNS").unwrap_or(RUNS).div_ceil(weight);
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let failed = OnceLock::new();
     std::thread::scope(|scope| {
@@ -48,7 +60,7 @@ fn no_fault_loses_a_message() {
         }
     });
     if let Some(seed) = failed.get() {
-        panic!("repeat it: WINDLASS_SIM_SEED={seed} cargo test --test simulation no_fault -- --nocapture");
+        panic!("repeat it: WINDLASS_SIM_SEED={seed} cargo test --test simulation {test} -- --nocapture");
     }
 }
 

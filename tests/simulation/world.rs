@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -101,7 +101,8 @@ impl World {
             queue.set_lease(Duration::from_secs(5 + random.below(60)));
         }
         let faults = Arc::new(Mutex::new(Some(Random::new(random.next()))));
-        let (truth, journal) = (Arc::<Mutex<Truth>>::default(), Journal::new());
+        let truth = Truth { hides_attempts: random.percent(30), ..Truth::default() };
+        let (truth, journal) = (Arc::new(Mutex::new(truth)), Journal::new());
         let ledger = Arc::new(Ledger { verbose, ..Ledger::default() });
         let (ready, _) = watch::channel(true);
         let mut world = Self {
@@ -244,7 +245,7 @@ impl World {
             assert!(results[id].contains("ok"), "{id} was acked, but no handler succeeded");
         }
         for (id, letter) in &truth.dead {
-            let attempts = truth.attempts.get(id).copied().unwrap_or(1);
+            let attempts = truth.attempt(id).unwrap_or(letter.attempts);
             assert_eq!(letter.attempts, attempts, "{id} has a wrong number of attempts");
             let expected = match letter.cause.code() {
                 "terminal" => results[id].contains("terminal"),
@@ -271,7 +272,10 @@ impl World {
         let workers = 1 + self.random.below(5) as usize;
         let ordered = self.random.percent(40);
         let paused = Arc::new(AtomicBool::new(false));
+        let hides_attempts = self.truth.lock().unwrap().hides_attempts;
+        let outage = if hides_attempts { self.random.millis(120_000) } else { Duration::ZERO };
         let handler = Simulated {
+            down_until: self.clock.now() + outage,
             random: Mutex::new(Random::new(self.random.next())),
             clock: self.clock.clone(),
             truth: Arc::clone(&self.truth),
@@ -285,10 +289,14 @@ impl World {
         let mut consumer = QueueConsumer::with_codec(source, Raw, handler)
             .max_concurrent(workers)
             .retry_policy(RetryPolicy::delays([1, 30].map(Duration::from_secs)))
+            .max_prefetch([0, 3, 2_000][self.random.below(3) as usize])
             .readiness(self.ready.subscribe())
             .on_event(self.journal.recorder());
         if ordered {
             consumer = consumer.ordered_by(|message| key(message.id()));
+        }
+        if ordered && hides_attempts {
+            consumer = consumer.retry_in_place();
         }
         Running { handle: consumer.start().unwrap(), paused }
     }
@@ -296,6 +304,8 @@ impl World {
 
 /// A handler that succeeds, fails, panics and hangs.
 struct Simulated {
+    /// All calls fail until then.
+    down_until: Instant,
     random: Mutex<Random>,
     clock: ControlledClock,
     truth: Arc<Mutex<Truth>>,
@@ -325,7 +335,7 @@ impl Handler<Bytes> for Simulated {
 
     async fn handle(&self, _: Bytes, context: Context) -> Result<(), HandlerError> {
         let id = context.message().id().to_owned();
-        let expected = self.truth.lock().unwrap().attempts.get(&id).copied().unwrap_or(1);
+        let expected = self.truth.lock().unwrap().attempt(&id).unwrap_or(context.attempt());
         let running = {
             let mut running = self.running.lock().unwrap();
             running.push(id.clone());
@@ -342,7 +352,9 @@ impl Handler<Bytes> for Simulated {
             let text = format!("{id}: attempt {}, not {expected}; running: {running:?}", context.attempt());
             self.ledger.broken.lock().unwrap().get_or_insert(text);
         }
-        let (fate, time) = {
+        let (fate, time) = if self.clock.now() < self.down_until {
+            (70, Duration::ZERO)
+        } else {
             let mut random = self.random.lock().unwrap();
             (random.below(100), if random.percent(50) { random.millis(8_000) } else { Duration::ZERO })
         };
