@@ -19,6 +19,7 @@
 //! | `windlass_handler_duration_seconds` | histogram | `queue`, `outcome` | from receiving to the end of the handler |
 //! | `windlass_settle_duration_seconds` | histogram | `queue` | from the end of the handler to the settlement |
 //! | `windlass_last_success_timestamp_seconds` | gauge | `queue` | Unix time of the last ack |
+//! | `windlass_consumers_holding_back` | gauge | `queue`, `reason` | consumers that are paused or throttled |
 //!
 //! | label | values |
 //! |---|---|
@@ -26,10 +27,11 @@
 //! | `settlement` | `ack`, `retry`, `dead_letter`, `requeue`, `failed` |
 //! | `cause` | the [cause](crate::guide::failures) without the part after `:`, such as `retry_exhausted`, or `other` |
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
+//! | `reason` | the [reason to hold back](crate::guide::failures#a-consumer-that-holds-back), such as `suspected_outage` |
 //!
-//! Metrics change only when a message is settled. If `windlass_messages_total` stays the same while the queue has
-//! messages, the consumer is paused or hangs. [`ConsumerHandle::in_flight`](crate::ConsumerHandle::in_flight) returns
-//! how many are being handled.
+//! Each consumer sets `windlass_consumers_holding_back` by itself, with the name of its queue. The other metrics need the
+//! recorder, and change only when a message is settled. If `windlass_messages_total` stays the same while the queue has
+//! messages, the consumer is paused or hangs.
 
 use std::time::SystemTime;
 

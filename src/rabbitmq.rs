@@ -14,9 +14,10 @@
 //! waits for its retry in the queue `<queue>.wait.<milliseconds>`. The first retry creates this queue, so the user
 //! needs the permission to configure it.
 //!
-//! RabbitMQ before 4.3 counts each requeue as a failed delivery, and can delete a message after 20. So after 5
+//! RabbitMQ before 4.3 counts each requeue as a failed delivery, and can delete a message after 20. There, after 5
 //! requeues, or 5 calls of [`browse`](Broker::browse), a copy at the end of the queue replaces the message. If the
-//! user may not publish to the queue, there is no copy, so browse rarely.
+//! user may not publish to the queue, there is no copy, so browse rarely. A crash just after any copy leaves both
+//! messages in the queue.
 //!
 //! Headers that the broker interprets, such as `CC`, `BCC` and `x-death`, are not published, so copies lack them. If
 //! the headers are too large for a frame, some are dropped, and the header `windlass-headers-dropped` is added.

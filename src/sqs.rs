@@ -16,7 +16,8 @@
 //! SQS counts how often it has delivered a message, not how often a handler has failed. So
 //! [`Message::attempt`](crate::Message::attempt) also grows when a process dies, when a shutdown interrupts a handler,
 //! when a prefetched message returns to the queue, and when [`browse`](crate::Broker::browse) reads a message. Such a
-//! message has fewer retries left before it is dead-lettered.
+//! message has fewer retries left before it is dead-lettered. A consumer does not count the deliveries that it has itself
+//! postponed during an [outage](crate::guide::failures#outages).
 //!
 //! The retry policy applies only when a handler returns. A message that crashes its process each time is dead-lettered
 //! after 1,000 deliveries, with the cause `too_many_deliveries`.
