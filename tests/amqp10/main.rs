@@ -6,6 +6,7 @@ mod broker;
 mod conformance;
 mod faults;
 mod ledger;
+mod mixed;
 mod shared;
 mod stored;
 #[path = "../support/mod.rs"]

@@ -6,6 +6,7 @@ mod broker;
 mod conformance;
 mod ledger;
 mod messages;
+mod mixed;
 mod processes;
 mod schema;
 mod stored;

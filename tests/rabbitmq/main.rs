@@ -14,6 +14,7 @@ mod exclusive;
 mod faults;
 mod ledger;
 mod messages;
+mod mixed;
 mod network;
 mod publishing;
 mod stored;

@@ -8,6 +8,7 @@ mod conformance;
 mod faults;
 mod ledger;
 mod messages;
+mod mixed;
 mod settings;
 mod stored;
 #[path = "../support/mod.rs"]

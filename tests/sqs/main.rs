@@ -9,6 +9,7 @@ mod faults;
 mod fifo;
 mod ledger;
 mod messages;
+mod mixed;
 mod queues;
 mod stored;
 #[path = "../support/mod.rs"]

@@ -1,6 +1,6 @@
 //! Tests that run in a separate process, because another test kills it or sets its environment.
 
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
@@ -21,11 +21,14 @@ impl Child {
 
     /// Like `start`, with changes to the command, such as its environment.
     pub(crate) fn start_with(test: &str, arguments: &[&str], change: impl FnOnce(&mut Command)) -> Self {
-        let mut command = Command::new(std::env::current_exe().unwrap());
+        // A child that aborts must not leave a core file.
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", r#"ulimit -c 0 && exec "$0" "$@""#]).arg(std::env::current_exe().unwrap());
         command.args(["--exact", "--ignored", "--nocapture", test]);
         change(&mut command);
         command.env("WINDLASS_CHILD", arguments.join(" "));
-        let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut process =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap()).lines();
         Self { process, output }
     }
@@ -40,6 +43,12 @@ impl Child {
         None
     }
 
+    /// Ends the [`stop_signal`] of the process, and waits until the process has ended.
+    pub(crate) async fn stop(&mut self) -> ExitStatus {
+        drop(self.process.stdin.take());
+        bounded("the child ends", self.process.wait()).await.unwrap()
+    }
+
     /// Kills the process, as `kill -9` does. What it has sent can still be received.
     pub(crate) async fn kill(&mut self) {
         self.process.kill().await.unwrap();
@@ -50,6 +59,14 @@ impl Child {
 pub(crate) fn arguments() -> Vec<String> {
     let arguments = std::env::var("WINDLASS_CHILD").expect("another test starts this one");
     arguments.split(' ').map(str::to_owned).collect()
+}
+
+/// Waits until the test that started this process calls [`Child::stop`], or ends.
+pub(crate) async fn stop_signal() {
+    let (stop, stopped) = tokio::sync::oneshot::channel();
+    // A blocking task would keep the runtime of a failed test from ending.
+    std::thread::spawn(move || stop.send(std::io::stdin().lines().next()));
+    stopped.await.unwrap();
 }
 
 /// Sends a line of text to the test that started this process.

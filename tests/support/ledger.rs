@@ -14,7 +14,7 @@ use windlass::codec::Raw;
 use windlass::{Broker, ConsumerHandle, Context, ErrorKind, HandlerError, QueueConsumer};
 
 use super::child::{self, Child};
-use super::wait::{LIMIT, bounded, until};
+use super::wait::{LIMIT, bounded, is_empty, until};
 
 /// Returns the number of messages: `WINDLASS_LEDGER`, or `default`.
 pub(crate) fn size(default: u64) -> u64 {
@@ -111,11 +111,7 @@ impl Ledger {
                 panic!("{faults}: confirmed, and never handled: {lost:?}");
             }
         }
-        until("the queue is empty", async || {
-            let Ok(stats) = broker.stats(queue).await else { return false };
-            stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0) == 0
-        })
-        .await;
+        until("the queue is empty", || is_empty(broker, queue)).await;
         let handled = self.0.borrow();
         let again = handled.calls - handled.numbers.len();
         println!("{faults}: {} confirmed, 0 lost, {again} handled again", confirmed.len());

@@ -13,9 +13,12 @@
 pub(crate) mod broker_cases;
 mod certificates;
 pub(crate) mod child;
+#[cfg(unix)]
+pub(crate) mod crashes;
 mod http;
 pub(crate) mod ledger;
 mod logs;
+pub(crate) mod mixed_cases;
 mod ports;
 mod proxy;
 mod pump;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use windlass::MessageSource;
 use windlass::clock::{Clock, ControlledClock, SystemClock, within};
 use windlass::source::Delivery;
+use windlass::{Broker, MessageSource};
 
 /// The limit, long enough for a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(180);
@@ -45,6 +45,12 @@ pub(crate) async fn until_at_most<T, F: Future<Output = Option<T>>>(
         }
     };
     within(&SystemClock, limit, answer).await
+}
+
+/// Returns true if the broker counts no ready, delayed or in-flight message in the queue.
+pub(crate) async fn is_empty(broker: &Broker, queue: &str) -> bool {
+    let Ok(stats) = broker.stats(queue).await else { return false };
+    stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0) == 0
 }
 
 /// Advances the clock of a test until `work` is done. Panics after an hour of its time.

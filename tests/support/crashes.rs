@@ -1,0 +1,111 @@
+//! Messages that abort the process of their consumer, which is restarted after each crash.
+
+use std::collections::BTreeSet;
+use std::os::unix::process::ExitStatusExt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use windlass::clock::{Clock, SystemClock, within};
+use windlass::codec::Raw;
+use windlass::source::DeadLetter;
+use windlass::{Broker, Context, HandlerError, Message, QueueConsumer};
+
+use super::child::{self, Child};
+use super::wait::{LIMIT, is_empty, receive, until};
+
+/// Positions of the three killers in the queue.
+pub(crate) const FIRST: [usize; 3] = [0, 1, 2];
+pub(crate) const SPREAD: [usize; 3] = [3, 11, 19];
+
+const HEALTHY: usize = 20;
+const MAX_CRASHES: usize = 200;
+const SIGABRT: i32 = 6;
+
+/// Runs the consumer for [`check`]. Each binary calls this in its test `mixed::child_that_aborts`.
+pub(crate) async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
+    async fn handle(_: Bytes, context: Context) -> Result<(), HandlerError> {
+        if context.message().id().starts_with("killer") {
+            std::process::abort();
+        }
+        // A crash can take this handler down, too.
+        SystemClock.sleep(Duration::from_millis(10)).await;
+        child::send(context.message().id());
+        Ok(())
+    }
+    let [url, queue] = child::arguments().try_into().unwrap();
+    let broker = connect(&url).await;
+    let consumer = QueueConsumer::with_codec(broker.source(&queue).await.unwrap(), Raw, handle);
+    consumer.max_concurrent(4).run(child::stop_signal()).await.unwrap();
+}
+
+/// Checks that each killer is dead-lettered once, and each healthy message is handled. The consumers connect to `url`.
+pub(crate) async fn check(broker: &Broker, url: &str, queue: &str, killers: [usize; 3]) {
+    broker.create_queue(queue).await.unwrap();
+    for position in 0..HEALTHY + killers.len() {
+        let kind = if killers.contains(&position) { "killer" } else { "healthy" };
+        broker.publish(queue, Message::new("").with_id(format!("{kind}-{position:02}"))).await.unwrap();
+    }
+    let dlq = format!("{queue}.dlq");
+    let count = async |queue: &str| broker.stats(queue).await.unwrap().ready;
+
+    let (mut handled, mut crashes) = (BTreeSet::new(), 0);
+    loop {
+        let mut child = Child::start("mixed::child_that_aborts", &[url, queue]);
+        let is_done = async |handled| match count(&dlq).await {
+            0..3 => false,
+            3 => handled == HEALTHY && is_empty(broker, queue).await,
+            _ => true,
+        };
+        // The counts are read only while the child is quiet, and no request for them is cancelled.
+        let deadline = SystemClock.now() + LIMIT;
+        loop {
+            match within(&SystemClock, Duration::from_millis(200), child.receive()).await {
+                Some(Some(id)) => _ = handled.insert(id),
+                Some(None) => break,
+                None if is_done(handled.len()).await || SystemClock.now() > deadline => break,
+                None => {}
+            }
+        }
+        let status = child.stop().await;
+        if status.success() {
+            break;
+        }
+        assert_eq!(status.signal(), Some(SIGABRT), "the child ended with {status}");
+        crashes += 1;
+        if crashes == MAX_CRASHES {
+            break;
+        }
+    }
+
+    let (ready, dead) = (count(queue).await, count(&dlq).await);
+    let summary =
+        format!("{queue}: {crashes} crashes, {} handled, {ready} ready, {dead} dead letters", handled.len());
+    println!("{summary}");
+    assert!(crashes < MAX_CRASHES, "{summary}");
+    let mut dead = broker.browse(&dlq, 100).await.unwrap();
+    dead.sort_by(|a, b| a.id().cmp(b.id()));
+    let ids: Vec<_> = dead.iter().map(Message::id).collect();
+    assert_eq!(ids, killers.map(|position| format!("killer-{position:02}")), "{summary}");
+    for message in &dead {
+        assert_eq!(DeadLetter::of(message).unwrap().cause.code(), "too_many_deliveries");
+    }
+    assert_eq!(handled.len(), HEALTHY, "{summary}");
+    assert_no_killer_remains(broker, queue).await;
+}
+
+/// Reads the queue to its end, because RabbitMQ does not count the messages that the last consumer had prefetched.
+async fn assert_no_killer_remains(broker: &Broker, queue: &str) {
+    broker.publish(queue, Message::new("").with_id("end")).await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    loop {
+        let delivery = receive(&source).await;
+        let id = delivery.message.id();
+        assert!(!id.starts_with("killer"), "a copy of {id} is still in the queue");
+        source.ack(delivery.receipt).await.unwrap();
+        if id == "end" {
+            break;
+        }
+    }
+    source.close().await.unwrap();
+    until("the queue is empty", || is_empty(broker, queue)).await;
+}

@@ -1,0 +1,277 @@
+//! Tests of consumers on mixed traffic: failing messages, busy keys and large bodies. A binary lists the ones that its
+//! broker supports, in [`mixed_tests`]. The bench `mixed` measures the times.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use windlass::clock::{Clock, SystemClock, within};
+use windlass::codec::Raw;
+use windlass::consumer::Status;
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer};
+
+use super::wait::{LIMIT, bounded, is_empty, until};
+
+/// Creates a test for each of these cases. The expression is a future that returns a broker.
+macro_rules! mixed_tests {
+    ($broker:expr; $($(#[$attribute:meta])* $case:ident),+ $(,)?) => {
+        $(
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$attribute])*
+            async fn $case() {
+                $crate::support::mixed_cases::$case(&$broker.await).await;
+            }
+        )+
+    };
+}
+pub(crate) use mixed_tests;
+
+/// The lease for [`a_busy_key_keeps_its_order_behind_a_slow_handler`], whose handler outlasts it four times.
+pub(crate) const SHORT_LEASE: Duration = Duration::from_secs(6);
+
+/// The body of a message that always fails.
+const BAD: Bytes = Bytes::from_static(b"bad");
+const SMALL: Bytes = Bytes::from_static(&[b'x'; 200]);
+
+/// A queue of numbered messages, and the calls of their handler.
+struct Traffic<'a> {
+    broker: &'a Broker,
+    queue: &'static str,
+    calls: watch::Sender<Calls>,
+}
+
+#[derive(Default)]
+struct Calls {
+    /// The numbers of the healthy messages, in the order in which their handlers ended.
+    handled: Vec<usize>,
+    failed: usize,
+    running: usize,
+    peak: usize,
+}
+
+impl<'a> Traffic<'a> {
+    async fn new(broker: &'a Broker, queue: &'static str) -> Self {
+        broker.create_queue(queue).await.unwrap();
+        Self { broker, queue, calls: watch::Sender::default() }
+    }
+
+    /// Publishes messages in any order.
+    async fn publish(&self, numbers: Range<usize>, body: Bytes) {
+        let at_once = if body.len() > SMALL.len() { 1 } else { 50 };
+        let messages =
+            stream::iter(numbers).map(|number| Message::new(body.clone()).with_id(number.to_string()));
+        let publish = async |message| self.broker.publish(self.queue, message).await.unwrap();
+        messages.for_each_concurrent(at_once, publish).await;
+    }
+
+    /// Publishes `burst` messages for each key, in the order of their numbers.
+    async fn publish_bursts(&self, keys: usize, burst: usize) {
+        for number in 0..keys * burst {
+            let message = Message::new(SMALL).with_id(number.to_string());
+            let message = message.with_header("key", (number / burst).to_string());
+            self.broker.publish(self.queue, message).await.unwrap();
+        }
+    }
+
+    /// Starts a consumer whose handler awaits `work` for each healthy message. `key` names the header that sets the order.
+    async fn consume<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        workers: usize,
+        key: Option<&'static str>,
+        work: impl Fn(usize) -> F + Send + Sync + 'static,
+    ) -> ConsumerHandle {
+        let calls = self.calls.clone();
+        let handle = move |body: Bytes, context: Context| {
+            let number = context.message().id().parse().unwrap();
+            let (calls, work) = (calls.clone(), work(number));
+            async move {
+                if body == BAD {
+                    calls.send_modify(|calls| calls.failed += 1);
+                    return Err(HandlerError::failed("this message always fails"));
+                }
+                calls.send_modify(|calls| {
+                    calls.running += 1;
+                    calls.peak = calls.peak.max(calls.running);
+                });
+                work.await;
+                calls.send_modify(|calls| {
+                    calls.running -= 1;
+                    calls.handled.push(number);
+                });
+                Ok(())
+            }
+        };
+        let source = self.broker.source(self.queue).await.unwrap();
+        let mut consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(workers);
+        if let Some(key) = key {
+            consumer =
+                consumer.ordered_by(move |message| Some(message.headers().get(key)?.as_str()?.to_owned()));
+        }
+        consumer.start().unwrap()
+    }
+
+    async fn until(&self, what: &str, wanted: impl FnMut(&Calls) -> bool) {
+        if within(&SystemClock, LIMIT, self.calls.subscribe().wait_for(wanted)).await.is_none() {
+            let Calls { handled, failed, peak, .. } = &*self.calls.borrow();
+            panic!(
+                "not within {LIMIT:?}: {what}; {} handled, {failed} failed, {peak} at once",
+                handled.len()
+            );
+        }
+    }
+
+    async fn until_handled(&self, numbers: Range<usize>) {
+        let has_all = |Calls { handled, .. }: &Calls| {
+            handled.len() >= numbers.len() && numbers.clone().all(|number| handled.contains(&number))
+        };
+        self.until("each healthy message is handled", has_all).await;
+    }
+
+    /// Stops the consumer after `count` messages, and checks that the queue is empty. Returns the handled numbers.
+    async fn finish(&self, consumer: ConsumerHandle, count: usize) -> Vec<usize> {
+        self.until_handled(0..count).await;
+        let report = bounded("the consumer stops", consumer.stop()).await;
+        let handled = self.calls.borrow().handled.clone();
+        assert_eq!(handled.len(), count, "messages were handled again: {report:?}");
+        until("the queue is empty", || is_empty(self.broker, self.queue)).await;
+        assert_eq!(self.broker.stats(&format!("{}.dlq", self.queue)).await.unwrap().ready, 0);
+        handled
+    }
+
+    /// Like `finish`, and checks that the messages of the only key ran one by one and in order.
+    async fn finish_in_order(&self, consumer: ConsumerHandle, count: usize) {
+        assert_in_order(&self.finish(consumer, count).await);
+        assert_eq!(self.calls.borrow().peak, 1, "handlers of one key ran at once");
+    }
+
+    /// Starts an ordered consumer, and returns while message 100 runs. Cancelling the token ends that handler.
+    async fn consume_until_blocked(&self) -> (ConsumerHandle, CancellationToken) {
+        let (blocked, unblock) = (CancellationToken::new(), CancellationToken::new());
+        let tokens = (blocked.clone(), unblock.clone());
+        let work = move |number| {
+            let (blocked, unblock) = tokens.clone();
+            async move {
+                if number == 100 {
+                    // The consumer reads ahead meanwhile.
+                    SystemClock.sleep(Duration::from_secs(1)).await;
+                    blocked.cancel();
+                    unblock.cancelled().await;
+                }
+            }
+        };
+        let consumer = self.consume(4, Some("key"), work).await;
+        bounded("message 100 runs", blocked.cancelled()).await;
+        (consumer, unblock)
+    }
+}
+
+fn assert_in_order(numbers: &[usize]) {
+    if let Some(index) = numbers.windows(2).position(|pair| pair[0] + 1 != pair[1]) {
+        panic!("out of order: {:?}", &numbers[index..numbers.len().min(index + 12)]);
+    }
+}
+
+pub(crate) async fn a_few_failing_messages_do_not_hold_up_later_ones(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-bad-10").await;
+    traffic.publish(0..10, BAD).await;
+    let consumer = traffic.consume(4, None, async |_| {}).await;
+    traffic.until("the failures look like an outage", |calls| calls.failed >= 20).await;
+    // The gap is part of the traffic: the consumer sees nothing but failures for about 10 s.
+    SystemClock.sleep(Duration::from_secs(9)).await;
+    traffic.publish(10..110, SMALL).await;
+    traffic.until_handled(10..110).await;
+    consumer.stop().await;
+}
+
+pub(crate) async fn a_hundred_failing_messages_do_not_hold_up_a_backlog(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-bad-100").await;
+    traffic.publish(0..100, BAD).await;
+    traffic.publish(100..1_100, SMALL).await;
+    let consumer = traffic.consume(16, None, async |_| {}).await;
+    traffic.until_handled(100..1_100).await;
+    consumer.stop().await;
+}
+
+pub(crate) async fn a_thousand_failing_messages_do_not_hold_up_a_healthy_one(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-bad-1000").await;
+    traffic.publish(0..1_000, BAD).await;
+    traffic.publish(1_000..1_001, SMALL).await;
+    let consumer = traffic.consume(16, None, async |_| {}).await;
+    traffic.until_handled(1_000..1_001).await;
+    let failed = traffic.calls.borrow().failed;
+    // At 50 calls a second, this is one minute.
+    assert!(failed <= 3_000, "{failed} calls failed before the healthy message ran");
+    consumer.stop().await;
+}
+
+pub(crate) async fn bursts_of_keys_stay_in_order_and_use_all_workers(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-bursts").await;
+    traffic.publish_bursts(32, 50).await;
+    // The first handlers wait for each other, so that the speed of the machine does not decide the peak.
+    let unblock = CancellationToken::new();
+    let token = unblock.clone();
+    let work = move |_| {
+        let unblocked = token.clone().cancelled_owned();
+        async move {
+            unblocked.await;
+            SystemClock.sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let consumer = traffic.consume(16, Some("key"), work).await;
+    traffic.until("16 handlers run at once", |calls| calls.running >= 16).await;
+    unblock.cancel();
+    let mut handled = traffic.finish(consumer, 32 * 50).await;
+    handled.sort_by_key(|number| number / 50); // stable, so each key keeps its order
+    assert_in_order(&handled);
+    assert_eq!(traffic.calls.borrow().peak, 16);
+}
+
+pub(crate) async fn a_busy_key_keeps_its_order_behind_a_slow_handler(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-slow").await;
+    traffic.publish_bursts(1, 3_000).await;
+    let work = async |number| {
+        if number == 0 {
+            SystemClock.sleep(Duration::from_secs(25)).await;
+        }
+    };
+    let consumer = traffic.consume(4, Some("key"), work).await;
+    traffic.finish_in_order(consumer, 3_000).await;
+}
+
+pub(crate) async fn a_busy_key_keeps_its_order_across_a_pause(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-pause").await;
+    traffic.publish_bursts(1, 3_000).await;
+    let (consumer, unblock) = traffic.consume_until_blocked().await;
+    bounded("the consumer pauses", consumer.pause()).await;
+    consumer.resume();
+    unblock.cancel();
+    traffic.finish_in_order(consumer, 3_000).await;
+}
+
+pub(crate) async fn a_busy_key_keeps_its_order_across_a_restart(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-restart").await;
+    traffic.publish_bursts(1, 3_000).await;
+    let (first, unblock) = traffic.consume_until_blocked().await;
+    tokio::join!(bounded("the consumer stops", first.stop()), async {
+        until("the consumer drains", async || first.status() != Status::Running).await;
+        unblock.cancel();
+    });
+    let second = traffic.consume(4, Some("key"), async |_| {}).await;
+    traffic.finish_in_order(second, 3_000).await;
+}
+
+pub(crate) async fn large_messages_after_small_ones_are_handled_once(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-large").await;
+    traffic.publish(0..3_000, SMALL).await;
+    traffic.publish(3_000..3_150, vec![b'x'; 1_000_000].into()).await;
+    let work = async |number| {
+        if number >= 3_000 {
+            SystemClock.sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let consumer = traffic.consume(4, None, work).await;
+    traffic.finish(consumer, 3_150).await;
+}
