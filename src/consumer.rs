@@ -249,6 +249,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// A failed message waits for its retry in the process, without a worker. Later messages of its key wait until it is
     /// acked or dead-lettered. The broker does not count these attempts, so they start again after a pause or a restart.
     ///
+    /// At a pause or a shutdown, waiting messages return to the queue when the running handlers have ended.
+    ///
     /// On RabbitMQ, all attempts of a message must fit into the broker's `consumer_timeout`, 30 minutes by default.
     pub fn retry_in_place(mut self) -> Self {
         self.retries_in_place = true;
@@ -257,8 +259,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Limits the number of messages that the consumer holds beyond one for each worker. Default: 2,000.
     ///
-    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key. With 0, the consumer
-    /// fetches only for free workers.
+    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key. The guide has the worst
+    /// case for each broker.
     pub fn max_prefetch(mut self, messages: usize) -> Self {
         self.max_prefetch = messages;
         self
@@ -280,12 +282,15 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// `Invalid` if `max_concurrent` is 0 or over 65,536, if the retry policy has a zero delay, or if `retry_in_place`
     /// is set without `ordered_by`.
     pub fn start(self) -> Result<ConsumerHandle> {
-        let rules = self.rules()?;
-        self.source.set_prefetch(Prefetch {
+        let mut rules = self.rules()?;
+        let is_limited = self.source.set_prefetch(Prefetch {
             messages: self.max_prefetch.saturating_add(self.max_concurrent),
             bytes: self.max_prefetch_bytes,
             ordered: rules.order != Order::None,
         });
+        if !is_limited {
+            (rules.max_waiting, rules.longest_wait) = (0, None);
+        }
         let breakers = self.circuit_breaker.iter().cloned().chain(self.handler.circuit_breakers()).collect();
         let control = Control::new(self.source, rules, self.readiness, breakers);
         let caller = Caller {

@@ -77,8 +77,9 @@ impl<D: Driver> MessageSource for Engine<D> {
         })
     }
 
-    fn set_prefetch(&self, limits: Prefetch) {
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
         self.0.with(|state| state.budget.limits = limits);
+        true
     }
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {

@@ -58,11 +58,14 @@ pub trait MessageSource: Send + Sync + 'static {
         Arc::new(SystemClock)
     }
 
-    /// Sets the limits for fetching messages in advance. The default does nothing.
+    /// Sets the limits for fetching messages in advance. Returns false if the source ignores them, as the default does.
     ///
-    /// A [`QueueConsumer`](crate::QueueConsumer) replaces them with [its own](crate::guide::prefetch) when it starts.
-    fn set_prefetch(&self, limits: Prefetch) {
+    /// A [`QueueConsumer`](crate::QueueConsumer) sets [its own](crate::guide::prefetch) when it starts. After false, it
+    /// does not read past busy keys, because the source might requeue its buffer out of order. A source without a buffer
+    /// can just return true.
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
         let _ = limits;
+        false
     }
 
     /// Waits for the next message. Cancel safe. Any number of tasks can wait at once.

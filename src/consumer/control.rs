@@ -133,9 +133,8 @@ impl Control {
         self.update(|state, _| state.scheduler.set_mode(mode));
     }
 
-    /// Returns waiting and prefetched messages to the queue. The future only waits for the end.
-    pub(super) fn recall(&self) -> impl Future<Output = ()> {
-        self.update(|state, _| state.scheduler.recall_all());
-        self.until(|view| !view.is_recalling || view.status == Status::Stopped)
+    /// Waits until the recalled messages are in the queue. Cancel safe.
+    pub(super) async fn recalled(&self) {
+        self.until(|view| !view.is_recalling || view.status == Status::Stopped).await;
     }
 }

@@ -36,18 +36,18 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
         control.update(|state, now| (now, state.stats, state.scheduler.in_flight()));
     // With retries in place, a running message may fail, and must then return ahead of the others of its key.
     if rules.order != Order::ByKeyThroughRetries {
-        drop(control.recall());
+        control.update(|state, _| state.scheduler.recall_all());
     }
     end_workers(control, &mut tasks, timeout).await;
     if rules.order != Order::None {
         // Closing would return the messages, too, but not in order.
         let left = after(began, timeout.saturating_add(GRACE * 2)).saturating_duration_since(clock.now());
-        within(&**clock, left, control.recall()).await;
+        control.update(|state, _| state.scheduler.recall_all());
+        within(&**clock, left, control.recalled()).await;
     }
     let closed = within(&**clock, CLOSE_LIMIT, control.source.close()).await;
     let closed = closed.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "close")));
-    let reported =
-        async { tokio::join!(join(&mut tasks.reporting), control.until(|view| !view.is_recalling)) };
+    let reported = async { tokio::join!(join(&mut tasks.reporting), control.recalled()) };
     within(&**clock, GRACE, reported).await;
     tasks.reporting.abort_all();
     tasks.recalling.abort_all();

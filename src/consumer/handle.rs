@@ -44,7 +44,7 @@ impl ConsumerHandle {
     /// Stops receiving messages, and returns waiting and prefetched ones to the queue. Running handlers continue.
     pub async fn pause(&self) {
         self.0.0.set_mode(Mode::Paused);
-        self.0.0.recall().await;
+        self.0.0.recalled().await;
     }
 
     /// Receives messages again after a [`pause`](Self::pause).

@@ -28,6 +28,8 @@ enum Delays {
 
 impl RetryPolicy {
     /// Retries once after each of these delays. An empty list means no retries.
+    ///
+    /// During an [outage](crate::guide::failures#outages), the same attempt can still run several times.
     pub fn delays(delays: impl IntoIterator<Item = Duration>) -> Self {
         Self(Delays::List(delays.into_iter().collect()))
     }

@@ -38,7 +38,7 @@ pub(super) struct Rules {
     /// The limits for messages that wait, beyond one for each free worker.
     pub(super) max_waiting: usize,
     pub(super) max_waiting_bytes: usize,
-    /// The time after which messages that wait for their key return to the queue.
+    /// The time after which waiting messages return to the queue.
     pub(super) longest_wait: Option<Duration>,
     pub(super) order: Order,
     pub(super) watches_outages: bool,
@@ -103,6 +103,8 @@ pub(super) struct Scheduler<T> {
     recall: Recall,
     isolation: Isolation,
     review: Option<Review>,
+    /// True from a pause until its recall.
+    is_pausing: bool,
     receiving: usize,
     running: usize,
     settling: usize,
@@ -126,7 +128,10 @@ impl<T> Scheduler<T> {
 
     /// Returns true if a message with this profile would start without waiting.
     pub(super) fn would_start(&self, profile: &Profile, now: Instant) -> bool {
-        !profile.is_suspect && self.backlog.would_lead(profile) && self.admission(now) != Admission::None
+        !profile.is_suspect
+            && !self.is_overdue(profile.age)
+            && self.backlog.would_lead(profile)
+            && self.admission(now) != Admission::None
     }
 
     /// Returns the number of workers that may wait for a message.
@@ -139,6 +144,10 @@ impl<T> Scheduler<T> {
             Admission::One => room.min(1),
             Admission::None => 0,
         }
+    }
+
+    fn is_overdue(&self, wait: Duration) -> bool {
+        self.rules.longest_wait.is_some_and(|limit| wait >= limit)
     }
 
     pub(super) fn receiving(&self) -> usize {
@@ -195,6 +204,7 @@ impl<T> Scheduler<T> {
             recall: Recall::Idle,
             isolation: Isolation::None,
             review: None,
+            is_pausing: false,
             receiving: 0,
             running: 0,
             settling: 0,
@@ -203,6 +213,7 @@ impl<T> Scheduler<T> {
 
     pub(super) fn set_mode(&mut self, mode: Mode) {
         self.gate.set_mode(mode);
+        self.is_pausing = self.gate.mode() == Mode::Paused;
     }
 
     /// Records the readiness, and the time of the next call that circuit breakers allow if one is not closed.
@@ -236,6 +247,9 @@ impl<T> Scheduler<T> {
     }
 
     pub(super) fn arrive(&mut self, profile: Profile, item: T, now: Instant) {
+        if self.is_overdue(profile.age) {
+            self.recall_unpinned();
+        }
         self.backlog.push(profile, item, now);
     }
 
@@ -263,7 +277,7 @@ impl<T> Scheduler<T> {
         // Another message may run alone by now.
         if matches!(self.isolation, Isolation::Alone { number, .. } if number == ticket.number) {
             self.isolation = Isolation::None;
-            self.want_recall(Scope::Unpinned);
+            self.recall_unpinned();
         }
     }
 
@@ -272,6 +286,13 @@ impl<T> Scheduler<T> {
         self.backlog.wake_due(now);
         self.isolate(now);
         self.review(now);
+        // With retries in place, a running message may fail, and must then return ahead of the others of its key.
+        if self.is_pausing
+            && (self.rules.order != Order::ByKeyThroughRetries || self.running + self.settling == 0)
+        {
+            self.is_pausing = false;
+            self.recall_all();
+        }
     }
 
     fn isolate(&mut self, now: Instant) {
@@ -288,7 +309,7 @@ impl<T> Scheduler<T> {
             && (self.running + self.settling == 0 || until <= now)
         {
             self.backlog.pin_next();
-            self.want_recall(Scope::Unpinned);
+            self.recall_unpinned();
             self.isolation = Isolation::Cleared;
         }
     }
@@ -298,6 +319,10 @@ impl<T> Scheduler<T> {
 impl<T> Scheduler<T> {
     pub(super) fn recall_all(&mut self) {
         self.want_recall(Scope::All);
+    }
+
+    pub(super) fn recall_unpinned(&mut self) {
+        self.want_recall(Scope::Unpinned);
     }
 
     fn want_recall(&mut self, scope: Scope) {
@@ -334,11 +359,10 @@ impl<T> Scheduler<T> {
         if let Some(review) = self.review.take_if(|review| review.at <= now)
             && !self.is_recalling()
         {
-            let oldest = self.backlog.oldest_in_line().zip(self.rules.longest_wait);
             if review.was_blocked && is_blocked {
-                self.want_recall(Scope::All);
-            } else if oldest.is_some_and(|(since, limit)| after(since, limit) <= now) {
-                self.want_recall(Scope::Unpinned);
+                self.recall_all();
+            } else if self.is_overdue(self.backlog.longest_wait(now)) {
+                self.recall_unpinned();
             }
         }
         // An ordered source does not return its prefetched messages by itself.

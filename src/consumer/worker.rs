@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures::poll;
 use tokio::sync::futures::Notified;
@@ -130,7 +130,11 @@ impl<H: Handler<T>, T: Send + 'static> Workers<H, T> {
             tracing::error!(id, panic, "`ordered_by` panicked, so the message does not wait for its turn");
             None
         });
-        Profile { key: key.map(Arc::from), size: message.size(), is_suspect: is_suspect(message) }
+        // Only an ordered source keeps messages for long. Other sources than the engine do not set the time.
+        let fetched_at = Some(message.received_at()).filter(|at| self.key_of.is_some() && *at > UNIX_EPOCH);
+        let age =
+            fetched_at.and_then(|at| self.control.clock.wall().duration_since(at).ok()).unwrap_or_default();
+        Profile { age, key: key.map(Arc::from), size: message.size(), is_suspect: is_suspect(message) }
     }
 
     async fn pause(&self, duration: Duration) {
@@ -182,8 +186,13 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
     async fn process(&mut self, in_flight: InFlight, loss: Option<&'static str>) {
         let Workers { control, caller, .. } = self.shared;
         let has_key = matches!(&self.duty, Duty::Running(ticket) if ticket.has_key());
-        let stays = has_key && loss.is_none() && control.rules.order == Order::ByKeyThroughRetries;
-        let comeback = match control.source.capabilities().retries_overtake {
+        let in_place = has_key && control.rules.order == Order::ByKeyThroughRetries;
+        let (stays, capabilities) = (in_place && loss.is_none(), control.source.capabilities());
+        if in_place && loss.is_some() && capabilities.lease.is_some() {
+            // Later messages of the key may still have their lease, and would overtake this one.
+            control.update(|state, _| state.scheduler.recall_unpinned());
+        }
+        let comeback = match capabilities.retries_overtake {
             _ if stays => Comeback::InPlace,
             true => Comeback::FrontOfQueue,
             false => Comeback::EndOfQueue,

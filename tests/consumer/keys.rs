@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use windlass::clock::Clock;
+use windlass::consumer::RetryPolicy;
 use windlass::handler::Handler;
+use windlass::memory::Operation;
 use windlass::source::{DeadLetter, Settlement};
-use windlass::{Context, ErrorKind, HandlerError, Message, QueueConsumer};
+use windlass::{Context, Error, ErrorKind, HandlerError, Message, QueueConsumer};
 
 use crate::bench::{Bench, bench, secs};
 
@@ -110,4 +112,60 @@ async fn waiting_messages_keep_their_lease_until_a_pause_returns_them() {
 async fn retries_in_place_need_keys() {
     let error = consumer(&bench(0), Duration::ZERO, 0).retry_in_place().start().unwrap_err();
     assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("add `ordered_by`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_message_that_fails_during_a_pause_returns_ahead_of_its_key() {
+    let bench = bench(2);
+    let consumer =
+        consumer(&bench, secs(2), 1).max_concurrent(2).ordered_by(key).retry_in_place().start().unwrap();
+    bench.clock.advance(secs(1)).await;
+    consumer.pause().await;
+    assert_eq!(bench.queue.stats().ready, 0);
+    bench.clock.advance(secs(1)).await;
+    assert_eq!((bench.queue.stats().ready, consumer.in_flight()), (2, 0));
+}
+
+#[tokio::test]
+async fn no_message_overtakes_one_that_lost_its_lease_during_a_retry_in_place() {
+    let bench = bench(1);
+    bench.queue.set_lease(secs(3));
+    let consumer = consumer(&bench, Duration::ZERO, 1).retry_policy(RetryPolicy::delays([secs(5)]));
+    let _consumer = consumer.ordered_by(key).retry_in_place().start().unwrap();
+    bench.queue.fail_next(Operation::Extend, Error::new(ErrorKind::Stale, "simulate"));
+    bench.clock.advance(secs(1)).await;
+    bench.publish(1, 1);
+    bench.clock.advance(secs(20)).await;
+    assert_eq!(acked(&bench), ["m-0", "m-1"]);
+}
+
+#[tokio::test]
+async fn bad_messages_at_the_head_of_all_keys_end_within_minutes() {
+    let bench = bench(0);
+    (0..64).for_each(|number| {
+        let body = if number < 32 { "bad" } else { "healthy" };
+        bench.queue.publish(Message::new(body).with_id(format!("{}-{number}", number % 32)));
+    });
+    let handle =
+        async |body: Bytes, _: Context| if body == "bad" { Err(HandlerError::failed("bad")) } else { Ok(()) };
+    let _consumer = bench.consumer(handle).ordered_by(key).retry_in_place().start().unwrap();
+    bench.clock.advance(secs(125)).await;
+    assert_ne!(bench.queue.acked(), 0);
+    bench.clock.advance(secs(300)).await;
+    assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (32, 32));
+}
+
+#[tokio::test]
+async fn prefetched_messages_without_a_lease_return_after_15_minutes() {
+    let bench = bench(1_000);
+    let consumer = bench.consumer(async |_: Bytes, context: Context| {
+        let is_slow = context.message().id()[2..].parse::<u32>().unwrap() >= 500;
+        context.clock().sleep(secs(if is_slow { 60 } else { 0 })).await;
+        Ok::<_, HandlerError>(())
+    });
+    let _consumer = consumer.ordered_by(|message| Some(message.id().to_owned())).start().unwrap();
+    bench.clock.advance(secs(14 * 60)).await;
+    assert!(bench.queue.stats().in_flight > Some(50));
+    bench.clock.advance(secs(2 * 60)).await;
+    assert!(bench.queue.stats().in_flight < Some(5));
 }

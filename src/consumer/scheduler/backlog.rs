@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The facts about a message that decide when it starts.
 pub(in crate::consumer) struct Profile {
     pub(in crate::consumer) key: Option<Arc<str>>,
     pub(in crate::consumer) size: usize,
+    /// The time that the message has waited in the source.
+    pub(in crate::consumer) age: Duration,
     /// True if the message may be killing the process.
     pub(in crate::consumer) is_suspect: bool,
 }
@@ -126,9 +128,11 @@ impl<T> Backlog<T> {
         }
     }
 
-    /// Returns the earliest arrival of a message that waits for its key.
-    pub(super) fn oldest_in_line(&self) -> Option<Instant> {
-        self.lines.values().filter_map(VecDeque::front).map(|(ticket, _)| ticket.arrived_at).min()
+    /// Returns the longest time since the fetch of a message that is not pinned.
+    pub(super) fn longest_wait(&self, now: Instant) -> Duration {
+        let firsts = self.lines.values().filter_map(VecDeque::front).chain(&self.ready);
+        let unpinned = firsts.map(|(ticket, _)| ticket).filter(|ticket| !ticket.is_pinned);
+        unpinned.map(|ticket| now - ticket.arrived_at + ticket.profile.age).max().unwrap_or_default()
     }
 
     /// Removes the messages in the order of their arrival. Keeps the first message of a key if it `stays`.

@@ -138,7 +138,7 @@ impl Gate {
                     self.readiness = Readiness::Proven;
                 }
             }
-            Verdict::Failure(comeback) => return self.outage.fail(comeback, now),
+            Verdict::Failure(comeback) => return self.outage.fail(number, comeback, now),
             Verdict::Inconclusive => {}
             Verdict::Skipped => self.outage.skip(now),
         }

@@ -46,6 +46,8 @@ pub(super) struct Suspicion {
     since: Instant,
     next_start: Instant,
     next_counted: Instant,
+    /// The number of the message whose failure was counted last, if it stays in place.
+    blamed: Option<u64>,
     /// The times at which postponed messages come back.
     postponed: VecDeque<Instant>,
 }
@@ -76,7 +78,7 @@ impl Outage {
     }
 
     /// Records a failure. Returns a delay if the message is postponed, and keeps its attempt.
-    pub(super) fn fail(&mut self, comeback: Comeback, now: Instant) -> Option<Duration> {
+    pub(super) fn fail(&mut self, number: u64, comeback: Comeback, now: Instant) -> Option<Duration> {
         match self {
             Self::Unwatched => {}
             Self::Unsuspected { failures } if *failures + 1 < FAILURES => *failures += 1,
@@ -85,20 +87,34 @@ impl Outage {
                     since: now,
                     next_start: after(now, SPACING),
                     next_counted: after(now, COUNT_EVERY),
+                    blamed: None,
                     postponed: VecDeque::new(),
                 });
             }
-            // Catches up by one failure, because postponed messages come back in groups.
-            Self::Suspected(Suspicion { next_counted, .. }) if *next_counted <= now => {
-                *next_counted = after(*next_counted, COUNT_EVERY).max(now);
+            Self::Suspected(suspicion) => {
+                return (!suspicion.counts(number, comeback, now)).then(|| suspicion.postpone(comeback, now));
             }
-            Self::Suspected(suspicion) => return Some(suspicion.postpone(comeback, now)),
         }
         None
     }
 }
 
 impl Suspicion {
+    /// Returns true if this failure costs an attempt.
+    fn counts(&mut self, number: u64, comeback: Comeback, now: Instant) -> bool {
+        // If each key is held up by a bad message, one of them must end before any message can succeed. So the same one
+        // gets the next counted failure, if it comes in time.
+        let following = after(self.next_counted, COUNT_EVERY);
+        let due =
+            if self.blamed.is_none_or(|blamed| blamed == number) { self.next_counted } else { following };
+        if due <= now {
+            // Catches up by one failure, because postponed messages come back in groups.
+            self.next_counted = following.max(now);
+            self.blamed = matches!(comeback, Comeback::InPlace).then_some(number);
+        }
+        due <= now
+    }
+
     fn postpone(&mut self, comeback: Comeback, now: Instant) -> Duration {
         while self.postponed.front().is_some_and(|due| *due <= now) {
             self.postponed.pop_front();
@@ -129,7 +145,7 @@ mod tests {
     fn suspected(now: Instant) -> Outage {
         let mut outage = Outage::Unsuspected { failures: 0 };
         for _ in 0..20 {
-            assert_eq!((outage.next_start(), outage.fail(Comeback::EndOfQueue, now)), (None, None));
+            assert_eq!((outage.next_start(), outage.fail(0, Comeback::EndOfQueue, now)), (None, None));
         }
         outage
     }
@@ -140,7 +156,7 @@ mod tests {
         let mut outage = suspected(start);
         let delays = [0, 2, 3, 29, 30, 31, 59, 900, 900, 900].map(|seconds| {
             outage
-                .fail(Comeback::EndOfQueue, start + Duration::from_secs(seconds))
+                .fail(0, Comeback::EndOfQueue, start + Duration::from_secs(seconds))
                 .unwrap_or_default()
                 .as_secs()
         });
@@ -156,7 +172,7 @@ mod tests {
             [(Comeback::EndOfQueue, 1), (Comeback::FrontOfQueue, 100), (Comeback::InPlace, 160)]
         {
             let mut outage = suspected(now);
-            let longest = (0..=4_000).filter_map(|_| outage.fail(comeback, now)).max();
+            let longest = (0..=4_000).filter_map(|_| outage.fail(0, comeback, now)).max();
             assert_eq!(longest, Some(Duration::from_secs(seconds)));
         }
     }

@@ -41,8 +41,12 @@ impl Run {
                 Step::Receive => {
                     self.scheduler.end_receive();
                     let Some(name) = self.queue.pop_front() else { break };
-                    let profile =
-                        Profile { key: Some(name[..1].into()), size: 10, is_suspect: name.ends_with('!') };
+                    let profile = Profile {
+                        key: Some(name[..1].into()),
+                        size: 10,
+                        age: Duration::ZERO,
+                        is_suspect: name.ends_with('!'),
+                    };
                     self.scheduler.arrive(profile, name, self.now);
                 }
                 Step::Wait | Step::Stop => break,
@@ -137,7 +141,6 @@ fn a_recall_returns_messages_in_order_and_running_ones_keep_their_key() {
     let mut run = Run::new(Rules { concurrency: 3, ..RULES }, "a1 b1 b2 a2 b3");
     run.work();
     run.scheduler.set_mode(Mode::Paused);
-    run.scheduler.recall_all();
     assert_eq!([run.settle("b1"), run.recall()], ["", "b2 a2 b3"]);
     run.queue.extend(["b2", "a2", "b3"]);
     run.scheduler.set_mode(Mode::Running);
