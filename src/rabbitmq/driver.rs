@@ -1,3 +1,7 @@
+//! Consumes one queue, and adapts the number of messages that the broker may push.
+
+mod settle;
+
 use std::borrow::Cow;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -5,25 +9,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::future::join_all;
 use lapin::options::{
     BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions,
 };
 use lapin::types::FieldTable;
 use lapin::{Channel, Consumer, ExchangeKind};
 
+use super::Shared;
 use super::connection::classify;
 use super::subscription::{Subscription, Token};
-use super::{Shared, Wait};
-use crate::clock::{Clock, SystemClock, after};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::engine::{Action, Driver};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
-use crate::source::{Capabilities, Cause, DeadLetter, Prefetch};
+use crate::source::{Capabilities, Prefetch};
 
 /// The time after which messages that were pushed and not fetched are requeued.
 const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+
+/// A queue that pushes nothing for this time, although it may, is taken to be empty.
+const QUIET: Duration = Duration::from_millis(250);
 
 /// The consumers that may use a queue.
 pub(super) enum Access {
@@ -51,7 +56,6 @@ pub(super) struct RabbitDriver {
     closed: AtomicBool,
 }
 
-/// Receives messages.
 impl RabbitDriver {
     pub(super) fn new(shared: Arc<Shared>, queue: String, access: Access) -> Self {
         let is_claiming = AtomicBool::new(matches!(access, Access::Claimed));
@@ -160,7 +164,7 @@ impl RabbitDriver {
             let _ = self.subscribe(1).await; // The queue outlives its channel, but not its connection.
         }
         let Some(mut subscription) = self.lock().take() else { return Ok(()) };
-        subscription.send_acks();
+        subscription.resume_acks();
         let channel = &subscription.channel;
         if exclusive {
             let (queue, arguments) = (self.queue(), FieldTable::default());
@@ -177,6 +181,7 @@ impl RabbitDriver {
 
     async fn change_limit(&self, wanted: usize, limits: Prefetch) -> Result<()> {
         if wanted == 0 {
+            self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
             return self.unsubscribe().await; // `flush` requeues the pushed messages, after the older ones
         }
         let now = SystemClock.now();
@@ -191,6 +196,7 @@ impl RabbitDriver {
         if wanted <= limit && !shrinks && !overflows {
             return Ok(());
         }
+        self.use_up_credit(|open| limits.ordered && open.may_have_returns).await;
         self.unsubscribe().await?;
         self.requeue_pushed(if shrinks && !limits.ordered { 0 } else { usize::MAX }).await?;
         let total = if (1..wanted).contains(&limit) { wanted * 2 - limit } else { wanted };
@@ -202,19 +208,42 @@ impl RabbitDriver {
         }
     }
 
+    /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
+    ///
+    /// A quorum queue takes back the messages that cross a cancel. They would be out of order with other returned ones.
+    async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
+        let withhold = || {
+            let mut subscription = self.lock();
+            let open = subscription.as_mut().filter(|open| is_needed(open))?;
+            open.acks.are_withheld = true;
+            Some(open.credit())
+        };
+        let end = after(SystemClock.now(), QUIET * 8);
+        while let Some(credit @ 1..) = withhold()
+            && SystemClock.now() < end
+        {
+            if within(&SystemClock, QUIET, self.wait_until(|open| open.credit() != credit)).await.is_none() {
+                return;
+            }
+        }
+    }
+
     /// Ends the consumer, and waits for the messages that are on their way.
     async fn unsubscribe(&self) -> Result<()> {
         let running = self.lock().as_mut().and_then(|open| {
             open.send_acks();
             Some((open.cancel()?, open.channel.clone()))
         });
-        let Some((tag, channel)) = running else { return Ok(()) };
-        let cancelled = async {
-            channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
-            self.wait_until(|open| !open.is_consuming()).await;
-            Ok(())
-        };
-        self.shared.consuming.answer("release", cancelled).await
+        if let Some((tag, channel)) = running {
+            let cancelled = async {
+                channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
+                self.wait_until(|open| !open.is_consuming()).await;
+                Ok(())
+            };
+            self.shared.consuming.answer("release", cancelled).await?;
+        }
+        self.lock().iter_mut().for_each(Subscription::resume_acks);
+        Ok(())
     }
 
     /// Requeues the messages that were pushed but not fetched, except the first `keep` within the limit in bytes.
@@ -230,116 +259,6 @@ impl RabbitDriver {
             self.lock().as_mut().map_or(Poll::Ready(()), |open| open.poll_until(context, &is_done))
         })
         .await;
-    }
-}
-
-/// Settles deliveries.
-impl RabbitDriver {
-    /// Records acks. They are sent a moment later, with others.
-    fn ack<'a>(&self, tokens: impl Iterator<Item = &'a Token>) -> Vec<Result<()>> {
-        let mut subscription = self.lock();
-        let has_ended = subscription.as_mut().is_some_and(Subscription::has_ended);
-        let results = tokens.map(|token| match &mut *subscription {
-            Some(open) if open.has(token) && !has_ended => {
-                open.acks.ack(token.tag);
-                Ok(())
-            }
-            _ => Err(Error::new(ErrorKind::Stale, "settle")),
-        });
-        let results = results.collect();
-        if let Some(open) = &mut *subscription {
-            open.send_acks_soon();
-        }
-        results
-    }
-
-    async fn settle_one(&self, token: &Token, action: &Action) -> Result<()> {
-        match action {
-            Action::Remove => self.ack([token].into_iter()).remove(0),
-            Action::Extend => self.with(token, |_| ()),
-            Action::Requeue => {
-                if let Some(copy) = &token.requeue_as
-                    && self.replace(token, &self.queue(), None, copy).await.is_ok()
-                {
-                    return Ok(());
-                }
-                self.with(token, |subscription| subscription.requeue(token.tag))
-            }
-            Action::Retry { message, delay } => self.retry(token, message, *delay).await,
-            Action::DeadLetter(message) => self.dead_letter(token, message.clone()).await,
-        }
-    }
-
-    /// Publishes a copy to another queue, and acks the original once the broker has confirmed the copy.
-    async fn replace(
-        &self,
-        token: &Token,
-        queue: &str,
-        wait: Option<&Wait<'_>>,
-        copy: &Message,
-    ) -> Result<()> {
-        self.with(token, |_| ())?;
-        if self.shared.publisher.is_blocked() {
-            let text = "the broker is short of memory or disk space";
-            return Err(Error::new(ErrorKind::Refused, "settle").with_message(text));
-        }
-        if wait.is_some_and(Wait::is_temporary) {
-            self.shared.declare(queue, wait).await?;
-        }
-        let publish = || self.shared.publish("", queue, copy);
-        let mut published = publish().await;
-        let missing = published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable);
-        if missing && queue != self.queue() {
-            self.shared.declare(queue, wait).await?;
-            published = publish().await;
-        }
-        published?;
-        // Without a delay, because a crash before the ack duplicates the message.
-        self.with(token, |open| {
-            open.acks.ack(token.tag);
-            open.send_acks();
-        })
-    }
-
-    async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
-        let copy = copy.clone().with_unsettled_deliveries(0);
-        let replaced = if delay.is_zero() {
-            self.replace(token, &self.queue(), None, &copy).await
-        } else {
-            let (queue, is_subscribed) = (self.queue(), matches!(self.access, Access::Subscribed(_)));
-            // If a node is down, the wait queues of an earlier connection may be, too.
-            let connection = is_subscribed.then_some(token.generation);
-            let wait = Wait::new(delay, &queue, connection);
-            self.replace(token, &wait.queue(), Some(&wait), &copy).await
-        };
-        match replaced {
-            Err(error) if error.kind() == ErrorKind::Invalid => {
-                let cause = Cause::new("not_retryable").with_detail(Chain(&error).to_string());
-                let (attempts, at) = (copy.attempt().saturating_sub(1), SystemClock.wall());
-                let letter = DeadLetter { cause, attempts, queue: self.queue_name().to_owned(), at };
-                self.dead_letter(token, letter.write_to(&copy)).await
-            }
-            replaced => replaced,
-        }
-    }
-
-    /// Moves the message to the dead-letter queue. Drops its largest headers until it fits into a frame.
-    async fn dead_letter(&self, token: &Token, copy: Message) -> Result<()> {
-        let queue = dead_letter_queue(self.queue_name());
-        let mut copy = copy.with_attempt(1).with_unsettled_deliveries(0);
-        loop {
-            let moved = self.replace(token, &queue, None, &copy).await;
-            if moved.as_ref().err().is_none_or(|error| error.kind() != ErrorKind::Invalid) {
-                return moved;
-            }
-            let mut headers = copy.headers().clone();
-            let others = headers.iter().filter(|(name, _)| !name.starts_with("windlass-"));
-            let largest = others.max_by_key(|(_, value)| format!("{value:?}").len());
-            let Some(largest) = largest.map(|(name, _)| name.to_owned()) else { return moved };
-            headers.remove(&largest);
-            headers.insert("windlass-headers-dropped", true);
-            copy = copy.with_headers(headers);
-        }
     }
 }
 
@@ -377,10 +296,7 @@ impl Driver for RabbitDriver {
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        if batch.iter().all(|(_, action)| matches!(action, Action::Remove)) {
-            return Ok(self.ack(batch.iter().map(|(token, _)| token)));
-        }
-        Ok(join_all(batch.iter().map(|(token, action)| self.settle_one(token, action))).await)
+        Ok(self.settle_batch(batch).await)
     }
 
     async fn wait(&self) {
@@ -398,6 +314,7 @@ impl Driver for RabbitDriver {
         let changed = self.change_limit(count, limits).await;
         if let Some(open) = &mut *self.lock() {
             open.pushed.set_limit(limits);
+            open.is_ordered = limits.ordered;
         }
         if self.closed.load(Ordering::Relaxed) {
             return self.end().await; // the engine did not wait for this call

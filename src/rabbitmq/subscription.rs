@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::task::AtomicWaker;
 use futures::{FutureExt, StreamExt};
+use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions};
 use lapin::types::ShortString;
 use lapin::{Channel, Consumer};
@@ -57,6 +58,10 @@ pub(super) struct Subscription {
     limit: usize,
     /// The last tag of earlier consumers. Their messages do not count towards `limit`.
     before: u64,
+    /// True if the source keeps the order of its messages.
+    pub(super) is_ordered: bool,
+    /// False if the last message was a first delivery. The queue delivers returned messages before those.
+    pub(super) may_have_returns: bool,
     signals: Arc<Signals>,
     _tending: AbortOnDropHandle<()>,
 }
@@ -89,6 +94,8 @@ impl Subscription {
             deliveries: Deliveries::Stopped,
             limit: 0,
             before: 0,
+            is_ordered: false,
+            may_have_returns: true,
             signals,
             _tending: AbortOnDropHandle::new(tokio::spawn(tending)),
         }
@@ -96,6 +103,7 @@ impl Subscription {
 
     pub(super) fn start(&mut self, consumer: Consumer, limit: usize) {
         (self.deliveries, self.limit) = (Deliveries::Running(consumer), limit);
+        self.send_acks();
         self.before = self.acks.unsettled.last().copied().unwrap_or(0);
         self.signals.tending.notify_one();
     }
@@ -125,6 +133,11 @@ impl Subscription {
         }
     }
 
+    /// Returns the number of further messages that the broker may push.
+    pub(super) fn credit(&self) -> usize {
+        if self.is_consuming() { self.limit.saturating_sub(self.acks.open_after(self.before)) } else { 0 }
+    }
+
     /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
     pub(super) fn collect(&mut self) -> Option<&Error> {
         let waker = Waker::from(Arc::clone(&self.signals));
@@ -132,7 +145,7 @@ impl Subscription {
             && let Poll::Ready(next) = consumer.poll_next_unpin(&mut Context::from_waker(&waker))
         {
             match (next, &self.deliveries) {
-                (Some(Ok(delivery)), _) => self.accept(delivery.delivery_tag, received(delivery)),
+                (Some(Ok(delivery)), _) => self.accept(delivery),
                 (Some(Err(error)), _) => self.deliveries = Deliveries::Ended(classify("receive", &error)),
                 (None, Deliveries::Cancelled(_)) => self.deliveries = Deliveries::Stopped,
                 (None, _) => {
@@ -146,7 +159,9 @@ impl Subscription {
         if let Deliveries::Ended(error) = &self.deliveries { Some(error) } else { None }
     }
 
-    fn accept(&mut self, tag: u64, message: Message) {
+    fn accept(&mut self, delivery: Delivery) {
+        self.may_have_returns = delivery.redelivered;
+        let (tag, message) = (delivery.delivery_tag, received(delivery));
         self.acks.unsettled.insert(tag);
         let requeue_as = is_requeued_as_copy(&message).then(|| message.clone());
         self.pushed.push(message, Token { generation: self.generation, tag, requeue_as });
@@ -183,6 +198,11 @@ impl Subscription {
         }
     }
 
+    pub(super) fn resume_acks(&mut self) {
+        self.acks.are_withheld = false;
+        self.send_acks();
+    }
+
     pub(super) fn requeue(&mut self, tag: u64) {
         let options = BasicNackOptions { requeue: true, multiple: false };
         let _ = self.channel.basic_nack(tag, options).now_or_never();
@@ -192,7 +212,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.send_acks();
+        self.resume_acks();
         // lapin cancels a dropped consumer in the background, unless its channel is closing. The broker ends the
         // connection if the cancel arrives after the close.
         let _ = self.channel.close(200, "".into()).now_or_never();
