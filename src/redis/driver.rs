@@ -1,7 +1,9 @@
 use std::future::pending;
 use std::time::Duration;
 
+use bytes::Bytes;
 use redis::cmd;
+use rmp::decode::{read_array_len, read_str_len};
 
 use super::connection::Connection;
 use super::queue::{Entry, Queue, milliseconds};
@@ -79,6 +81,21 @@ impl RedisDriver {
     }
 }
 
+/// Reads one part of the reply to [`FETCH`]. Copies each value, so that a small message does not keep large ones in memory.
+fn unpack(mut part: &[u8]) -> Option<Vec<Entry>> {
+    fn text(part: &mut &[u8]) -> Option<Vec<u8>> {
+        let length = read_str_len(part).ok()? as usize;
+        part.split_off(..length).map(<[u8]>::to_vec)
+    }
+    let entry = |part: &mut &[u8]| {
+        read_array_len(part).ok()?;
+        let id = String::from_utf8(text(part)?).ok()?;
+        let fields = (0..read_array_len(part).ok()? / 2).map(|_| Some((text(part)?, text(part)?.into())));
+        Some((id, fields.collect::<Option<_>>()?))
+    };
+    (0..read_array_len(&mut part).ok()?).map(|_| entry(&mut part)).collect()
+}
+
 impl Driver for RedisDriver {
     type Token = String;
 
@@ -100,9 +117,14 @@ impl Driver for RedisDriver {
 
     async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, String)>> {
         let mut script = self.queue.script(FETCH);
-        let entries: Vec<Entry> =
+        let parts: Vec<Bytes> =
             self.queue.run("receive", script.arg(&self.consumer).arg(max).arg(bytes)).await?;
-        Ok(entries.into_iter().map(|entry| self.queue.message(entry)).collect())
+        let entries: Option<Vec<_>> = parts.iter().map(|part| unpack(part)).collect();
+        let entries = entries.ok_or_else(|| {
+            let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
+            Error::new(ErrorKind::Other, "receive").with_message(text).with_context("queue", &self.queue.name)
+        })?;
+        Ok(entries.into_iter().flatten().map(|entry| self.queue.message(entry)).collect())
     }
 
     async fn settle(&self, batch: &[(String, Action)]) -> Result<Vec<Result<()>>> {

@@ -1,17 +1,14 @@
 -- Reads up to `ARGV[3]` entries, and stops when they have `ARGV[4]` bytes. XREADGROUP limits only their number, so this
--- reads a few at a time.
-local max, budget = tonumber(ARGV[3]), tonumber(ARGV[4])
-local entries, step = {}, 1
-while #entries < max and budget > 0 do
-  local count, bytes = math.min(step, max - #entries), 0
+-- reads a few at a time. Returns each part as MessagePack, which costs both sides less than nested replies.
+local left, budget = tonumber(ARGV[3]), tonumber(ARGV[4])
+local parts, count = {}, 1
+while left > 0 and budget > 0 do
   local read = redis.pcall('XREADGROUP', 'GROUP', group, ARGV[2], 'COUNT', count, 'STREAMS', stream, '>')
   if not read then break end
   if read.err then return read end
-  for _, entry in ipairs(read[1][2]) do
-    entries[#entries + 1] = entry
-    for _, text in ipairs(entry[2]) do bytes = bytes + #text end
-  end
-  budget = budget - bytes
-  step = math.min(16, math.ceil(budget * count / math.max(bytes, 1)))
+  local part = cmsgpack.pack(read[1][2])
+  parts[#parts + 1] = part
+  left, budget = left - count, budget - #part
+  count = math.min(16, left, math.ceil(budget * count / #part))
 end
-return entries
+return parts
