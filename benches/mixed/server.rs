@@ -53,7 +53,9 @@ impl Server {
         let Self::Process { scheme, port, proxy, .. } = self else {
             return consumer::spawn(program, "memory:", &queue, workload).await;
         };
-        let direct = url(scheme, *port);
+        // Only the consumer is measured, so filling the queue need not wait for the disk.
+        let options = if *scheme == "postgres" { "?options=-csynchronous_commit%3Doff" } else { "" };
+        let direct = url(scheme, *port) + options;
         let broker = until_some("the server is ready", async || windlass::open(&direct).await.ok()).await;
         workload.fill(&broker, &queue).await;
         if *scheme == "postgres" {

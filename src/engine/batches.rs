@@ -33,7 +33,7 @@ impl BatchSize {
     }
 }
 
-/// A kind of action with batches of its own, so that an ack never waits for a slow retry.
+/// A kind of action with separate batches, so that an ack never waits for a slow retry.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Lane {
     Acks,

@@ -24,13 +24,12 @@ use crate::source::Capabilities;
 /// Deliveries are counted from a random number. If the tables were created again, the numbers of the messages start
 /// again, too, and a late settlement must not find another message.
 const FETCH: &str = "
-WITH due AS MATERIALIZED (
-    SELECT number, due_at, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size
-    FROM windlass.messages
-    WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
-    ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
-), ready AS MATERIALIZED (
-    SELECT number, sum(size) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM due
+WITH ready AS MATERIALIZED (
+    SELECT number, sum(size) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
+        SELECT number, due_at, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size
+        FROM windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
+        ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
+    ) AS due
 ), leased AS (
     UPDATE windlass.messages AS message SET
         leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,

@@ -31,7 +31,7 @@ pub struct Properties {
 /// Returns true if a copy must replace this message instead of a requeue.
 ///
 /// RabbitMQ before 4.3 counts each requeue as an unsettled delivery, and can delete a message after 20. Later releases
-/// count requeues in a header of their own. They get no copy, because a crash can leave both messages in the queue.
+/// count requeues in a separate header. They get no copy, because a crash can leave both messages in the queue.
 pub(super) fn is_requeued_as_copy(message: &Message) -> bool {
     const MAX_COUNTED_REQUEUES: u32 = 5;
     message.unsettled_deliveries() >= MAX_COUNTED_REQUEUES

@@ -1,6 +1,6 @@
 //! A channel with a consumer: collects the messages that the broker pushes, and sends acks in groups.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
@@ -69,12 +69,15 @@ pub(super) struct Subscription {
 /// The tasks that a pushed message wakes.
 #[derive(Default)]
 struct Signals {
+    /// True if the consumer must be polled. Each settlement asks whether it has ended, and polling is slow.
+    has_news: AtomicBool,
     fetching: AtomicWaker,
     tending: Notify,
 }
 
 impl Wake for Signals {
     fn wake(self: Arc<Self>) {
+        self.has_news.store(true, Ordering::SeqCst);
         self.fetching.wake();
         self.tending.notify_one();
     }
@@ -105,7 +108,7 @@ impl Subscription {
         (self.deliveries, self.limit) = (Deliveries::Running(consumer), limit);
         self.send_acks();
         self.before = self.acks.unsettled.last().copied().unwrap_or(0);
-        self.signals.tending.notify_one();
+        self.signals.wake_by_ref();
     }
 
     /// Expects the end of the consumer. Returns the tag to cancel, or `None` if no consumer runs.
@@ -140,6 +143,13 @@ impl Subscription {
 
     /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
     pub(super) fn collect(&mut self) -> Option<&Error> {
+        if self.signals.has_news.swap(false, Ordering::SeqCst) {
+            self.poll_consumer();
+        }
+        if let Deliveries::Ended(error) = &self.deliveries { Some(error) } else { None }
+    }
+
+    fn poll_consumer(&mut self) {
         let waker = Waker::from(Arc::clone(&self.signals));
         while let Deliveries::Running(consumer) | Deliveries::Cancelled(consumer) = &mut self.deliveries
             && let Poll::Ready(next) = consumer.poll_next_unpin(&mut Context::from_waker(&waker))
@@ -154,9 +164,7 @@ impl Subscription {
                     self.deliveries = Deliveries::Ended(error);
                 }
             }
-            self.signals.fetching.wake();
         }
-        if let Deliveries::Ended(error) = &self.deliveries { Some(error) } else { None }
     }
 
     fn accept(&mut self, delivery: Delivery) {

@@ -9,6 +9,6 @@ while left > 0 and budget > 0 do
   local part = cmsgpack.pack(read[1][2])
   parts[#parts + 1] = part
   left, budget = left - count, budget - #part
-  count = math.min(16, left, math.ceil(budget * count / #part))
+  count = math.min(32, left, math.ceil(budget * count / #part))
 end
 return parts

@@ -215,5 +215,5 @@ pub(crate) async fn a_fetch_stops_at_the_limit_in_bytes(broker: &Broker) {
     }
     assert_eq!(receive(&source).await.message.body().len(), 100_000);
     let ready = broker.stats(queue).await.unwrap().ready;
-    assert!(ready >= 78, "only {ready} large messages were left in the queue");
+    assert!(ready >= 62, "only {ready} large messages were left in the queue");
 }

@@ -1,6 +1,6 @@
 //! Notices outages of the service behind a handler, without stopping for bad messages.
 //!
-//! A run of failures can be either, and only trying other messages can tell which. So the consumer goes on slowly, and
+//! A run of failures can be either, and only trying other messages can show which. So the consumer goes on slowly, and
 //! postpones failed messages instead of using up their attempts.
 
 use std::collections::VecDeque;
