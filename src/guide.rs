@@ -19,6 +19,8 @@ pub mod failures {}
 pub mod first_consumer {}
 #[doc = include_str!("guide/from_a_client_loop.md")]
 pub mod from_a_client_loop {}
+#[doc = include_str!("guide/performance.md")]
+pub mod performance {}
 #[doc = include_str!("guide/prefetch.md")]
 pub mod prefetch {}
 #[doc = include_str!("guide/shutdown.md")]

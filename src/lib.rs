@@ -44,7 +44,8 @@
 //! [your first consumer](guide::first_consumer), [failures, retries and dead letters](guide::failures),
 //! [testing without a broker](guide::testing), [running on each broker](guide::brokers),
 //! [shutdown and Kubernetes](guide::shutdown), [prefetch, keys and `max_concurrent`](guide::prefetch),
-//! [writing a driver](guide::writing_a_driver), and [moving from a plain client loop](guide::from_a_client_loop).
+//! [performance on mixed traffic](guide::performance), [writing a driver](guide::writing_a_driver),
+//! and [moving from a plain client loop](guide::from_a_client_loop).
 //!
 //! # Modules
 //!
