@@ -39,7 +39,7 @@ pub enum Status {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PauseReason {
-    /// [`ConsumerHandle::pause`] was called.
+    /// [`ConsumerHandle::pause`](super::ConsumerHandle::pause) was called.
     Requested,
     /// The [readiness](super::QueueConsumer::readiness) is false.
     NotReady,
