@@ -1,10 +1,5 @@
 //! Brokers: create queues, publish messages, and open sources.
 
-#[cfg(any(feature = "amqp10", feature = "postgres", feature = "rabbitmq", feature = "redis"))]
-mod connect;
-#[cfg(any(feature = "amqp10", feature = "postgres"))]
-mod tls;
-
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -12,11 +7,6 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all, ready};
 use tracing::Instrument;
 use tracing::field::Empty;
-
-#[cfg(any(feature = "amqp10", feature = "postgres", feature = "rabbitmq", feature = "redis"))]
-pub(crate) use connect::connect;
-#[cfg(any(feature = "amqp10", feature = "postgres"))]
-pub(crate) use tls::trust;
 
 use crate::clock::{Clock, SystemClock};
 use crate::codec::Codec;

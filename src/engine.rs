@@ -16,8 +16,6 @@ mod fetch;
 #[cfg(any(feature = "postgres", feature = "redis", feature = "sqs"))]
 pub mod json;
 mod pace;
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-mod pushed;
 mod recovery;
 mod release;
 mod settle;
@@ -30,8 +28,6 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 pub use driver::{Action, Driver};
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-pub(crate) use pushed::Pushed;
 
 use self::recovery::Call;
 use self::shared::Shared;

@@ -83,8 +83,6 @@
 
 #[cfg(feature = "admin")]
 pub mod admin;
-#[cfg(feature = "amqp10")]
-pub mod amqp10;
 pub mod backoff;
 pub mod broker;
 pub mod clock;
@@ -94,29 +92,32 @@ pub mod conformance;
 pub mod consumer;
 pub mod dead_letters;
 pub mod deliveries;
+mod drivers;
 pub mod engine;
 pub mod error;
 #[cfg(all(any(doc, doctest), feature = "json"))]
 pub mod guide;
 pub mod handler;
-pub mod memory;
 pub mod message;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod open;
-#[cfg(feature = "postgres")]
-pub mod postgres;
 pub mod queue;
-#[cfg(feature = "rabbitmq")]
-pub mod rabbitmq;
-#[cfg(feature = "redis")]
-pub mod redis;
 pub mod source;
-#[cfg(feature = "sqs")]
-pub mod sqs;
 
 pub use broker::Broker;
 pub use consumer::{ConsumerHandle, QueueConsumer, run, shutdown_signal};
+#[cfg(feature = "amqp10")]
+pub use drivers::amqp10;
+pub use drivers::memory;
+#[cfg(feature = "postgres")]
+pub use drivers::postgres;
+#[cfg(feature = "rabbitmq")]
+pub use drivers::rabbitmq;
+#[cfg(feature = "redis")]
+pub use drivers::redis;
+#[cfg(feature = "sqs")]
+pub use drivers::sqs;
 pub use error::{Error, ErrorKind, Result};
 pub use handler::{Context, HandlerError};
 pub use message::Message;

@@ -1,7 +1,5 @@
 //! Messages and their headers.
 
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-pub(crate) mod amqp;
 mod headers;
 pub(crate) mod trace;
 

@@ -1,6 +1,6 @@
 use crate::broker::Broker;
+use crate::drivers::memory::MemoryBroker;
 use crate::error::{Error, ErrorKind, Result};
-use crate::memory::MemoryBroker;
 
 /// Connects to the broker of this URL. Tries for up to 30 s while the broker does not answer.
 ///
@@ -28,16 +28,20 @@ pub async fn open(url: &str) -> Result<Broker> {
         Some(("memory", "")) => Ok(MemoryBroker::new().broker()),
         #[cfg(feature = "rabbitmq")]
         Some(("amqp" | "amqps", _)) => {
-            crate::rabbitmq::RabbitMq::new(crate::rabbitmq::Config::from_uri(url)?).connect().await
+            crate::drivers::rabbitmq::RabbitMq::new(crate::drivers::rabbitmq::Config::from_uri(url)?)
+                .connect()
+                .await
         }
         #[cfg(feature = "amqp10")]
-        Some(("amqp10" | "amqps10", _)) => crate::amqp10::connect(url).await,
+        Some(("amqp10" | "amqps10", _)) => crate::drivers::amqp10::connect(url).await,
         #[cfg(feature = "postgres")]
-        Some(("postgres" | "postgresql", _)) => crate::postgres::Postgres::from_url(url)?.connect().await,
+        Some(("postgres" | "postgresql", _)) => {
+            crate::drivers::postgres::Postgres::from_url(url)?.connect().await
+        }
         #[cfg(feature = "redis")]
-        Some(("redis" | "rediss", _)) => crate::redis::Redis::new(url).connect().await,
+        Some(("redis" | "rediss", _)) => crate::drivers::redis::Redis::new(url).connect().await,
         #[cfg(feature = "sqs")]
-        Some(("sqs", _)) => Box::pin(crate::sqs::open(url)).await,
+        Some(("sqs", _)) => Box::pin(crate::drivers::sqs::open(url)).await,
         _ => Err(Error::new(ErrorKind::Invalid, "open").with_message(explain(url))),
     }
 }

@@ -2,17 +2,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Modules import only from their own layer and the layers above it. Drivers never import each other.
-const LAYERS: [&[&str]; 6] = [
+const LAYERS: [&[&str]; 7] = [
     &["backoff", "clock", "codec", "error", "message", "queue"],
-    &["broker", "source"],
+    &["broker", "connection", "source"],
     &["consumer", "dead_letters", "deliveries", "handler", "metrics"],
     &["engine"],
+    &["common"],
     &["amqp10", "memory", "postgres", "rabbitmq", "redis", "sqs"],
     &["admin", "conformance", "open"],
 ];
 
 /// The layer of the drivers.
-const DRIVERS: usize = 4;
+const DRIVERS: usize = 5;
 
 fn layer(module: &str) -> usize {
     let layer = LAYERS.iter().position(|modules| modules.contains(&module));
@@ -30,6 +31,7 @@ fn imports(line: &str) -> impl Iterator<Item = &str> {
     assert!(!code.contains("crate::{"), "use one line for each module: {line}");
     code.split("crate::")
         .skip(1)
+        .map(|rest| rest.trim_start_matches("drivers::"))
         .map(|rest| rest.split(|c: char| c != '_' && !c.is_alphanumeric()).next().unwrap())
 }
 
@@ -43,8 +45,8 @@ fn modules_import_only_from_the_layers_above() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for file in files(&src) {
         let inner = file.strip_prefix(&src).unwrap().to_str().unwrap();
-        let module = inner.split(['/', '.']).next().unwrap();
-        if matches!(module, "lib" | "bin" | "guide") {
+        let module = inner.trim_start_matches("drivers/").split(['/', '.']).next().unwrap();
+        if matches!(module, "lib" | "bin" | "drivers" | "guide") {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
@@ -53,6 +55,17 @@ fn modules_import_only_from_the_layers_above() {
                 !import.is_empty() && !import.starts_with("__") && !is_allowed(module, import)
             });
             assert_eq!(wrong, None, "src/{inner}:{} imports a module of a lower layer", number + 1);
+        }
+    }
+}
+
+#[test]
+fn each_log_of_a_driver_names_its_public_target() {
+    for file in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/drivers")) {
+        let text = fs::read_to_string(&file).unwrap();
+        for level in ["error!(", "warn!(", "info!(", "debug!("] {
+            let mut logs = text.split(level).skip(1);
+            assert!(logs.all(|log| log.trim_start().starts_with("target:")), "{}", file.display());
         }
     }
 }

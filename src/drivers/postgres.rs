@@ -82,7 +82,7 @@ pub use tokio_postgres::Config;
 
 use self::connection::Connection;
 use self::driver::{PostgresDriver, Token, properties, read};
-use crate::broker::{self, Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, QueueStats};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -230,7 +230,7 @@ impl Postgres {
             return Err(Error::new(ErrorKind::Invalid, "connect").with_message(text));
         }
         let connection = Connection::new(self.config, self.ca_file.as_deref())?;
-        broker::connect(|| connection.open()).await?;
+        crate::drivers::common::connect::connect(|| connection.open()).await?;
         let counting = connection.another().with_limit(COUNT_LIMIT);
         let lease = self.lease.min(LONGEST_WAIT);
         Ok(Broker::new(PostgresBackend { connection, counting, lease }))

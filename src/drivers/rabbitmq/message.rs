@@ -3,8 +3,8 @@ use lapin::message::Delivery;
 use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
+use crate::drivers::common::amqp::{ATTEMPT, UNSETTLED, take_counts, to_publish};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::amqp::{ATTEMPT, UNSETTLED, take_counts, to_publish};
 use crate::message::{HeaderValue, Headers, Message};
 
 /// The AMQP properties that [`Message`] lacks. Received messages have them as

@@ -180,6 +180,7 @@ impl Backend for SqsBackend {
             let url = self.requests.url("open", queue).await?;
             match self.requests.attributes("open", queue, [QueueAttributeName::RedrivePolicy]).await {
                 Ok([Some(policy)]) => tracing::warn!(
+                    target: "windlass::sqs",
                     queue,
                     policy,
                     "SQS moves messages out of this queue by itself, perhaps before their last retry; remove the \

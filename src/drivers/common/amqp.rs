@@ -1,6 +1,6 @@
 //! The headers that both drivers of RabbitMQ share. The broker converts them between AMQP 0-9-1 and AMQP 1.0.
 
-use super::{HeaderValue, Headers};
+use crate::message::{HeaderValue, Headers};
 
 pub(crate) const ATTEMPT: &str = "windlass-attempt";
 

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use url::Url;
 
-use crate::broker::trust;
+use crate::drivers::common::tls::trust;
 use crate::error::{Error, ErrorKind, Result};
 
 /// A connection is lost after this time without a sign of life.

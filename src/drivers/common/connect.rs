@@ -24,7 +24,7 @@ pub(crate) async fn connect<T, F: Future<Output = Result<T>>>(connect: impl Fn()
             }
             attempt += 1;
             if attempt == 1 {
-                tracing::warn!(error = %Chain(&last_error), "cannot connect; trying for 30 s");
+                tracing::warn!(target: "windlass::broker::connect", error = %Chain(&last_error), "cannot connect; trying for 30 s");
             }
             SystemClock.sleep(PAUSES.delay(attempt, 0)).await;
         }

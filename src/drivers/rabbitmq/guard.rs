@@ -18,7 +18,7 @@ use futures::io::{AsyncRead, AsyncWrite};
 use lapin::tcp::AsyncTcpStream;
 use tokio::net::TcpStream;
 
-use crate::message::amqp::is_reserved;
+use crate::drivers::common::amqp::is_reserved;
 
 /// The smallest size of a read.
 const PIECE: usize = 64 * 1_024;

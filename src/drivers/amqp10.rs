@@ -39,7 +39,7 @@ use self::management::Management;
 use self::publisher::Publisher;
 use self::server::Server;
 use self::wire::Session;
-use crate::broker::{self, Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, QueueStats};
 use crate::clock::{SystemClock, within};
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
@@ -67,7 +67,7 @@ pub(crate) async fn connect(url: &str) -> Result<Broker> {
             error.with_transient(is_transient)
         })
     };
-    broker::connect(check).await?;
+    crate::drivers::common::connect::connect(check).await?;
     Ok(Broker::new(Amqp10Backend(shared)))
 }
 
@@ -184,6 +184,7 @@ async fn declare(node: &mut Management, queue: &str) -> Result<()> {
     };
     if !found.arguments.contains_key(&Value::from("x-delivery-limit")) {
         tracing::warn!(
+            target: "windlass::amqp10",
             queue,
             "the queue may drop messages after 20 lost connections; prevent it with: rabbitmqctl set_policy \
              -p VIRTUAL_HOST 'no-delivery-limit-{queue}' '^{queue}$' '{{\"delivery-limit\": {DELIVERY_LIMIT}}}' \

@@ -68,7 +68,7 @@ use self::connection::{Connection, GetConfig, OnEvent, classify};
 use self::driver::{Access, RabbitDriver};
 use self::message::short;
 use self::publisher::Publisher;
-use crate::broker::{self, Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, QueueStats};
 use crate::clock::{SystemClock, within};
 use crate::engine::Engine;
 use crate::error::{Chain, Error, ErrorKind, Result};
@@ -136,7 +136,7 @@ impl RabbitMq {
             |purpose| Connection::new(Arc::clone(&self.config), purpose, Arc::clone(&self.on_event));
         let publisher = Publisher::new(connection("publish"));
         let shared = Shared { consuming: connection("consume"), publisher };
-        let channel = broker::connect(|| shared.consuming.channel()).await?;
+        let channel = crate::drivers::common::connect::connect(|| shared.consuming.channel()).await?;
         let _ = channel.close(200, "".into()).await;
         Ok(Broker::new(RabbitBackend { shared: Arc::new(shared) }))
     }
@@ -364,6 +364,7 @@ impl Backend for RabbitBackend {
                     let virtual_host =
                         open.map_or_else(|| "/".into(), |open| open.connection.status().vhost());
                     tracing::warn!(
+                        target: "windlass::rabbitmq",
                         queue,
                         "the broker may delete messages of this queue after 20 lost connections; prevent it with: \
                          rabbitmqctl set_policy -p '{virtual_host}' 'no-delivery-limit-{queue}' '^{queue}$' \

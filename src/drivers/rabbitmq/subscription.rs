@@ -18,7 +18,7 @@ use super::acks::Acks;
 use super::connection::classify;
 use super::message::{is_requeued_as_copy, received};
 use crate::clock::{Clock, SystemClock};
-use crate::engine::Pushed;
+use crate::drivers::common::pushed::Pushed;
 use crate::error::{Error, ErrorKind};
 use crate::message::Message;
 

@@ -56,7 +56,7 @@ use redis::{InfoDict, TlsCertificates, cmd};
 use self::connection::{Client, Connection, classify};
 use self::driver::RedisDriver;
 use self::queue::Queue;
-use crate::broker::{self, Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, QueueStats};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -122,13 +122,13 @@ impl Redis {
             let info = Connection::new(client.clone()).run::<InfoDict>(&cmd("INFO")).await;
             info.map_err(failed)
         };
-        let info = broker::connect(look).await?;
+        let info = crate::drivers::common::connect::connect(look).await?;
         let setting = |name| info.get::<String>(name).unwrap_or_default();
         if setting("aof_enabled") == "0" {
-            tracing::warn!("Redis can lose messages when it restarts; set `appendonly yes`");
+            tracing::warn!(target: "windlass::redis", "Redis can lose messages when it restarts; set `appendonly yes`");
         }
         if setting("maxmemory_policy").starts_with("allkeys") {
-            tracing::warn!("Redis may delete queues to free memory; set `maxmemory-policy noeviction`");
+            tracing::warn!(target: "windlass::redis", "Redis may delete queues to free memory; set `maxmemory-policy noeviction`");
         }
         if setting("cluster_enabled") == "1" {
             // The server in the URL can fail later. The others still know the cluster.

@@ -12,8 +12,8 @@ use lapin::ConnectionProperties;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::tcp::{AsyncTcpStream, RustlsConnector, RustlsConnectorConfig};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -265,9 +265,9 @@ impl Connection {
         let report = move |event: ConnectionEvent| {
             match event {
                 ConnectionEvent::Connected { .. } | ConnectionEvent::Unblocked => {
-                    tracing::info!(purpose, "RabbitMQ: {event}");
+                    tracing::info!(target: "windlass::rabbitmq::connection", purpose, "RabbitMQ: {event}");
                 }
-                _ => tracing::warn!(purpose, "RabbitMQ: {event}"),
+                _ => tracing::warn!(target: "windlass::rabbitmq::connection", purpose, "RabbitMQ: {event}"),
             }
             on_event(event);
         };

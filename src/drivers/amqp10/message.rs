@@ -11,8 +11,8 @@ use fe2o3_amqp::types::messaging::{
 use fe2o3_amqp::types::primitives::{Array, SimpleValue, Symbol, Timestamp, Value};
 use serde_amqp::read::SliceReader;
 
+use crate::drivers::common::amqp::{ANNOTATION, ATTEMPT, UNSETTLED, is_reserved, take_counts, to_publish};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::amqp::{ANNOTATION, ATTEMPT, UNSETTLED, is_reserved, take_counts, to_publish};
 use crate::message::{HeaderValue, Headers, Message};
 
 /// Messages that are nested more deeply are unreadable.

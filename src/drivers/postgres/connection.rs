@@ -10,8 +10,8 @@ use tokio_postgres::{Client, Config, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::broker::trust;
 use crate::clock::{SystemClock, within};
+use crate::drivers::common::tls::trust;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time limit for connecting, and for most statements. It is shorter than that of the engine, so that a silent

@@ -1,0 +1,13 @@
+//! The parts that drivers share.
+
+// Each driver uses only some of them.
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports, unused_macros))]
+
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) mod amqp;
+#[cfg(feature = "_network")]
+pub(crate) mod connect;
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) mod pushed;
+#[cfg(feature = "_network")]
+pub(crate) mod tls;
