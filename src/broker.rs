@@ -1,19 +1,24 @@
 //! Brokers: create queues, publish messages, and open sources.
 
+mod backend;
+mod sources;
+
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all, ready};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use crate::clock::{Clock, SystemClock};
+pub use backend::{Backend, QueueStats};
+
+use self::sources::OpenSources;
+use crate::clock::Clock;
 use crate::codec::Codec;
 use crate::error::{Chain, Error, ErrorKind, Result};
-use crate::message::Message;
+use crate::message::{Message, Route};
 use crate::queue::{Queue, Topic, check_name, missing};
-use crate::source::MessageSource;
+use crate::source::{MessageSource, SourceOptions};
 
 /// A connection to a broker. Clones share it.
 ///
@@ -48,7 +53,7 @@ impl Broker {
     }
 
     /// Returns the backend, unless this connection is closed.
-    fn backend(&self, operation: &'static str) -> Result<&dyn Backend> {
+    pub(crate) fn backend(&self, operation: &'static str) -> Result<&dyn Backend> {
         self.0.sources.check_open(operation)?;
         Ok(&self.0.backend)
     }
@@ -67,9 +72,30 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the queue does not exist. `Unsupported` over AMQP 1.0 if it is not a quorum queue.
+    /// `NotFound` if the queue does not exist. `Unsupported` if it is of a kind that cannot work, such as a stream of
+    /// RabbitMQ.
     pub async fn source(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
-        self.0.sources.add(self.backend("open")?.source(queue).await?)
+        self.source_with(queue, &SourceOptions::default()).await
+    }
+
+    /// Opens a source with options: its dead-letter queue, its group, or the place of the body.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`source`](Self::source). `NotFound` if the chosen dead-letter queue does not exist. `Unsupported`
+    /// for an option that the broker does not have.
+    pub async fn source_with(&self, queue: &str, options: &SourceOptions) -> Result<Arc<dyn MessageSource>> {
+        options.check(queue)?;
+        self.open_source(queue, options).await
+    }
+
+    /// Opens a source without a check of its options.
+    pub(crate) async fn open_source(
+        &self,
+        queue: &str,
+        options: &SourceOptions,
+    ) -> Result<Arc<dyn MessageSource>> {
+        self.0.sources.add(self.backend("open")?.source_with(queue, options).await?)
     }
 
     /// Publishes a message, and returns when the broker has confirmed it.
@@ -84,7 +110,9 @@ impl Broker {
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
-        self.traced(queue, message.into(), |message| backend.publish(queue, message)).await
+        self.traced(queue, message.into(), |message| backend.publish(queue, message))
+            .await
+            .map_err(name_queue(queue))
     }
 
     /// Publishes a message that is delivered after a delay. Returns when the broker has confirmed it.
@@ -102,7 +130,9 @@ impl Broker {
     ) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
-        self.traced(queue, message.into(), |message| backend.publish_after(queue, message, delay)).await
+        self.traced(queue, message.into(), |message| backend.publish_after(queue, message, delay))
+            .await
+            .map_err(name_queue(queue))
     }
 
     /// Publishes a payload to a typed queue.
@@ -112,6 +142,79 @@ impl Broker {
     /// `Invalid` if the payload cannot be encoded, and those of [`publish`](Self::publish).
     pub async fn send<T: 'static, C: Codec<T>>(&self, queue: &Queue<T, C>, payload: &T) -> Result<()> {
         self.publish(queue.name(), encode(queue, queue.name(), payload)?).await
+    }
+
+    /// Publishes a received message again, for the sources with these options.
+    pub(crate) async fn republish(
+        &self,
+        queue: &str,
+        options: &SourceOptions,
+        message: Message,
+    ) -> Result<()> {
+        let backend = self.backend("publish")?;
+        self.traced(queue, message, |message| backend.republish(queue, options, message)).await
+    }
+
+    pub(crate) fn needs_serial_publishing(&self, queue: &str) -> bool {
+        self.0.backend.needs_serial_publishing(queue)
+    }
+
+    /// Publishes a message to an exchange, which passes it to each queue that is [bound](Self::bind) for this key.
+    ///
+    /// Only on RabbitMQ and in memory.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// # let broker = windlass::open("memory:").await?;
+    /// broker.create_queue("billing").await?;
+    /// broker.bind("billing", "events", "order.*").await?;
+    /// broker.publish_to("events", "order.paid", "{}").await?;
+    ///
+    /// let delivery = broker.source("billing").await?.receive().await?;
+    /// assert_eq!(delivery.message.route().unwrap().key, "order.paid");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`publish`](Self::publish). `Unroutable` if no queue is bound for the key. `NotFound` if the
+    /// exchange does not exist. `Unsupported` on other brokers.
+    pub async fn publish_to(&self, exchange: &str, key: &str, message: impl Into<Message>) -> Result<()> {
+        check_name("publish", exchange)?;
+        let (backend, message) =
+            (self.backend("publish")?, message.into().with_route(Route::new(exchange, key)));
+        let published = self.traced(exchange, message, |message| backend.publish_to(exchange, key, message));
+        published.await.map_err(|error| match error.kind() {
+            ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish").with_message(format!(
+                "exchange {exchange:?} has no queue for the key {key:?}; add one with `bind`"
+            )),
+            _ => error,
+        })
+    }
+
+    /// Binds a queue to an exchange, for the keys that match a pattern. Succeeds if the binding exists.
+    ///
+    /// Creates a missing exchange as a durable topic exchange. There, a key consists of words with dots between them.
+    /// In a pattern, `*` stands for one word, and `#` for any number. An existing exchange keeps its type.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` on brokers without [`publish_to`](Self::publish_to).
+    pub async fn bind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        check_name("bind", exchange)?;
+        self.backend("bind")?.bind(queue, exchange, pattern).await
+    }
+
+    /// Removes a binding. Succeeds if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` on brokers without [`publish_to`](Self::publish_to).
+    pub async fn unbind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        check_name("unbind", exchange)?;
+        self.backend("unbind")?.unbind(queue, exchange, pattern).await
     }
 
     /// Publishes a message to all current subscribers of a topic. Succeeds if there are none.
@@ -124,7 +227,8 @@ impl Broker {
     pub async fn broadcast(&self, topic: &str, message: impl Into<Message>) -> Result<()> {
         check_name("broadcast", topic)?;
         let backend = self.backend("broadcast")?;
-        self.traced(topic, message.into(), |message| backend.broadcast(topic, message)).await
+        let message = message.into().with_route(Route::new(topic, ""));
+        self.traced(topic, message, |message| backend.broadcast(topic, message)).await
     }
 
     /// Publishes a payload to all current subscribers of a typed topic.
@@ -216,7 +320,16 @@ impl Broker {
     ///
     /// `NotFound` if the queue does not exist.
     pub async fn stats(&self, queue: &str) -> Result<QueueStats> {
-        self.backend("stats")?.stats(queue).await
+        self.stats_with(queue, &SourceOptions::default()).await
+    }
+
+    /// Returns the number of messages for a source with these options, such as those that its group has not read.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`stats`](Self::stats), and `Unsupported` for an option that the broker does not have.
+    pub async fn stats_with(&self, queue: &str, options: &SourceOptions) -> Result<QueueStats> {
+        self.backend("stats")?.stats_with(queue, options).await
     }
 
     /// Returns up to `limit` messages that wait in a queue, oldest first, and leaves them there.
@@ -228,7 +341,21 @@ impl Broker {
     ///
     /// `NotFound` if the queue does not exist.
     pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
-        self.backend("browse")?.browse(queue, limit).await
+        self.browse_with(queue, &SourceOptions::default(), limit).await
+    }
+
+    /// Returns waiting messages as a source with these options would receive them, and leaves them in the queue.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`browse`](Self::browse), and `Unsupported` for an option that the broker does not have.
+    pub async fn browse_with(
+        &self,
+        queue: &str,
+        options: &SourceOptions,
+        limit: usize,
+    ) -> Result<Vec<Message>> {
+        self.backend("browse")?.browse_with(queue, options, limit).await
     }
 
     /// Closes all sources of this connection, and the connection.
@@ -267,19 +394,22 @@ impl Broker {
             error.type = Empty,
         );
         let message = span.in_scope(|| message.with_attempt(1).with_unsettled_deliveries(0).traced());
-        let sent = publish(message).instrument(span.clone()).await.map_err(|error| match error.kind() {
-            ErrorKind::Unroutable => {
-                let text = missing("publish", destination).message().unwrap_or_default().to_owned();
-                Error::new(ErrorKind::Unroutable, "publish").with_message(text)
-            }
-            _ => error,
-        });
+        let sent = publish(message).instrument(span.clone()).await;
         if let Err(error) = &sent {
             span.record("error.type", error.kind().name());
             span.record("otel.status_code", "ERROR");
             tracing::debug!(parent: &span, error = %Chain(error), "could not publish the message");
         }
         sent
+    }
+}
+
+/// Returns a function that names the missing queue in an error of publishing.
+fn name_queue(queue: &str) -> impl Fn(Error) -> Error {
+    move |error| match error.kind() {
+        ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish")
+            .with_message(missing("publish", queue).message().unwrap_or_default()),
+        _ => error,
     }
 }
 
@@ -293,117 +423,4 @@ impl fmt::Debug for Broker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Broker").field("system", &self.system()).finish_non_exhaustive()
     }
-}
-
-/// The number of messages in a queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct QueueStats {
-    /// Messages that wait for a consumer.
-    pub ready: u64,
-    /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
-    pub delayed: Option<u64>,
-    /// Messages that were fetched and not settled, if the broker reports them.
-    pub in_flight: Option<u64>,
-}
-
-/// The sources that a connection has opened.
-#[derive(Default)]
-struct OpenSources(Mutex<Sources>);
-
-#[derive(Default)]
-struct Sources {
-    open: Vec<Weak<dyn MessageSource>>,
-    closed: bool,
-}
-
-impl OpenSources {
-    fn lock(&self) -> MutexGuard<'_, Sources> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn check_open(&self, operation: &'static str) -> Result<()> {
-        if self.lock().closed { Err(Error::new(ErrorKind::Closed, operation)) } else { Ok(()) }
-    }
-
-    /// Adds a source, unless the connection was closed while the source was being opened.
-    fn add(&self, source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSource>> {
-        let mut sources = self.lock();
-        if sources.closed {
-            return Err(Error::new(ErrorKind::Closed, "open"));
-        }
-        sources.open.retain(|source| source.strong_count() > 0);
-        sources.open.push(Arc::downgrade(&source));
-        Ok(source)
-    }
-
-    /// Returns true if a source of this queue is open.
-    fn contains(&self, queue: &str) -> bool {
-        let open: Vec<_> = self.lock().open.iter().filter_map(Weak::upgrade).collect();
-        open.iter()
-            .any(|source| source.queue_name() == queue && source.health() != crate::source::Health::Closed)
-    }
-
-    /// Closes all sources. Returns the first error.
-    async fn close(&self) -> Result<()> {
-        let open = {
-            let mut sources = self.lock();
-            sources.closed = true;
-            sources.open.clone() // for a second call, which waits for the same sources
-        };
-        let sources = open.into_iter().filter_map(|source| source.upgrade());
-        join_all(sources.map(|source| async move { source.close().await })).await.into_iter().collect()
-    }
-}
-
-/// The implementation of a [`Broker`]. The methods of `Broker` with the same names describe these methods.
-///
-/// `close` is called after all sources are closed.
-#[allow(missing_docs)]
-pub trait Backend: Send + Sync + 'static {
-    fn system(&self) -> &'static str;
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>>;
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>>;
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>>;
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>>;
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(ready(()))
-    }
-
-    fn clock(&self) -> Arc<dyn Clock> {
-        Arc::new(SystemClock)
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        let _ = (queue, message, delay);
-        unsupported("publish after a delay")
-    }
-
-    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        let _ = (topic, message);
-        unsupported("broadcast")
-    }
-
-    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let _ = topic;
-        unsupported("subscribe")
-    }
-
-    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let _ = queue;
-        unsupported("claim")
-    }
-}
-
-fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
-    let error = Error::new(ErrorKind::Unsupported, operation).with_message("use RabbitMQ over `amqp://`");
-    Box::pin(ready(Err(error)))
 }

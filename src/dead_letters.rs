@@ -1,6 +1,7 @@
 //! Dead letters: list them, redrive them to their queue, or purge them.
 //!
-//! The dead letters of the queue `orders` are in the queue `orders.dlq`. The same code works on every broker.
+//! The dead letters of the queue `orders` are in the queue `orders.dlq`, unless its consumers have other
+//! [options](DeadLetters::options). The same code works on every broker.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -50,8 +51,8 @@ use crate::broker::Broker;
 use crate::clock::{after, within};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
-use crate::source::{DeadLetter, Delivery, MessageSource, Nack};
+use crate::queue::origin_of;
+use crate::source::{DeadLetter, Delivery, MessageSource, Nack, SourceOptions};
 
 /// The number of dead letters that are redriven or deleted at once.
 const MAX_CONCURRENT: usize = 64;
@@ -72,6 +73,7 @@ const MAX_BROWSED: usize = 10_000;
 pub struct DeadLetters {
     broker: Broker,
     queue: String,
+    options: SourceOptions,
     causes: Vec<String>,
     ids: Vec<String>,
     older_than: Duration,
@@ -87,7 +89,8 @@ impl DeadLetters {
     pub fn new(broker: &Broker, queue: &str) -> Self {
         Self {
             broker: broker.clone(),
-            queue: queue.strip_suffix(".dlq").unwrap_or(queue).to_owned(),
+            queue: origin_of(queue).unwrap_or(queue).to_owned(),
+            options: SourceOptions::default(),
             causes: Vec::new(),
             ids: Vec::new(),
             older_than: Duration::ZERO,
@@ -97,6 +100,13 @@ impl DeadLetters {
             stop: pending().boxed().shared(),
             on_progress: Arc::new(|_| {}),
         }
+    }
+
+    /// Sets the options with which the queue is consumed. They decide where its dead letters are, and which group
+    /// receives them after a redrive.
+    pub fn options(mut self, options: SourceOptions) -> Self {
+        self.options = options;
+        self
     }
 
     /// Selects dead letters with this [code](crate::source::Cause::code). Call it again to add another code.
@@ -158,7 +168,19 @@ impl DeadLetters {
     ///
     /// `NotFound` if the dead-letter queue does not exist.
     pub async fn count(&self) -> Result<u64> {
-        let stats = self.broker.stats(&dead_letter_queue(&self.queue)).await?;
+        self.count_in(&self.find().await?).await
+    }
+
+    async fn find(&self) -> Result<Location> {
+        self.options.check(&self.queue)?;
+        let queue = self.broker.backend("find queue")?.dead_letter_queue(&self.queue, &self.options).await?;
+        let options =
+            SourceOptions::default().with_dead_letter_queue(&queue).with_body(self.options.body.clone());
+        Ok(Location { queue, options })
+    }
+
+    async fn count_in(&self, location: &Location) -> Result<u64> {
+        let stats = self.broker.stats_with(&location.queue, &location.options).await?;
         Ok(stats.ready + stats.in_flight.unwrap_or(0))
     }
 
@@ -172,7 +194,8 @@ impl DeadLetters {
     pub async fn list(&self) -> Result<Vec<Message>> {
         let filtered = !self.ids.is_empty() || !self.causes.is_empty() || self.filters_by_age();
         let count = if filtered { MAX_BROWSED } else { MAX_BROWSED.min(self.limit) };
-        let mut messages = self.broker.browse(&dead_letter_queue(&self.queue), count).await?;
+        let Location { queue, options } = self.find().await?;
+        let mut messages = self.broker.browse_with(&queue, &options, count).await?;
         messages.retain(|message| self.selects(message));
         messages.truncate(self.limit);
         Ok(messages)
@@ -201,15 +224,22 @@ impl DeadLetters {
     }
 
     async fn run(&self, action: Action) -> Result<Summary> {
-        let mut summary = Summary { total: self.count().await?, ..Summary::default() };
-        let source = self.broker.source(&dead_letter_queue(&self.queue)).await?;
-        let result = self.process(&*source, action, &mut summary).await;
+        let location = self.find().await?;
+        let mut summary = Summary { total: self.count_in(&location).await?, ..Summary::default() };
+        let source = self.broker.open_source(&location.queue, &location.options).await?;
+        let result = self.process(&*source, &location, action, &mut summary).await;
         let closed = source.close().await;
         result.and(closed).map(|()| summary)
     }
 
     /// Receives each dead letter once, and settles it or holds it.
-    async fn process(&self, source: &dyn MessageSource, action: Action, summary: &mut Summary) -> Result<()> {
+    async fn process(
+        &self,
+        source: &dyn MessageSource,
+        location: &Location,
+        action: Action,
+        summary: &mut Summary,
+    ) -> Result<()> {
         let clock = &*self.broker.clock();
         let lease = source.capabilities().lease;
         let max_held_time = lease.map_or(MAX_HELD_TIME, |lease| MAX_HELD_TIME.min(lease / 2));
@@ -224,7 +254,7 @@ impl DeadLetters {
             let late = held.iter().take_while(|(_, since)| is_late(*since)).count();
             for (delivery, _) in held.drain(..late.max(held.len().saturating_sub(MAX_HELD))) {
                 moved.insert(identity(&delivery.message));
-                settling.push(self.settle(source, delivery, Action::MoveToEnd));
+                settling.push(self.settle(source, location, delivery, Action::MoveToEnd));
             }
             let receives = result.is_ok() && !summary.ended_early && unseen > 0 && selected < self.limit;
             // Dead letters that stay must return before their leases end.
@@ -253,7 +283,7 @@ impl DeadLetters {
                         if is_new && !is_foreign && self.selects(&delivery.message) {
                             selected += 1;
                             next_at = after(clock.now(), self.interval);
-                            settling.push(self.settle(source, delivery, action));
+                            settling.push(self.settle(source, location, delivery, action));
                         } else {
                             summary.foreign += u64::from(is_new && is_foreign);
                             summary.kept += u64::from(is_new && !is_foreign);
@@ -273,13 +303,19 @@ impl DeadLetters {
         result.and(join_all(held.into_iter().map(requeue)).await.into_iter().collect())
     }
 
-    async fn settle(&self, source: &dyn MessageSource, delivery: Delivery, action: Action) -> Result<Action> {
+    async fn settle(
+        &self,
+        source: &dyn MessageSource,
+        location: &Location,
+        delivery: Delivery,
+        action: Action,
+    ) -> Result<Action> {
         let Delivery { message, receipt } = delivery;
         match action {
             Action::Redrive => {
                 let headers = DeadLetter::remove_from(message.headers());
                 let published =
-                    self.broker.publish(&self.queue, message.with_attempt(1).with_headers(headers));
+                    self.broker.republish(&self.queue, &self.options, message.with_headers(headers));
                 published.await.map_err(|error| match error.kind() {
                     ErrorKind::Unroutable => error.with_message(format!(
                         "queue \"{}\" does not exist; if it is a topic, its dead letters cannot be redriven",
@@ -288,7 +324,7 @@ impl DeadLetters {
                     _ => error,
                 })?;
             }
-            Action::MoveToEnd => self.broker.publish(&dead_letter_queue(&self.queue), message).await?,
+            Action::MoveToEnd => self.broker.republish(&location.queue, &location.options, message).await?,
             Action::Delete => {}
         }
         source.ack(receipt).await?;
@@ -296,8 +332,8 @@ impl DeadLetters {
     }
 
     fn is_origin_of(&self, message: &Message) -> bool {
-        let dead_letters = dead_letter_queue(&self.queue);
-        DeadLetter::of(message).is_some_and(|letter| dead_letter_queue(&letter.queue) == dead_letters)
+        let is_ours = |queue: &str| origin_of(queue).unwrap_or(queue) == self.queue;
+        DeadLetter::of(message).is_some_and(|letter| is_ours(&letter.queue))
     }
 
     fn selects(&self, message: &Message) -> bool {
@@ -328,6 +364,12 @@ impl fmt::Debug for DeadLetters {
             .field("ids", &self.ids)
             .finish_non_exhaustive()
     }
+}
+
+/// A dead-letter queue, and the options for reading it.
+struct Location {
+    queue: String,
+    options: SourceOptions,
 }
 
 /// Returns a key that separates dead letters with the same id. Those with the same key match the same filters.

@@ -89,6 +89,7 @@ pub mod clock;
 pub mod codec;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+pub mod connection;
 pub mod consumer;
 pub mod dead_letters;
 pub mod deliveries;
@@ -121,7 +122,7 @@ pub use drivers::sqs;
 pub use error::{Error, ErrorKind, Result};
 pub use handler::{Context, HandlerError};
 pub use message::Message;
-pub use open::open;
+pub use open::{Connector, open};
 pub use queue::{Queue, Topic};
 pub use source::MessageSource;
 

@@ -1,6 +1,7 @@
 //! Messages and their headers.
 
 mod headers;
+mod route;
 pub(crate) mod trace;
 
 use std::any::Any;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 pub use headers::{HeaderValue, Headers};
+pub use route::Route;
 pub use trace::TraceParent;
 
 /// A message: its id, body, headers and properties, and how it was delivered.
@@ -44,6 +46,7 @@ struct Content {
     content_type: Option<String>,
     content_encoding: Option<String>,
     correlation_id: Option<String>,
+    route: Option<Box<Route>>,
 }
 
 impl Message {
@@ -61,6 +64,7 @@ impl Message {
             content_type: None,
             content_encoding: None,
             correlation_id: None,
+            route: None,
         };
         Self {
             content: Arc::new(content),
@@ -120,6 +124,11 @@ impl Message {
     /// Returns only the property `correlation_id`. In a handler, use [`correlation_id`](Self::correlation_id).
     pub fn correlation_property(&self) -> Option<&str> {
         self.content.correlation_id.as_deref()
+    }
+
+    /// Returns the exchange and the routing key. `None` if the message was published directly to a queue.
+    pub fn route(&self) -> Option<&Route> {
+        self.content.route.as_deref()
     }
 
     /// Returns the number of this attempt, counted from 1.
@@ -190,6 +199,12 @@ impl Message {
     #[must_use]
     pub fn with_correlation_id(self, id: impl Into<String>) -> Self {
         self.edit(|content| content.correlation_id = Some(id.into()))
+    }
+
+    /// Sets the route that a handler sees. For drivers and tests. It does not change where the message is published.
+    #[must_use]
+    pub fn with_route(self, route: Route) -> Self {
+        self.edit(|content| content.route = Some(Box::new(route)))
     }
 
     /// Sets the attempt. For drivers.

@@ -1,5 +1,12 @@
+//! Connects to the broker that a URL names.
+
+use std::fmt;
+use std::sync::Arc;
+
 use crate::broker::Broker;
-use crate::drivers::memory::MemoryBroker;
+use crate::connection::{ConnectionEvent, Credentials, Settings};
+use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
+use crate::drivers::common::url::{Dialect, split_scheme};
 use crate::error::{Error, ErrorKind, Result};
 
 /// Connects to the broker of this URL. Tries for up to 30 s while the broker does not answer.
@@ -17,49 +24,133 @@ use crate::error::{Error, ErrorKind, Result};
 /// | `amqp://`, `amqps://` | RabbitMQ | `rabbitmq` |
 /// | `amqp10://`, `amqps10://` | RabbitMQ 4.3 and later, over AMQP 1.0 | `amqp10` |
 /// | `postgres://`, `postgresql://` | PostgreSQL | `postgres` |
-/// | `redis://`, `rediss://` | Redis | `redis` |
+/// | `redis://`, `rediss://`, `valkey://`, `valkeys://`, `redis+sentinel://`, `rediss+sentinel://` | Redis or Valkey | `redis` |
 /// | `sqs:`, `sqs://region` | Amazon SQS, which connects at the first use | `sqs` |
+///
+/// Each URL can have the parameters of [`Settings`], besides those of its broker. [`Connector`] has more options.
 ///
 /// # Errors
 ///
 /// `Invalid` for an unknown URL, and the errors of the broker. No error contains the password.
 pub async fn open(url: &str) -> Result<Broker> {
-    match url.split_once(':') {
-        Some(("memory", "")) => Ok(MemoryBroker::new().broker()),
-        #[cfg(feature = "rabbitmq")]
-        Some(("amqp" | "amqps", _)) => {
-            crate::drivers::rabbitmq::RabbitMq::new(crate::drivers::rabbitmq::Config::from_uri(url)?)
+    Connector::new(Settings::new(url)).connect().await
+}
+
+/// Connects to any broker, with changing credentials or an observer of its connections.
+///
+/// ```no_run
+/// # async fn token_from_vault() -> windlass::Result<String> { Ok(String::new()) }
+/// # async fn connect() -> windlass::Result<()> {
+/// use windlass::Connector;
+/// use windlass::connection::{Credentials, Settings};
+///
+/// let broker = Connector::new(Settings::new("postgres://localhost").with_env("QUEUE")?)
+///     .credentials(|| async { Ok(Credentials::new(token_from_vault().await?)) })
+///     .on_event(|event| println!("{event}"))
+///     .connect()
+///     .await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Connector {
+    settings: Settings,
+    credentials: Option<GetCredentials>,
+    on_event: Option<OnEvent>,
+}
+
+impl Connector {
+    /// Uses these settings.
+    pub fn new(settings: Settings) -> Self {
+        Self { settings, credentials: None, on_event: None }
+    }
+
+    /// Calls a function for the login of each connection, so that rotated passwords are used. The call may take up to
+    /// 10 s.
+    pub fn credentials<F: Future<Output = Result<Credentials>> + Send + 'static>(
+        mut self,
+        credentials: impl Fn() -> F + Send + Sync + 'static,
+    ) -> Self {
+        self.credentials = Some(Arc::new(move || Box::pin(credentials())));
+        self
+    }
+
+    /// Calls a function when a connection opens, is lost or is blocked. It must not block. The events are also logged.
+    pub fn on_event(mut self, observe: impl Fn(ConnectionEvent) + Send + Sync + 'static) -> Self {
+        self.on_event = Some(Arc::new(observe));
+        self
+    }
+
+    /// Connects. Later, lost connections are opened again without a limit.
+    ///
+    /// # Errors
+    ///
+    /// At once: `Invalid` for a wrong setting, `Unauthorized` for a wrong login, `NotFound` for a missing database, and
+    /// `Disconnected` if the connection cannot be encrypted. After
+    /// [`startup_timeout_ms`](Settings::startup_timeout_ms): the last error of each host.
+    pub async fn connect(self) -> Result<Broker> {
+        let (scheme, rest) = split_scheme(&self.settings.url);
+        match feature(&scheme)? {
+            "memory" => self.run(Dialect::STANDARD, crate::drivers::memory::connect).await,
+            #[cfg(feature = "rabbitmq")]
+            "rabbitmq" => {
+                crate::drivers::rabbitmq::RabbitMq::new(crate::drivers::rabbitmq::Config::from_uri(
+                    &self.settings.url,
+                )?)
                 .connect()
                 .await
+            }
+            #[cfg(feature = "amqp10")]
+            "amqp10" => crate::drivers::amqp10::connect(&self.settings.url).await,
+            #[cfg(feature = "postgres")]
+            "postgres" => crate::drivers::postgres::Postgres::from_url(&self.settings.url)?.connect().await,
+            #[cfg(feature = "redis")]
+            "redis" => crate::drivers::redis::Redis::new(self.settings.url).connect().await,
+            #[cfg(feature = "sqs")]
+            "sqs" => Box::pin(crate::drivers::sqs::open(&self.settings.url)).await,
+            feature => {
+                let slashes = if rest.starts_with("//") { "//" } else { "" };
+                Err(invalid(format!(
+                    "this program cannot open `{scheme}:{slashes}` URLs; turn on the feature `{feature}` of windlass"
+                )))
+            }
         }
-        #[cfg(feature = "amqp10")]
-        Some(("amqp10" | "amqps10", _)) => crate::drivers::amqp10::connect(url).await,
-        #[cfg(feature = "postgres")]
-        Some(("postgres" | "postgresql", _)) => {
-            crate::drivers::postgres::Postgres::from_url(url)?.connect().await
-        }
-        #[cfg(feature = "redis")]
-        Some(("redis" | "rediss", _)) => crate::drivers::redis::Redis::new(url).connect().await,
-        #[cfg(feature = "sqs")]
-        Some(("sqs", _)) => Box::pin(crate::drivers::sqs::open(url)).await,
-        _ => Err(Error::new(ErrorKind::Invalid, "open").with_message(explain(url))),
+    }
+
+    async fn run<F: Future<Output = Result<Broker>>>(
+        self,
+        dialect: Dialect,
+        connect: impl FnOnce(Endpoint) -> F,
+    ) -> Result<Broker> {
+        let Self { settings, credentials, on_event } = self;
+        let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings, dialect)? };
+        let clarity = endpoint.url.clarity;
+        Box::pin(connect(endpoint)).await.map_err(|error| clarity.conceal(error))
     }
 }
 
-/// Returns the reason why this program cannot open the URL.
-fn explain(url: &str) -> String {
-    let (scheme, rest) = url.split_once(':').unwrap_or_default();
-    let feature = match scheme {
-        "amqp" | "amqps" => "rabbitmq",
-        "amqp10" | "amqps10" => "amqp10",
-        "postgres" | "postgresql" => "postgres",
-        "redis" | "rediss" => "redis",
-        "sqs" => "sqs",
-        _ => {
-            return "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://` or `sqs:`"
-                .into();
-        }
-    };
-    let slashes = if rest.starts_with("//") { "//" } else { "" };
-    format!("this program cannot open `{scheme}:{slashes}` URLs; turn on the feature `{feature}` of windlass")
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connector").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+/// Returns the feature with the driver for a scheme.
+fn feature(scheme: &str) -> Result<&'static str> {
+    match scheme {
+        "memory" => Ok("memory"),
+        "amqp" | "amqps" => Ok("rabbitmq"),
+        "amqp10" | "amqps10" => Ok("amqp10"),
+        "postgres" | "postgresql" => Ok("postgres"),
+        "redis" | "rediss" | "valkey" | "valkeys" | "redis+sentinel" | "rediss+sentinel" => Ok("redis"),
+        "sqs" => Ok("sqs"),
+        _ => Err(invalid(
+            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://` or `sqs:`",
+        )),
+    }
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, "open").with_message(text)
 }

@@ -187,8 +187,8 @@ impl<T, C> fmt::Debug for Topic<T, C> {
     }
 }
 
-/// The longest queue name in bytes. It leaves room for the suffixes of dead-letter and wait queues, because RabbitMQ
-/// takes at most 255.
+/// The longest queue name in bytes. It leaves room for the suffixes of dead-letter and wait queues on brokers that
+/// take at most 255.
 const LONGEST_NAME: usize = 237;
 
 /// Returns an error if a broker would refuse the name.
@@ -209,7 +209,24 @@ pub(crate) fn missing(operation: &'static str, queue: &str) -> Error {
     Error::new(ErrorKind::NotFound, operation).with_message(text)
 }
 
-/// Returns the name of the queue for the dead letters of `queue`. For a dead-letter queue, this is the same name.
+/// Returns the error for an exchange that does not exist.
+pub(crate) fn missing_exchange(operation: &'static str, exchange: &str) -> Error {
+    let text = format!("exchange \"{exchange}\" does not exist; create it with `bind`");
+    Error::new(ErrorKind::NotFound, operation).with_message(text)
+}
+
+const DEAD_LETTER_SUFFIX: &str = ".dlq";
+
+/// Returns the default name of the queue for the dead letters of `queue`. For a dead-letter queue, this is the same name.
 pub(crate) fn dead_letter_queue(queue: &str) -> String {
-    if queue.ends_with(".dlq") { queue.to_owned() } else { format!("{queue}.dlq") }
+    format!("{}{DEAD_LETTER_SUFFIX}", origin_of(queue).unwrap_or(queue))
+}
+
+/// Returns `orders` for `orders.dlq`, and `None` for the name of any other kind of queue.
+pub(crate) fn origin_of(queue: &str) -> Option<&str> {
+    queue.strip_suffix(DEAD_LETTER_SUFFIX)
+}
+
+pub(crate) fn is_dead_letter_queue(queue: &str) -> bool {
+    origin_of(queue).is_some()
 }

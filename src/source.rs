@@ -4,6 +4,7 @@
 //! does the rest.
 
 mod dead_letter;
+mod options;
 mod prefetch;
 mod settlement;
 
@@ -14,6 +15,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 
 pub use dead_letter::DeadLetter;
+pub use options::{Body, SourceOptions};
 pub use prefetch::Prefetch;
 pub use settlement::{Cause, Nack, Settlement};
 

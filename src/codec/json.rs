@@ -20,10 +20,12 @@ pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, BoxErr
     if let Some(label) = compression(message) {
         return Err(format!("the body is compressed as `{label}`, expected JSON").into());
     }
-    if message.body().is_empty() {
+    // Programs on Windows often write a byte order mark.
+    let body = message.body().strip_prefix("\u{feff}".as_bytes()).unwrap_or(message.body());
+    if body.is_empty() {
         return Err("the body is empty, expected JSON".into());
     }
-    serde_json::from_slice(message.body()).map_err(|error| explain::<T>(message.body(), &error))
+    serde_json::from_slice(body).map_err(|error| explain::<T>(body, &error))
 }
 
 /// Decodes again to find the field. Valid bodies do not pay for it.

@@ -20,7 +20,7 @@ use crate::clock::{after, within};
 use crate::error::{Chain, Result};
 use crate::handler::{Handler, panic_text};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
+use crate::queue::is_dead_letter_queue;
 use crate::source::{Nack, Settlement};
 
 /// The pauses after messages that were requeued in a row. Without them, a requeued message could keep a worker busy.
@@ -209,7 +209,7 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
         let report = Report { message: in_flight.message.clone(), outcome, settlement, handling, finished };
         let returns_at_once = match &report.settlement {
             // Dead letters of a dead-letter queue stay in it.
-            Settlement::Nack(Nack::DeadLetter { .. }) => dead_letter_queue(&control.queue) == *control.queue,
+            Settlement::Nack(Nack::DeadLetter { .. }) => is_dead_letter_queue(&control.queue),
             Settlement::Nack(_) if stays => return self.rest(in_flight, report),
             Settlement::Nack(Nack::RequeueNow { .. }) => loss.is_none(),
             _ => false,

@@ -7,7 +7,17 @@
 pub(crate) mod amqp;
 #[cfg(feature = "_network")]
 pub(crate) mod connect;
+#[cfg(feature = "_network")]
+pub(crate) mod dialer;
+pub(crate) mod endpoint;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod pushed;
 #[cfg(feature = "_network")]
+pub(crate) mod reconnect;
+#[cfg(feature = "_network")]
+pub(crate) mod socket;
+#[cfg(feature = "_network")]
 pub(crate) mod tls;
+pub(crate) mod url;
+#[cfg(feature = "_network")]
+pub(crate) mod window;

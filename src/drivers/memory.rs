@@ -30,27 +30,40 @@
 //! # fn main() {}
 //! ```
 
+mod backend;
 mod driver;
+mod exchange;
 mod store;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::sync::Notify;
 
 pub use store::Operation;
 
+use self::backend::Connection;
 use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
-use crate::broker::{Backend, Broker, QueueStats};
+use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, until};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::url::invalid;
 use crate::engine::{Driver, Engine};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
 use crate::source::MessageSource;
+
+/// Opens `memory:`.
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    if !endpoint.url.hosts.is_empty() || !endpoint.url.path.is_empty() {
+        return Err(invalid("each memory broker is new, and has no name or host; write `memory:`"));
+    }
+    endpoint.url.refuse_unknown("Settings")?;
+    Ok(MemoryBroker::new().broker())
+}
 
 /// Queues in this process. Clones share them.
 #[derive(Clone)]
@@ -203,120 +216,5 @@ impl MemoryQueue {
 impl fmt::Debug for MemoryQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryQueue").field("name", &self.name).field("stats", &self.stats()).finish()
-    }
-}
-
-struct Connection {
-    memory: MemoryBroker,
-}
-
-impl Connection {
-    /// Opens a source for the queue that `prepare` returns.
-    fn open(
-        &self,
-        name: &str,
-        prepare: impl FnOnce(&mut Store) -> Result<String>,
-    ) -> Result<Arc<dyn MessageSource>> {
-        let queue = prepare(&mut self.memory.0.lock())?;
-        Ok(self.memory.open(queue, name))
-    }
-
-    /// Runs `work` on the store.
-    fn with<'a, R: Send + 'a>(
-        &'a self,
-        work: impl FnOnce(&mut Store) -> Result<R> + Send + 'a,
-    ) -> BoxFuture<'a, Result<R>> {
-        Box::pin(async move {
-            let result = work(&mut self.memory.0.lock());
-            self.memory.0.changed.notify_waiters();
-            result
-        })
-    }
-}
-
-impl Backend for Connection {
-    fn system(&self) -> &'static str {
-        "memory"
-    }
-
-    fn clock(&self) -> Arc<dyn Clock> {
-        Arc::clone(&self.memory.0.clock)
-    }
-
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let exists = move |store: &mut Store| match store.queue(queue)?.exclusive {
-            true => Err(Error::new(ErrorKind::AlreadyClaimed, "open").with_context("queue", queue)),
-            false => Ok(queue.to_owned()),
-        };
-        Box::pin(async move { self.open(queue, exists) })
-    }
-
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        let now = self.memory.0.clock.now();
-        self.with(move |store| {
-            let unroutable = |_| Error::new(ErrorKind::Unroutable, "publish");
-            let queue = store.queue(queue).map_err(unroutable)?;
-            queue.fail(Operation::Publish)?;
-            queue.publish_after(message.as_sent(), delay, now);
-            Ok(())
-        })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.with(move |store| {
-            store.create(queue);
-            Ok(())
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.with(move |store| {
-            store.delete(queue);
-            Ok(())
-        })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.stats()))
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.messages(limit)))
-    }
-
-    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.with(move |store| {
-            for queue in store.topics.get(topic).cloned().unwrap_or_default() {
-                store.queue(&queue)?.publish(message.as_sent());
-            }
-            Ok(())
-        })
-    }
-
-    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let create = move |store: &mut Store| Ok(store.subscribe(topic));
-        Box::pin(async move { self.open(topic, create) })
-    }
-
-    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        let create = move |store: &mut Store| match store.queue(queue) {
-            Ok(_) => Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_context("queue", queue)),
-            Err(_) => {
-                store.create(queue).exclusive = true;
-                Ok(queue.to_owned())
-            }
-        };
-        Box::pin(async move { self.open(queue, create) })
     }
 }

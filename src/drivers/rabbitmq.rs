@@ -60,9 +60,10 @@ use lapin::options::{BasicGetOptions, BasicNackOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use uuid::Uuid;
 
-pub use config::{Config, Tls};
-pub use connection::ConnectionEvent;
+pub use config::Config;
 pub use message::Properties;
+
+pub use crate::connection::{ConnectionEvent, Tls};
 
 use self::connection::{Connection, GetConfig, OnEvent, classify};
 use self::driver::{Access, RabbitDriver};

@@ -175,6 +175,10 @@ impl Backend for SqsBackend {
         "aws_sqs"
     }
 
+    fn needs_serial_publishing(&self, queue: &str) -> bool {
+        is_fifo(queue)
+    }
+
     fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
             let url = self.requests.url("open", queue).await?;

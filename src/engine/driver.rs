@@ -1,7 +1,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Prefetch};
 
@@ -18,7 +18,7 @@ pub(super) const LATE_LIMIT: Duration = Duration::from_secs(600);
 /// called, and again after a lost connection. Return the [`ErrorKind`](crate::ErrorKind) that describes each error.
 ///
 /// After `Disconnected`, the engine repeats a call once, and `settle` for about 5 s. So an action can arrive again
-/// after it succeeded.
+/// after it succeeded. [`is_worth_repeating`](Self::is_worth_repeating) adds other errors.
 pub trait Driver: Send + Sync + 'static {
     /// Identifies one delivery to the broker. The next delivery of the same message has another token.
     type Token: Clone + Send + Sync + 'static;
@@ -67,6 +67,13 @@ pub trait Driver: Send + Sync + 'static {
     /// a slow retry, and a lease is never renewed after its message was retried.
     fn settle(&self, batch: &[(Self::Token, Action)])
     -> impl Future<Output = Result<Vec<Result<()>>>> + Send;
+
+    /// Returns true if a settlement that failed with this error may succeed in a moment, as after throttling. The engine
+    /// then repeats the failed actions for about 5 s. Default: false.
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        let _ = error;
+        false
+    }
 
     /// Waits until a fetch may find something. Takes no message, and must be cancel safe.
     ///

@@ -15,11 +15,15 @@ use super::state::Phase;
 use crate::clock::within;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
+use crate::queue::is_dead_letter_queue;
 use crate::source::{DeadLetter, Nack, Receipt, Settlement};
 
 /// The pause before a message is requeued whose retry was refused. Other messages go on.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// The limits for the calls for one batch. Without a connection, they come in pairs.
+const MAX_BUSY_CALLS: u32 = 8;
+const MAX_DISCONNECTED_CALLS: u32 = 10;
 
 /// The result of work that has started. Dropping it does not stop the work.
 pub(super) type Started = BoxFuture<'static, Result<()>>;
@@ -59,7 +63,7 @@ impl<D: Driver> Shared<D> {
             Settlement::Nack(Nack::DeadLetter { cause }) => {
                 state.attempts.forget(&message);
                 let queue = self.driver.queue_name().to_owned();
-                if dead_letter_queue(&queue) == queue && DeadLetter::of(&message).is_some() {
+                if is_dead_letter_queue(&queue) && DeadLetter::of(&message).is_some() {
                     // It stays in its dead-letter queue, with the first cause.
                     return Action::DeadLetter(message);
                 }
@@ -155,13 +159,32 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Calls the driver, and repeats the call for about 5 s while the connection is lost. Returns one result for each
-    /// action, even if the driver did not.
+    /// Calls the driver, and repeats actions for about 5 s while the connection is lost or the broker is busy. Returns
+    /// one result for each action, even if the driver did not.
     async fn carry_out(&self, actions: &[(D::Token, Action)]) -> Vec<Result<()>> {
         let mut calls = 0;
+        let mut results = self.settle_connected(actions, &mut calls).await;
+        loop {
+            let is_open = |index: &usize| {
+                results[*index].as_ref().is_err_and(|error| self.driver.is_worth_repeating(error))
+            };
+            let open: Vec<_> = (0..actions.len()).filter(is_open).collect();
+            if open.is_empty() || calls >= MAX_BUSY_CALLS {
+                return results;
+            }
+            self.clock.sleep(PAUSES.delay(calls, 0)).await;
+            let again: Vec<_> = open.iter().map(|index| actions[*index].clone()).collect();
+            for (index, result) in open.into_iter().zip(self.settle_connected(&again, &mut calls).await) {
+                results[index] = result;
+            }
+        }
+    }
+
+    /// Calls the driver until it has a connection. `calls` counts all calls for these actions.
+    async fn settle_connected(&self, actions: &[(D::Token, Action)], calls: &mut u32) -> Vec<Result<()>> {
         let mut results = loop {
             let results = self.call("settle", || {
-                calls += 1;
+                *calls += 1;
                 self.driver.settle(actions)
             });
             let error = match results.await {
@@ -169,15 +192,15 @@ impl<D: Driver> Shared<D> {
                 Err(error) => error,
             };
             let is_lost = actions.iter().all(|(token, _)| self.driver.is_lost(token));
-            if error.kind() != ErrorKind::Disconnected || is_lost || calls >= 10 {
+            if error.kind() != ErrorKind::Disconnected || is_lost || *calls >= MAX_DISCONNECTED_CALLS {
                 break vec![Err(error); actions.len()];
             }
-            self.clock.sleep(PAUSES.delay(calls, 0)).await;
+            self.clock.sleep(PAUSES.delay(*calls, 0)).await;
         };
         results.resize_with(actions.len(), || Err(self.error(ErrorKind::Other, "settle")));
         for result in &mut results {
-            // After a lost connection, `Stale` may also mean that the first call succeeded.
-            if calls > 1 && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
+            // After a failed call, `Stale` may also mean that the broker carried out that call.
+            if *calls > 1 && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
                 *result = Err(self.error(ErrorKind::Disconnected, "settle"));
             }
         }

@@ -102,13 +102,12 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
             let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
             messages.push((queue, context.carry(message.with_id(id))));
         }
-        let is_fifo = messages.iter().any(|(queue, _)| queue.ends_with(".fifo"));
+        let one_by_one = messages.iter().any(|(queue, _)| self.broker.needs_serial_publishing(queue));
         let published = messages.into_iter().map(|(queue, message)| {
             let broker = &self.broker;
             async move { broker.publish(&queue, message).await }
         });
-        // SQS orders the messages of a FIFO queue by their arrival.
-        let at_once = if is_fifo { 1 } else { 100 };
+        let at_once = if one_by_one { 1 } else { 100 };
         stream::iter(published).buffered(at_once).try_collect().await.map_err(classify)
     }
 

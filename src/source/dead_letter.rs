@@ -31,7 +31,9 @@ impl DeadLetter {
     /// The headers of the record, and the mark of [`mark_pending`](Self::mark_pending).
     pub(crate) const HEADERS: [&str; 6] = [CAUSE, DETAIL, ATTEMPTS, QUEUE, AT, PENDING];
 
-    /// Returns the record on `message`. `None` if it is no dead letter, or if the broker itself has dead-lettered it.
+    /// Returns the record on `message`. `None` if it is no dead letter.
+    ///
+    /// If the broker itself has dead-lettered a message, it gets a record when it is read from a dead-letter queue.
     pub fn of(message: &Message) -> Option<Self> {
         let text = |name| message.headers().get(name).and_then(HeaderValue::as_str);
         let mut cause = Cause::new(text(CAUSE)?.to_owned());

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use windlass::connection::Settings;
+use windlass::source::{Body, SourceOptions};
 use windlass::{Error, ErrorKind, Result};
 
 const AFTER_HELP: &str = "\
@@ -14,7 +16,10 @@ Exit codes:
   4  you did not confirm a purge, or a redrive or a purge ended early; run it again
 
 Broker URLs:
-  amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  sqs://REGION";
+  amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  sqs://REGION
+
+Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FILE and WINDLASS_TLS_CA_FILE override
+parts of WINDLASS_URL. They do not apply to --url.";
 
 /// The options that select dead letters.
 const FILTERS: [&str; 5] = ["causes", "ids", "older_than", "newer_than", "limit"];
@@ -32,8 +37,36 @@ pub(crate) struct Cli {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
+    #[command(flatten)]
+    source: Source,
+
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Options with which the queue is consumed")]
+struct Source {
+    /// The queue that has the dead letters [default: QUEUE.dlq, or the target of the redrive policy on SQS]
+    #[arg(long, global = true, value_name = "NAME")]
+    dead_letter_queue: Option<String>,
+
+    /// The consumer group on Redis [default: windlass]
+    #[arg(long, global = true, value_name = "NAME")]
+    group: Option<String>,
+
+    /// The place of the body: `field:NAME` or `all-fields` on Redis, `sns` on SQS
+    #[arg(long, global = true, value_name = "PLACE", value_parser = parse_body)]
+    body: Option<Body>,
+}
+
+fn parse_body(text: &str) -> Result<Body, &'static str> {
+    match (text, text.strip_prefix("field:")) {
+        (_, Some(name)) => Ok(Body::Field(name.to_owned())),
+        ("all-fields", _) => Ok(Body::AllFields),
+        ("sns", _) => Ok(Body::Sns),
+        _ => Err("use `field:NAME`, `all-fields` or `sns`"),
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -112,17 +145,24 @@ impl Selection {
 }
 
 impl Cli {
-    /// Returns the URL of the broker: `--url`, or else `variable`.
-    pub(crate) fn broker_url(&self, variable: Option<String>) -> Result<String> {
+    pub(crate) fn source_options(&self) -> SourceOptions {
+        let mut options = SourceOptions::default().with_body(self.source.body.clone().unwrap_or_default());
+        options.dead_letter_queue.clone_from(&self.source.dead_letter_queue);
+        options.group.clone_from(&self.source.group);
+        options
+    }
+
+    /// Returns the settings of the broker: `--url`, or else the environment variables.
+    pub(crate) fn settings(&self) -> Result<Settings> {
         let text = match &self.url {
             Some(url) if has_password(url) => {
                 "`--url` contains a password, which other users of this machine can read; \
                  set the environment variable WINDLASS_URL instead"
             }
-            Some(url) => return Ok(url.clone()),
-            None => match variable {
-                Some(url) => return Ok(url),
-                None => "there is no broker URL; set the environment variable WINDLASS_URL, or pass `--url`",
+            Some(url) => return Ok(Settings::new(url)),
+            None => match Settings::default().with_env("WINDLASS")? {
+                settings if !settings.url.is_empty() => return Ok(settings),
+                _ => "there is no broker URL; set the environment variable WINDLASS_URL, or pass `--url`",
             },
         };
         Err(Error::new(ErrorKind::Invalid, "connect").with_message(text))

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::{DeadLetters, Summary};
 use windlass::message::{HeaderValue, Headers};
-use windlass::source::DeadLetter;
+use windlass::source::{DeadLetter, SourceOptions};
 use windlass::{Broker, ErrorKind, Message, Result};
 
 use super::args::{Cli, Command, Dlq, Selection};
@@ -23,19 +23,19 @@ pub(crate) struct Output {
 
 /// Runs a command. `confirm` asks the user a question, and returns true for yes.
 pub(crate) async fn run(broker: &Broker, cli: &Cli, confirm: impl FnOnce(&str) -> bool) -> Result<Output> {
-    let mut complete = true;
+    let (options, mut complete) = (&cli.source_options(), true);
     let (value, text) = match &cli.command {
-        Command::Status { queues } => status(broker, queues).await?,
-        Command::Dlq(Dlq::List(selection)) => show(broker, selection, 20, list).await?,
-        Command::Dlq(Dlq::Peek(selection)) => show(broker, selection, 1, peek).await?,
+        Command::Status { queues } => status(broker, options, queues).await?,
+        Command::Dlq(Dlq::List(selection)) => show(broker, options, selection, 20, list).await?,
+        Command::Dlq(Dlq::Peek(selection)) => show(broker, options, selection, 1, peek).await?,
         Command::Dlq(Dlq::Redrive { selection, rate }) => {
-            let letters = select(broker, selection, usize::MAX).rate(rate.unwrap_or(u32::MAX));
+            let letters = select(broker, options, selection, usize::MAX).rate(rate.unwrap_or(u32::MAX));
             let summary = letters.redrive().await?;
             complete = !summary.ended_early;
             report(&summary, "redriven")
         }
         Command::Dlq(Dlq::Purge { selection, all, yes }) => {
-            let letters = select(broker, selection, usize::MAX);
+            let letters = select(broker, options, selection, usize::MAX);
             let (count, queue) = (letters.count().await?, printable(&selection.queue));
             let selected = if *all { "all of them" } else { "those that match" };
             let question = format!("{queue} has {count} dead letters. Delete {selected}?");
@@ -52,10 +52,16 @@ pub(crate) async fn run(broker: &Broker, cli: &Cli, confirm: impl FnOnce(&str) -
     Ok(Output { text: if cli.json { format!("{value:#}") } else { text }, complete })
 }
 
-fn select(broker: &Broker, selection: &Selection, default_limit: usize) -> DeadLetters {
+fn select(
+    broker: &Broker,
+    options: &SourceOptions,
+    selection: &Selection,
+    default_limit: usize,
+) -> DeadLetters {
     let style = ProgressStyle::with_template("{wide_bar} {pos}/{len}, {eta} left");
     let bar = ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     let mut letters = DeadLetters::new(broker, &selection.queue)
+        .options(options.clone())
         .older_than(selection.older_than.unwrap_or_default())
         .newer_than(selection.newer_than.unwrap_or(Duration::MAX))
         .limit(selection.limit.unwrap_or(default_limit))
@@ -73,11 +79,11 @@ fn select(broker: &Broker, selection: &Selection, default_limit: usize) -> DeadL
     letters
 }
 
-async fn status(broker: &Broker, queues: &[String]) -> Result<(Value, String)> {
+async fn status(broker: &Broker, options: &SourceOptions, queues: &[String]) -> Result<(Value, String)> {
     let (mut values, mut rows) = (Vec::new(), Vec::new());
     for queue in queues {
-        let stats = broker.stats(queue).await?;
-        let dead_letters = match DeadLetters::new(broker, queue).count().await {
+        let stats = broker.stats_with(queue, options).await?;
+        let dead_letters = match DeadLetters::new(broker, queue).options(options.clone()).count().await {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             count => Some(count?),
         };
@@ -102,11 +108,12 @@ async fn status(broker: &Broker, queues: &[String]) -> Result<(Value, String)> {
 
 async fn show(
     broker: &Broker,
+    options: &SourceOptions,
     selection: &Selection,
     default_limit: usize,
     print: fn(&[Message]) -> String,
 ) -> Result<(Value, String)> {
-    let messages = select(broker, selection, default_limit).list().await?;
+    let messages = select(broker, options, selection, default_limit).list().await?;
     let text = match &messages[..] {
         [] if selection.has_filter() => "no match among the first 10,000 dead letters".to_owned(),
         [] => "no dead letters".to_owned(),

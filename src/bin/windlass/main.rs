@@ -3,13 +3,12 @@
 mod args;
 mod commands;
 
-use std::env;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Parser;
 use windlass::error::Chain;
-use windlass::{ErrorKind, Result};
+use windlass::{Connector, ErrorKind, Result};
 
 use self::args::Cli;
 use self::commands::{Output, printable};
@@ -34,7 +33,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(cli: &Cli) -> Result<Output> {
-    let broker = windlass::open(&cli.broker_url(env::var("WINDLASS_URL").ok())?).await?;
+    let broker = Connector::new(cli.settings()?).connect().await?;
     let output = commands::run(&broker, cli, confirm).await;
     let closed = broker.close().await;
     output.and_then(|output| closed.map(|()| output))

@@ -17,6 +17,7 @@ pub(super) struct MemoryDriver {
     queue: String,
     /// The name for events. Subscribers of a topic have different queues, and share a name.
     name: String,
+    pub(super) dead_letters: String,
     source: u64,
     lease: Option<Duration>,
     lost_before: Arc<AtomicU64>,
@@ -24,12 +25,12 @@ pub(super) struct MemoryDriver {
 
 impl MemoryDriver {
     pub(super) fn new(shared: Arc<Shared>, queue: String, name: &str) -> Self {
-        let (lease, lost_before) = {
+        let (lease, lost_before, dead_letters) = {
             let mut store = shared.lock();
             let queue = store.create(&queue);
-            (queue.lease, Arc::clone(&queue.lost_before))
+            (queue.lease, Arc::clone(&queue.lost_before), queue.dead_letters.clone())
         };
-        Self { shared, queue, name: name.to_owned(), source: next_number(), lease, lost_before }
+        Self { shared, queue, name: name.to_owned(), dead_letters, source: next_number(), lease, lost_before }
     }
 
     /// Returns the unsettled messages of this source to the queue. Deletes a queue that only this source may consume.
@@ -89,7 +90,12 @@ impl Driver for MemoryDriver {
             if let Ok(queue) = store.queue(&self.queue) {
                 queue.advance(now);
             }
-            batch.iter().map(|(delivery, action)| store.settle(&self.queue, *delivery, action, now)).collect()
+            batch
+                .iter()
+                .map(|(delivery, action)| {
+                    store.settle(&self.queue, &self.dead_letters, *delivery, action, now)
+                })
+                .collect()
         };
         self.shared.changed.notify_waiters();
         Ok(results)

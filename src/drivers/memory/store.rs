@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use super::exchange::Exchange;
 use crate::broker::QueueStats;
 use crate::clock::after;
 use crate::engine::Action;
@@ -30,8 +31,7 @@ pub enum Operation {
 #[derive(Default)]
 pub(super) struct Store {
     queues: BTreeMap<String, Queue>,
-    /// The queues of the subscribers of each topic.
-    pub(super) topics: BTreeMap<String, Vec<String>>,
+    pub(super) exchanges: BTreeMap<String, Exchange>,
 }
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ pub(super) struct Queue {
     pub(super) exclusive: bool,
     /// Deliveries with a smaller number were lost with their connection.
     pub(super) lost_before: Arc<AtomicU64>,
-    dead_letters: String,
+    pub(super) dead_letters: String,
 }
 
 struct Stored {
@@ -94,7 +94,12 @@ impl Store {
     pub(super) fn subscribe(&mut self, topic: &str) -> String {
         let name = format!("{topic}.subscriber-{}", next_number());
         self.create_with(&name, dead_letter_queue(topic)).exclusive = true;
-        self.topics.entry(topic.to_owned()).or_default().push(name.clone());
+        let fanout = Exchange { is_fanout: true, ..Exchange::default() };
+        self.exchanges
+            .entry(topic.to_owned())
+            .or_insert(fanout)
+            .bindings
+            .insert((name.clone(), String::new()));
         name
     }
 
@@ -110,10 +115,17 @@ impl Store {
 
     pub(super) fn delete(&mut self, name: &str) {
         self.queues.remove(name);
-        self.topics.values_mut().for_each(|subscribers| subscribers.retain(|queue| queue != name));
+        self.exchanges.values_mut().for_each(|exchange| exchange.bindings.retain(|(queue, _)| queue != name));
     }
 
-    pub(super) fn settle(&mut self, name: &str, delivery: u64, action: &Action, now: Instant) -> Result<()> {
+    pub(super) fn settle(
+        &mut self,
+        name: &str,
+        dead_letters: &str,
+        delivery: u64,
+        action: &Action,
+        now: Instant,
+    ) -> Result<()> {
         let stale = || Error::new(ErrorKind::Stale, "settle");
         let queue = self.queues.get_mut(name).ok_or_else(stale)?;
         if !queue.in_flight.contains_key(&delivery) {
@@ -127,8 +139,7 @@ impl Store {
             Action::Extend => Operation::Extend,
         })?;
         if let Action::DeadLetter(letter) = action {
-            let dead_letters = queue.dead_letters.clone();
-            self.queue(&dead_letters)?.publish(letter.as_sent());
+            self.queue(dead_letters)?.publish(letter.as_sent());
         }
         let queue = self.queue(name)?;
         if let Action::Extend = action {

@@ -3,6 +3,7 @@ use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
 
+use crate::connection::Tls;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The settings of a connection to RabbitMQ.
@@ -42,24 +43,6 @@ pub struct Config {
     pub connect_timeout_ms: u64,
     /// The time limit for the confirmation of a published message. Default: 5,000 ms.
     pub publish_timeout_ms: u64,
-}
-
-/// Certificates for an encrypted connection. The files are read again at each connect.
-///
-/// The certificate of the broker is always checked, against the authorities of the system and `ca_file`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct Tls {
-    /// A PEM file with further certificate authorities.
-    pub ca_file: Option<PathBuf>,
-    /// A PEM file with the certificate of this client. Needs `key_file`.
-    pub certificate_file: Option<PathBuf>,
-    /// A PEM file with the private key of this client, not encrypted.
-    pub key_file: Option<PathBuf>,
-    /// The name in the certificate of the broker, if it is not the host.
-    pub server_name: Option<String>,
 }
 
 impl Default for Config {

@@ -1,5 +1,4 @@
 use std::error::Error as _;
-use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,9 +17,10 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::config::{Config, Tls};
+use super::config::Config;
 use super::guard::{self, Guarded};
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::connection::{ConnectionEvent, Tls};
 use crate::error::{Chain, Error, ErrorKind, Result};
 
 /// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
@@ -31,43 +31,6 @@ pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) type GetConfig = Arc<dyn Fn() -> BoxFuture<'static, Result<Config>> + Send + Sync>;
 pub(super) type OnEvent = Arc<dyn Fn(ConnectionEvent) + Send + Sync>;
-
-/// A change of a connection to RabbitMQ.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub enum ConnectionEvent {
-    /// The connection is open.
-    #[non_exhaustive]
-    Connected {
-        /// The host and its port.
-        host: String,
-    },
-    /// The connection is lost. The next call connects again.
-    #[non_exhaustive]
-    Lost {
-        /// The reason.
-        error: Error,
-    },
-    /// The broker accepts no messages, because it is short of memory or disk space.
-    #[non_exhaustive]
-    Blocked {
-        /// The text of the broker.
-        reason: String,
-    },
-    /// The broker accepts messages again.
-    Unblocked,
-}
-
-impl fmt::Display for ConnectionEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Connected { host } => write!(f, "connected to {host}"),
-            Self::Lost { error } => write!(f, "lost the connection: {}", Chain(error)),
-            Self::Blocked { reason } => write!(f, "the broker accepts no messages: {reason}"),
-            Self::Unblocked => f.write_str("the broker accepts messages again"),
-        }
-    }
-}
 
 /// A connection that opens when it is needed, and again after it was lost.
 pub(super) struct Connection {

@@ -1,0 +1,172 @@
+//! The contract between [`Broker`](super::Broker) and the code for one kind of broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, ready};
+
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{MessageSource, SourceOptions};
+
+/// The number of messages in a queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueStats {
+    /// Messages that wait for a consumer.
+    pub ready: u64,
+    /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
+    pub delayed: Option<u64>,
+    /// Messages that were fetched and not settled, if the broker reports them.
+    pub in_flight: Option<u64>,
+}
+
+/// The implementation of a [`Broker`](super::Broker). The methods of `Broker` with the same names describe these methods.
+///
+/// `close` is called after all sources are closed. By default, the methods that end with `_with` refuse all options.
+/// [`DeadLetters`](crate::dead_letters::DeadLetters) reads a dead-letter queue with options that name the queue itself
+/// as its dead-letter queue.
+#[allow(missing_docs)]
+pub trait Backend: Send + Sync + 'static {
+    fn system(&self) -> &'static str;
+    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>>;
+    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>>;
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>>;
+    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>>;
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>>;
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(ready(()))
+    }
+
+    fn clock(&self) -> Arc<dyn Clock> {
+        Arc::new(SystemClock)
+    }
+
+    fn publish_after<'a>(
+        &'a self,
+        queue: &'a str,
+        message: Message,
+        delay: Duration,
+    ) -> BoxFuture<'a, Result<()>> {
+        let _ = (queue, message, delay);
+        unsupported("publish after a delay")
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        let _ = (topic, message);
+        unsupported("broadcast")
+    }
+
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        let _ = topic;
+        unsupported("subscribe")
+    }
+
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        let _ = queue;
+        unsupported("claim")
+    }
+
+    /// Publishes to an exchange. The message has this exchange and this key as its [route](Message::route).
+    fn publish_to<'a>(
+        &'a self,
+        exchange: &'a str,
+        key: &'a str,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        let _ = (exchange, key, message);
+        unsupported("publish to an exchange")
+    }
+
+    fn bind<'a>(&'a self, queue: &'a str, exchange: &'a str, pattern: &'a str) -> BoxFuture<'a, Result<()>> {
+        let _ = (queue, exchange, pattern);
+        unsupported("bind")
+    }
+
+    fn unbind<'a>(
+        &'a self,
+        queue: &'a str,
+        exchange: &'a str,
+        pattern: &'a str,
+    ) -> BoxFuture<'a, Result<()>> {
+        let _ = (queue, exchange, pattern);
+        unsupported("unbind")
+    }
+
+    fn source_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            refuse_options(queue, options)?;
+            self.source(queue).await
+        })
+    }
+
+    fn stats_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            refuse_options(queue, options)?;
+            self.stats(queue).await
+        })
+    }
+
+    fn browse_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move {
+            refuse_options(queue, options)?;
+            self.browse(queue, limit).await
+        })
+    }
+
+    /// Returns the name of the queue that has the dead letters of a source with these options.
+    fn dead_letter_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<String>> {
+        Box::pin(ready(refuse_options(queue, options).map(|()| options.dead_letters_of(queue))))
+    }
+
+    /// Publishes a received message again, for the sources with these options only. Other groups must not see it.
+    fn republish<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        let _ = options;
+        self.publish(queue, message)
+    }
+
+    /// Returns true if the queue promises an order that concurrent publishes would lose. Default: false.
+    fn needs_serial_publishing(&self, queue: &str) -> bool {
+        let _ = queue;
+        false
+    }
+}
+
+/// Accepts only options that mean the same as the default.
+fn refuse_options(queue: &str, options: &SourceOptions) -> Result<()> {
+    let default = SourceOptions::default();
+    let dead_letter_queue =
+        options.dead_letter_queue.clone().filter(|name| *name == default.dead_letters_of(queue));
+    options.refuse_beyond(&SourceOptions { dead_letter_queue, ..default })
+}
+
+fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
+    let error = Error::new(ErrorKind::Unsupported, operation)
+        .with_message("see the guide `brokers` for those that support it");
+    Box::pin(ready(Err(error)))
+}

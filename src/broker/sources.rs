@@ -1,0 +1,56 @@
+//! Keeps track of the open sources of a broker, to close them with it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use futures::future::join_all;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::{Health, MessageSource};
+
+/// The sources that a connection has opened.
+#[derive(Default)]
+pub(super) struct OpenSources(Mutex<Sources>);
+
+#[derive(Default)]
+struct Sources {
+    open: Vec<Weak<dyn MessageSource>>,
+    closed: bool,
+}
+
+impl OpenSources {
+    fn lock(&self) -> MutexGuard<'_, Sources> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn check_open(&self, operation: &'static str) -> Result<()> {
+        if self.lock().closed { Err(Error::new(ErrorKind::Closed, operation)) } else { Ok(()) }
+    }
+
+    /// Adds a source, unless the connection was closed while the source was being opened.
+    pub(super) fn add(&self, source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSource>> {
+        let mut sources = self.lock();
+        if sources.closed {
+            return Err(Error::new(ErrorKind::Closed, "open"));
+        }
+        sources.open.retain(|source| source.strong_count() > 0);
+        sources.open.push(Arc::downgrade(&source));
+        Ok(source)
+    }
+
+    /// Returns true if a source of this queue is open.
+    pub(super) fn contains(&self, queue: &str) -> bool {
+        let open: Vec<_> = self.lock().open.iter().filter_map(Weak::upgrade).collect();
+        open.iter().any(|source| source.queue_name() == queue && source.health() != Health::Closed)
+    }
+
+    /// Closes all sources. Returns the first error.
+    pub(super) async fn close(&self) -> Result<()> {
+        let open = {
+            let mut sources = self.lock();
+            sources.closed = true;
+            sources.open.clone() // for a second call, which waits for the same sources
+        };
+        let sources = open.into_iter().filter_map(|source| source.upgrade());
+        join_all(sources.map(|source| async move { source.close().await })).await.into_iter().collect()
+    }
+}

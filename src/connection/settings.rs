@@ -1,0 +1,229 @@
+//! The settings of a connection, and their names in URLs and environment variables.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::path::PathBuf;
+
+use super::tls::{Tls, Verify};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The settings of a connection to any broker. The other fields override parts of `url`.
+///
+/// | field | environment variable | parameter of the URL |
+/// |---|---|---|
+/// | `url` | `<PREFIX>_URL` | |
+/// | `host`, `port`, `database`, `user`, `password` | `<PREFIX>_HOST` and so on | |
+/// | `password_file`, `startup_timeout_ms`, `publish_timeout_ms`, `lease_ms` | `<PREFIX>_PASSWORD_FILE` and so on | the same name |
+/// | `tls` | `<PREFIX>_TLS=true` | `tls=true` |
+/// | `tls.ca_file` and the other fields of [`Tls`] | `<PREFIX>_TLS_CA_FILE` and so on | `tls_ca_file` and so on |
+///
+/// ```
+/// # #[cfg(feature = "serde")]
+/// # fn main() -> Result<(), toml::de::Error> {
+/// let settings: windlass::connection::Settings = toml::from_str(r#"
+///     url = "redis://orders@redis.internal"
+///     password_file = "/run/secrets/redis"
+///     tls.ca_file = "/etc/ssl/internal.pem"
+/// "#)?;
+/// # Ok(())
+/// # }
+/// # #[cfg(not(feature = "serde"))]
+/// # fn main() {}
+/// ```
+#[derive(Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(deny_unknown_fields))]
+#[cfg_attr(
+    feature = "schemars",
+    derive(schemars::JsonSchema),
+    schemars(description = "The settings of a connection. The other fields override parts of `url`.")
+)]
+#[non_exhaustive]
+pub struct Settings {
+    /// The URL of the broker. The scheme is enough, such as `postgres://`.
+    pub url: String,
+    /// The host, or several with commas between them. Each can have a port, such as `db-1:5433`.
+    pub host: Option<String>,
+    /// The port, unless `host` has one.
+    pub port: Option<u16>,
+    /// The database, or the virtual host of RabbitMQ.
+    pub database: Option<String>,
+    /// The user.
+    pub user: Option<String>,
+    /// The password, without percent-encoding.
+    pub password: Option<String>,
+    /// A file with the password. It is read again at each connect, and overrides `password`.
+    pub password_file: Option<PathBuf>,
+    /// Encrypts the connection, also if the URL does not ask for it.
+    pub tls: Option<Tls>,
+    /// The time for which the first connect is repeated while the broker does not answer. 0 means no limit. Default:
+    /// 30,000 ms.
+    pub startup_timeout_ms: Option<u64>,
+    /// The time limit for publishing a message. It starts again while the message waits behind others that the broker
+    /// confirms. Default: 5,000 to 10,000 ms, depending on the broker.
+    pub publish_timeout_ms: Option<u64>,
+    /// The time after which the messages of a crashed consumer are delivered again, on brokers with leases. Default:
+    /// 30,000 ms, and 60,000 ms on SQS.
+    pub lease_ms: Option<u64>,
+}
+
+impl Settings {
+    /// The settings that each URL can have as parameters.
+    pub(crate) const PARAMETERS: [&str; 10] = [
+        "password_file",
+        "startup_timeout_ms",
+        "publish_timeout_ms",
+        "lease_ms",
+        "tls",
+        "tls_ca_file",
+        "tls_certificate_file",
+        "tls_key_file",
+        "tls_server_name",
+        "tls_verify",
+    ];
+
+    /// Creates settings with only a URL.
+    pub fn new(url: impl Into<String>) -> Self {
+        Self { url: url.into(), ..Self::default() }
+    }
+
+    /// Overrides settings with the environment variables that start with `prefix`, such as `QUEUE_HOST` for `QUEUE`.
+    ///
+    /// Ignores empty variables, and those that Kubernetes adds for a service, such as `QUEUE_PORT=tcp://10.0.0.1:6379`.
+    /// Logs a warning for an unknown name.
+    ///
+    /// ```
+    /// let settings = windlass::connection::Settings::new("redis://localhost").with_env("QUEUE")?;
+    /// # Ok::<(), windlass::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid`, with the name of the variable.
+    pub fn with_env(self, prefix: &str) -> Result<Self> {
+        self.with_variables(prefix.trim_end_matches('_'), environment())
+    }
+
+    fn with_variables(mut self, prefix: &str, all: impl Iterator<Item = (String, String)>) -> Result<Self> {
+        for (name, value) in with_prefix(prefix, all).into_iter().filter(|(_, value)| !value.is_empty()) {
+            let variable = format!("{prefix}_{name}");
+            let known = self.set(&name.to_lowercase(), &value);
+            if !known.map_err(|error| error.with_context("variable", &variable))? {
+                tracing::warn!(variable, "ignoring an unknown variable; see `Settings` for the names");
+            }
+        }
+        Ok(self)
+    }
+
+    /// Sets a field from a text. Returns false if the name is unknown.
+    pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
+        let invalid = |text| Error::new(ErrorKind::Invalid, "read settings").with_message(text);
+        let time = || value.trim().parse().map(Some).map_err(|_| invalid("must be a whole number"));
+        let (text, file) = (Some(value.to_owned()), Some(PathBuf::from(value)));
+        match name {
+            "url" => value.clone_into(&mut self.url),
+            "host" => self.host = text,
+            "port" => {
+                self.port = Some(value.trim().parse().map_err(|_| invalid("must be a number up to 65535"))?);
+            }
+            "database" => self.database = text,
+            "user" => self.user = text,
+            "password" => self.password = text,
+            "password_file" => self.password_file = file,
+            "startup_timeout_ms" => self.startup_timeout_ms = time()?,
+            "publish_timeout_ms" => self.publish_timeout_ms = time()?,
+            "lease_ms" => self.lease_ms = time()?,
+            "tls" => match value {
+                "true" => drop(self.tls.get_or_insert_default()),
+                "false" => self.tls = None,
+                _ => return Err(invalid("must be `true` or `false`")),
+            },
+            "tls_ca_file" => self.tls.get_or_insert_default().ca_file = file,
+            "tls_certificate_file" => self.tls.get_or_insert_default().certificate_file = file,
+            "tls_key_file" => self.tls.get_or_insert_default().key_file = file,
+            "tls_server_name" => self.tls.get_or_insert_default().server_name = text,
+            "tls_verify" => {
+                self.tls.get_or_insert_default().verify = Some(match value {
+                    "full" => Verify::Full,
+                    "ca" => Verify::Ca,
+                    "none" => Verify::None,
+                    _ => return Err(invalid("must be `full`, `ca` or `none`")),
+                });
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Returns the JSON schema of a document with these fields.
+    #[cfg(feature = "schemars")]
+    pub fn json_schema() -> serde_json::Value {
+        schemars::schema_for!(Self).to_value()
+    }
+}
+
+/// Hides the URL, the user and the password. Hides the host, too, because a URL can end up there by mistake.
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings").field("port", &self.port).field("tls", &self.tls).finish_non_exhaustive()
+    }
+}
+
+/// Returns all environment variables.
+pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
+    let text = |value: OsString| value.to_string_lossy().into_owned();
+    std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
+}
+
+/// Returns the variables that start with `<prefix>_`, without it. They are sorted, so `TLS` comes before its parts.
+pub(crate) fn with_prefix(
+    prefix: &str,
+    all: impl Iterator<Item = (String, String)>,
+) -> Vec<(String, String)> {
+    let ours = all
+        .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.strip_prefix('_')?.to_owned(), value)));
+    let is_of_kubernetes = |name: &str, value: &str| {
+        name == "PORT" && value.contains("://") || name.starts_with("PORT_") || name.starts_with("SERVICE_")
+    };
+    let mut ours: Vec<_> = ours.filter(|(name, value)| !is_of_kubernetes(name, value)).collect();
+    ours.sort();
+    ours
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Result, Settings};
+
+    fn read(variables: &[(&str, &str)]) -> Result<Settings> {
+        let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Settings::new("redis://").with_variables("MQ", variables)
+    }
+
+    #[test]
+    fn variables_set_fields_and_an_error_names_its_variable() {
+        let found = read(&[("MQ_HOST", "a"), ("MQ_PORT", "7"), ("MQ_TLS_CA_FILE", "/ca"), ("MQX_USER", "b")]);
+        let Settings { host, port, user, tls, .. } = found.unwrap();
+        assert_eq!((host.as_deref(), port, user), (Some("a"), Some(7), None));
+        assert_eq!(tls.unwrap().ca_file, Some("/ca".into()));
+        assert!(read(&[("MQ_PORT", "x")]).unwrap_err().to_string().contains("MQ_PORT"));
+    }
+
+    #[test]
+    fn empty_variables_and_those_of_other_programs_change_nothing() {
+        let others =
+            [("MQ_PORT", "tcp://a:1"), ("MQ_SERVICE_HOST", "a"), ("MQ_URL", ""), ("MQ_VERSION", "7")];
+        assert_eq!(read(&others).unwrap(), Settings::new("redis://"));
+    }
+
+    #[cfg(feature = "schemars")]
+    #[test]
+    fn each_field_of_the_schema_is_a_variable() {
+        let schema = Settings::json_schema();
+        let fields = |of: &serde_json::Value| of["properties"].as_object().unwrap().clone().into_iter();
+        let of_tls = fields(&schema["$defs"]["Tls"]).map(|(name, _)| format!("tls_{name}"));
+        let names: Vec<_> = fields(&schema).map(|(name, _)| name).chain(of_tls).collect();
+        assert!(Settings::PARAMETERS.iter().all(|parameter| names.iter().any(|name| name == parameter)));
+        for name in names {
+            assert!(!matches!(Settings::default().set(&name, "1"), Ok(false)), "{name}");
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Opens a TCP connection, encrypted or not.
+
+use std::fmt::Debug;
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use super::tls::{self, Encryption};
+use super::url::Address;
+use crate::error::{Error, ErrorKind, Result};
+
+/// A connected stream.
+pub(crate) type Socket = Box<dyn Stream>;
+
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin> Stream for S {}
+
+/// Connects. The caller sets the time limit.
+pub(crate) async fn open(host: &Address, encryption: Option<&Encryption>) -> Result<Socket> {
+    let stream = TcpStream::connect((host.name.as_str(), host.port)).await.map_err(failed)?;
+    stream.set_nodelay(true).map_err(failed)?;
+    let Some(encryption) = encryption else { return Ok(Box::new(stream)) };
+    let connector = tokio_rustls::TlsConnector::from(encryption.config.clone());
+    Ok(Box::new(connector.connect(encryption.server_name(&host.name)?, stream).await.map_err(failed)?))
+}
+
+fn failed(error: io::Error) -> Error {
+    tls::explain(&error).unwrap_or_else(|| Error::new(ErrorKind::Disconnected, "connect").with_source(error))
+}

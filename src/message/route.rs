@@ -1,0 +1,18 @@
+//! The way by which a message reached its queue.
+
+/// The exchange and the routing key with which a message was published. Retries and redrives keep them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Route {
+    /// The exchange.
+    pub exchange: String,
+    /// The routing key, such as `order.paid`.
+    pub key: String,
+}
+
+impl Route {
+    /// Creates a route.
+    pub fn new(exchange: impl Into<String>, key: impl Into<String>) -> Self {
+        Self { exchange: exchange.into(), key: key.into() }
+    }
+}

@@ -1,0 +1,122 @@
+//! The options for reading a queue that another program has set up.
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
+
+/// The options of a source, for [`Broker::source_with`](crate::Broker::source_with).
+///
+/// A broker refuses options that it does not have. The memory broker ignores them instead, so that tests can run the
+/// code of production.
+///
+/// ```
+/// use windlass::source::{Body, SourceOptions};
+///
+/// let options = SourceOptions::default().with_group("billing").with_body(Body::Field("payload".into()));
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
+#[cfg_attr(
+    feature = "schemars",
+    derive(schemars::JsonSchema),
+    schemars(description = "The options of a source.")
+)]
+#[non_exhaustive]
+pub struct SourceOptions {
+    /// The queue for dead letters, which must exist. Default: `<queue>.dlq`, or on SQS the target of the redrive policy.
+    pub dead_letter_queue: Option<String>,
+    /// True if the broker moves dead letters by its own rule: the dead-letter exchange of a RabbitMQ queue. Then
+    /// `dead_letter_queue` only says where to find them. Default: false.
+    pub native_dead_letters: bool,
+    /// The consumer group, on Redis. Each group receives each message. Default: `windlass`.
+    pub group: Option<String>,
+    /// The place of the body in a stored message.
+    pub body: Body,
+}
+
+/// The place of the body in a stored message.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub enum Body {
+    /// The place where windlass publishes it.
+    #[default]
+    Standard,
+    /// This field of a Redis entry.
+    Field(String),
+    /// All fields of a Redis entry, as a JSON object of strings.
+    AllFields,
+    /// The message inside the envelope that Amazon SNS sends to SQS.
+    Sns,
+}
+
+impl SourceOptions {
+    /// Sets [`dead_letter_queue`](Self::dead_letter_queue).
+    #[must_use]
+    pub fn with_dead_letter_queue(mut self, queue: impl Into<String>) -> Self {
+        self.dead_letter_queue = Some(queue.into());
+        self
+    }
+
+    /// Sets [`native_dead_letters`](Self::native_dead_letters).
+    #[must_use]
+    pub fn with_native_dead_letters(mut self, native: bool) -> Self {
+        self.native_dead_letters = native;
+        self
+    }
+
+    /// Sets [`group`](Self::group).
+    #[must_use]
+    pub fn with_group(mut self, group: impl Into<String>) -> Self {
+        self.group = Some(group.into());
+        self
+    }
+
+    /// Sets [`body`](Self::body).
+    #[must_use]
+    pub fn with_body(mut self, body: Body) -> Self {
+        self.body = body;
+        self
+    }
+
+    /// Returns `Unsupported` for the first option that differs from `supported`. For authors of a
+    /// [`Backend`](crate::broker::Backend): start with the default, and copy the options that the broker has.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported`, with the name of the option.
+    pub fn refuse_beyond(&self, supported: &Self) -> Result<()> {
+        let Self { dead_letter_queue, native_dead_letters, group, body } = supported;
+        let options = [
+            ("dead_letter_queue", self.dead_letter_queue == *dead_letter_queue),
+            ("native_dead_letters", self.native_dead_letters == *native_dead_letters),
+            ("group", self.group == *group),
+            ("body", self.body == *body),
+        ];
+        let Some((name, _)) = options.into_iter().find(|(_, is_supported)| !is_supported) else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Unsupported, "open").with_message(format!("remove the option `{name}`")))
+    }
+
+    /// Returns the chosen dead-letter queue, or else `<queue>.dlq`. The result is `queue` for a dead-letter queue.
+    pub(crate) fn dead_letters_of(&self, queue: &str) -> String {
+        self.dead_letter_queue.clone().unwrap_or_else(|| dead_letter_queue(queue))
+    }
+
+    /// Returns an error for options that work on no broker.
+    pub(crate) fn check(&self, queue: &str) -> Result<()> {
+        for (option, name) in [("dead_letter_queue", &self.dead_letter_queue), ("group", &self.group)] {
+            let checked = name.iter().try_for_each(|name| check_name("open", name));
+            checked.map_err(|error| error.with_context("option", option))?;
+        }
+        if (self.dead_letters_of(queue) == queue) == is_dead_letter_queue(queue) {
+            return Ok(());
+        }
+        let text = match is_dead_letter_queue(queue) {
+            true => "a dead-letter queue keeps its own dead letters; remove the option `dead_letter_queue`",
+            false => "dead letters would return to their handler; set `dead_letter_queue` to another queue",
+        };
+        Err(Error::new(ErrorKind::Invalid, "open").with_message(text).with_context("queue", queue))
+    }
+}
