@@ -1,5 +1,11 @@
 //! The headers that both drivers of RabbitMQ share. The broker converts them between AMQP 0-9-1 and AMQP 1.0.
 
+mod delivery_limit;
+mod history;
+
+pub(crate) use self::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
+pub(crate) use self::history::{Death, record_death, route_headers, take_route};
+use self::history::{EXCHANGE, ROUTING_KEY};
 use crate::message::{HeaderValue, Headers};
 
 pub(crate) const ATTEMPT: &str = "windlass-attempt";
@@ -24,9 +30,11 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     exact.contains(&name) || name.starts_with("x-first-death-") || name.starts_with("x-last-death-")
 }
 
-/// Returns the headers to publish. The counts are fields of the message, so they are left out.
+/// Returns the headers to publish. The counts and the route are fields of the message, so they are left out.
 pub(crate) fn to_publish(headers: &Headers) -> impl Iterator<Item = (&str, &HeaderValue)> {
-    headers.iter().filter(|(name, _)| *name != ATTEMPT && *name != UNSETTLED && !is_reserved(name))
+    headers
+        .iter()
+        .filter(|(name, _)| ![ATTEMPT, UNSETTLED, EXCHANGE, ROUTING_KEY].contains(name) && !is_reserved(name))
 }
 
 /// Replaces headers with their annotations. Removes and returns the attempt and the number of its unsettled deliveries.

@@ -1,0 +1,37 @@
+//! The number of unsettled deliveries after which a quorum queue drops or dead-letters a message.
+
+/// The limit of the queues that windlass creates, which is out of reach. The default of RabbitMQ 4 is 20, and each lost
+/// connection counts.
+pub(crate) const DELIVERY_LIMIT: i64 = 1_000_000;
+
+/// Returns the warning for a queue that may have the default limit. It ends with a command for a shell.
+///
+/// Only one policy applies to a queue, so a new one could displace a dead-letter policy. An operator policy is merged
+/// with that policy instead, and the lower limit wins. Its low priority leaves other operator policies in place.
+pub(crate) fn delivery_limit_advice(virtual_host: &str, queue: &str) -> String {
+    let setting = format!("\"delivery-limit\": {DELIVERY_LIMIT}");
+    let name = quote(&format!("delivery-limit-{queue}"));
+    let (virtual_host, pattern) = (quote(virtual_host), quote(&exact_pattern(queue)));
+    format!(
+        "the broker may drop messages of this queue after 20 lost connections; add {setting} to the policy of the \
+         queue, or if it has no operator policy, run: rabbitmqctl set_operator_policy --vhost={virtual_host} \
+         --priority=-1000000 --apply-to=queues {name} {pattern} '{{{setting}}}'"
+    )
+}
+
+/// Returns a regular expression that matches only `text`.
+fn exact_pattern(text: &str) -> String {
+    let escape = |letter| r"\^$.|?*+()[]{}".contains(letter).then_some('\\').into_iter().chain([letter]);
+    format!("^{}$", text.chars().flat_map(escape).collect::<String>())
+}
+
+/// Returns `text` as one word for a shell.
+fn quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+#[test]
+fn names_stay_text_in_the_command() {
+    let advice = delivery_limit_advice("/", "it's.(a|b)");
+    assert!(advice.contains(r"'delivery-limit-it'\''s.(a|b)' '^it'\''s\.\(a\|b\)$'"), "{advice}");
+}
