@@ -4,8 +4,8 @@
 //! another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
 //! [`conformance_tests!`](crate::conformance_tests).
 
-// `fetch`, `settle` and `release` are the tasks, which call the driver. They share a `State`, whose parts do no I/O and
-// take the time as an argument.
+// `fetch`, `settle`, `hold` and `release` are the tasks, which call the driver. They share a `State`, whose parts do no
+// I/O and take the time as an argument.
 
 mod attempts;
 mod batches;
@@ -13,6 +13,7 @@ mod budget;
 mod buffer;
 mod driver;
 mod fetch;
+mod hold;
 #[cfg(any(feature = "postgres", feature = "redis", feature = "sqs"))]
 pub mod json;
 mod pace;

@@ -64,6 +64,19 @@ impl<T> Buffer<T> {
         self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now }));
     }
 
+    /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
+    pub(super) fn hold(&mut self, message: Message, claim: Claim<T>, due: Instant) -> Receipt {
+        let (receipt, size) = (Receipt::new(), message.size());
+        self.bytes += size;
+        self.in_flight.insert(receipt.number(), Held { message, claim, size, since: due });
+        receipt
+    }
+
+    /// Returns a message in flight.
+    pub(super) fn message(&self, receipt: &Receipt) -> Option<&Message> {
+        self.in_flight.get(&receipt.number()).map(|held| &held.message)
+    }
+
     /// Puts the next message in flight. Forgets messages whose claim has ended.
     pub(super) fn deliver(&mut self, is_valid: impl Fn(&Claim<T>) -> bool) -> Option<Delivery> {
         loop {

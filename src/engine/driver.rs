@@ -143,6 +143,9 @@ pub enum Action {
     /// Returns the message to the queue, unchanged. This must not count as an unsettled delivery.
     Requeue,
     /// Replaces the message with this copy, which is delivered after the delay.
+    ///
+    /// If a permission is missing, change nothing, and return a `Refused` that is not transient. The engine then holds
+    /// the delivery for the delay, and passes the copy to `receive` itself.
     Retry {
         /// The copy. It has the attempt of its next delivery, which can be the same one.
         message: Message,

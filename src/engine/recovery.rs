@@ -47,11 +47,13 @@ pub(super) struct Recovery<C> {
     flow: Flow<C>,
     /// The number of messages whose retry was refused. They wait without pausing the others.
     pub(super) refused: usize,
+    /// True after the warning that retries wait in this process.
+    pub(super) has_held_retries: bool,
 }
 
 impl<C> Recovery<C> {
     pub(super) fn new() -> Self {
-        Self { faults: [None, None, None], flow: Flow::Running, refused: 0 }
+        Self { faults: [None, None, None], flow: Flow::Running, refused: 0, has_held_retries: false }
     }
 
     pub(super) fn fault(&self, call: Call) -> Option<&Fault> {

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::batches::Lane;
 use super::buffer::{Claim, Held};
 use super::driver::{Action, CALL_LIMIT, Driver};
+use super::hold::is_forbidden;
 use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES};
 use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
@@ -141,10 +142,12 @@ impl<D: Driver> Shared<D> {
             let started = self.clock.now();
             let results = within(&*self.clock, CALL_LIMIT, self.carry_out(&actions)).await;
             took = self.clock.now().saturating_duration_since(started);
-            let results =
+            let mut results =
                 results.unwrap_or_else(|| vec![Err(self.error(ErrorKind::Timeout, "settle")); actions.len()]);
             let join = |((token, action), &(leased_at, _))| (Claim { token, leased_at }, action);
-            self.with(|state| self.follow_up(state, actions.into_iter().zip(&replies).map(join), &results));
+            self.with(|state| {
+                self.follow_up(state, actions.into_iter().zip(&replies).map(join), &mut results)
+            });
             for ((_, reply), result) in replies.into_iter().zip(results) {
                 self.reply(reply, result);
             }
@@ -208,26 +211,32 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Handles the results of a batch. Messages whose settlement failed are requeued after a pause of the source, or
-    /// alone if only their retry was refused.
+    /// alone if only their retry was refused. A forbidden retry succeeds in this process instead.
     fn follow_up(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
         actions: impl Iterator<Item = (Claim<D::Token>, Action)>,
-        results: &[Result<()>],
+        results: &mut [Result<()>],
     ) {
         let (mut failed, mut refused, mut last_error) = (Vec::new(), Vec::new(), None);
         for ((claim, action), result) in actions.zip(results) {
-            let Some(error) = Self::note(state, &action, result).filter(|_| self.owns(&claim)) else {
+            let Some(error) = Self::note(state, &action, result).filter(|_| self.owns(&claim)).cloned()
+            else {
                 continue;
             };
             match action {
                 Action::DeadLetter(letter) => {
-                    self.record(state, Call::DeadLetter, error);
+                    self.record(state, Call::DeadLetter, &error);
                     let message = DeadLetter::mark_pending(letter);
                     drop(self.start(state, claim, Action::Retry { message, delay: DEAD_LETTER_DELAY }));
                     continue;
                 }
                 Action::Requeue if state.is_closing() => continue, // closing the driver returns the message
+                Action::Retry { message, delay } if is_forbidden(&error) && !state.is_closing() => {
+                    self.hold(state, claim, message, delay, &error);
+                    *result = Ok(());
+                    continue;
+                }
                 Action::Retry { message, .. } => match DeadLetter::pending(&message) {
                     None if error.kind() != ErrorKind::Refused => failed.push(claim),
                     letter => refused.push((claim, letter)),
@@ -237,7 +246,7 @@ impl<D: Driver> Shared<D> {
             last_error = Some(error);
         }
         let Some(error) = last_error else { return };
-        let until = self.record(state, Call::Settle, error);
+        let until = self.record(state, Call::Settle, &error);
         if !failed.is_empty() {
             self.pause(state, until, failed);
         }

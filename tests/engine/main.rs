@@ -8,6 +8,7 @@ mod crashes;
 mod faults;
 mod hooked;
 mod prefetch;
+mod refusals;
 mod rules;
 #[path = "../support/mod.rs"]
 mod support;
