@@ -37,6 +37,9 @@
 //!
 //! Dead letters that the filter does not select stay in the queue. Some move to its end, for example if there are more
 //! than 1,000.
+//!
+//! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other queues
+//! are [counted](DeadLetters::count), but not listed, redriven or deleted.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -51,7 +54,7 @@ use crate::broker::Broker;
 use crate::clock::{after, within};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::origin_of;
+use crate::queue::{dead_letter_queue, origin_of};
 use crate::source::{DeadLetter, Delivery, MessageSource, Nack, SourceOptions};
 
 /// The number of dead letters that are redriven or deleted at once.
@@ -176,7 +179,7 @@ impl DeadLetters {
         let queue = self.broker.backend("find queue")?.dead_letter_queue(&self.queue, &self.options).await?;
         let options =
             SourceOptions::default().with_dead_letter_queue(&queue).with_body(self.options.body.clone());
-        Ok(Location { queue, options })
+        Ok(Location { may_be_shared: queue != dead_letter_queue(&self.queue), queue, options })
     }
 
     async fn count_in(&self, location: &Location) -> Result<u64> {
@@ -194,9 +197,13 @@ impl DeadLetters {
     pub async fn list(&self) -> Result<Vec<Message>> {
         let filtered = !self.ids.is_empty() || !self.causes.is_empty() || self.filters_by_age();
         let count = if filtered { MAX_BROWSED } else { MAX_BROWSED.min(self.limit) };
-        let Location { queue, options } = self.find().await?;
+        let Location { queue, options, may_be_shared } = self.find().await?;
+        let is_foreign = |message: &Message| may_be_shared && self.is_origin_of(message) == Some(false);
         let mut messages = self.broker.browse_with(&queue, &options, count).await?;
-        messages.retain(|message| self.selects(message));
+        if count < MAX_BROWSED && messages.len() == count && messages.iter().any(is_foreign) {
+            messages = self.broker.browse_with(&queue, &options, MAX_BROWSED).await?;
+        }
+        messages.retain(|message| !is_foreign(message) && self.selects(message));
         messages.truncate(self.limit);
         Ok(messages)
     }
@@ -214,7 +221,7 @@ impl DeadLetters {
         self.run(Action::Redrive).await
     }
 
-    /// Deletes the selected dead letters. Without a filter, this includes those that a redrive keeps.
+    /// Deletes the selected dead letters. Without a filter, this includes those without a readable reason.
     ///
     /// # Errors
     ///
@@ -277,7 +284,11 @@ impl DeadLetters {
                 next = next, if receives && settling.len() < MAX_CONCURRENT => match next {
                     Some(Ok(delivery)) => {
                         let is_new = !moved.remove(&identity(&delivery.message));
-                        let is_foreign = action == Action::Redrive && !self.is_origin_of(&delivery.message);
+                        let is_foreign = match self.is_origin_of(&delivery.message) {
+                            Some(true) => false,
+                            Some(false) => action == Action::Redrive || location.may_be_shared,
+                            None => action == Action::Redrive,
+                        };
                         unseen -= u64::from(is_new);
                         again = if is_new { 0 } else { again + 1 };
                         if is_new && !is_foreign && self.selects(&delivery.message) {
@@ -331,9 +342,10 @@ impl DeadLetters {
         Ok(action)
     }
 
-    fn is_origin_of(&self, message: &Message) -> bool {
+    /// Returns `None` if the message does not name its queue.
+    fn is_origin_of(&self, message: &Message) -> Option<bool> {
         let is_ours = |queue: &str| origin_of(queue).unwrap_or(queue) == self.queue;
-        DeadLetter::of(message).is_some_and(|letter| is_ours(&letter.queue))
+        DeadLetter::of(message).filter(|letter| !letter.queue.is_empty()).map(|letter| is_ours(&letter.queue))
     }
 
     fn selects(&self, message: &Message) -> bool {
@@ -370,6 +382,8 @@ impl fmt::Debug for DeadLetters {
 struct Location {
     queue: String,
     options: SourceOptions,
+    /// True if other queues may have their dead letters there, too.
+    may_be_shared: bool,
 }
 
 /// Returns a key that separates dead letters with the same id. Those with the same key match the same filters.
@@ -395,7 +409,7 @@ pub struct Summary {
     pub done: u64,
     /// Dead letters that stay, because they do not match the filter.
     pub kept: u64,
-    /// Dead letters that a redrive keeps, because they have no readable reason or come from another queue.
+    /// Dead letters that stay, because they come from another queue, or a redrive finds no readable reason.
     pub foreign: u64,
     /// True if the run ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,

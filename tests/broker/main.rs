@@ -4,5 +4,7 @@
 
 mod broker;
 mod dead_letters;
+mod options;
+mod routing;
 #[path = "../support/mod.rs"]
 mod support;

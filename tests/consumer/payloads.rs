@@ -219,3 +219,9 @@ async fn a_numbered_queue_keeps_the_size_limit_in_both_directions() {
     let error = shard.decode(&"lamps".into()).unwrap_err();
     assert!(error.to_string().contains("max_body_bytes"), "{error}");
 }
+
+#[cfg(feature = "json")]
+#[test]
+fn json_with_a_byte_order_mark_is_decoded() {
+    assert_eq!(Queue::<Vec<u32>>::new("work").decode(&Message::new("\u{feff}[7]")).unwrap(), [7]);
+}

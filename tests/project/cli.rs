@@ -148,3 +148,13 @@ async fn the_released_flags_and_json_fields_are_still_there() {
     let summary = run_json(&memory, &format!("dlq purge orders -y {filters}")).await;
     assert_eq!(summary, json!({ "total": 1, "deleted": 1, "kept": 0, "foreign": 0 }));
 }
+
+#[tokio::test]
+async fn commands_take_the_options_of_a_source() {
+    let (memory, orders) = orders_with(&["a"]).await;
+    memory.queue("failed").publish(orders.dead_letters().remove(0).with_id("b"));
+    assert_eq!(run_json(&memory, "dlq list orders --dead-letter-queue failed").await[0]["id"], "b");
+    assert_eq!(run_json(&memory, "--dead-letter-queue failed dlq redrive orders").await["redriven"], 1);
+    assert_eq!(run_json(&memory, "status orders --dead-letter-queue failed").await[0]["dead_letters"], 0);
+    assert!(Cli::try_parse_from(["windlass", "status", "orders", "--body", "payload"]).is_err());
+}
