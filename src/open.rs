@@ -95,11 +95,7 @@ impl Connector {
             "memory" => self.run(Dialect::STANDARD, crate::drivers::memory::connect).await,
             #[cfg(feature = "rabbitmq")]
             "rabbitmq" => {
-                crate::drivers::rabbitmq::RabbitMq::new(crate::drivers::rabbitmq::Config::from_uri(
-                    &self.settings.url,
-                )?)
-                .connect()
-                .await
+                self.run(crate::drivers::rabbitmq::DIALECT, crate::drivers::rabbitmq::connect).await
             }
             #[cfg(feature = "amqp10")]
             "amqp10" => crate::drivers::amqp10::connect(&self.settings.url).await,

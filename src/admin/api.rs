@@ -8,13 +8,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, StatusCode, Url};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use serde_json::{Value, json};
 
 use super::{Admin, Deployment, Hidden};
 use crate::clock::{Clock, within};
+use crate::connection::Verify;
+use crate::drivers::common::tls::{self, Trust};
 use crate::error::{BoxError, Chain, Error, ErrorKind, Result};
 
 /// The largest answer. The description of a queue lists all its consumers.
@@ -58,7 +58,7 @@ impl Api {
             .ok_or_else(|| {
                 invalid("`url` must look like https://host:15671; user and password are separate arguments")
             })?;
-        let tls = tls_config(admin, url.scheme() == "https")
+        let tls = tls_config(admin)
             .map_err(|error| invalid("the TLS settings cannot be used").with_source(error))?;
         let client = Client::builder()
             // A proxy from the environment, or the target of a redirect, would receive the password.
@@ -212,27 +212,17 @@ impl Request {
 }
 
 /// Creates the TLS settings. Names the crypto provider, because the program may have installed none.
-fn tls_config(admin: &Admin, encrypted: bool) -> Result<ClientConfig, BoxError> {
-    let mut roots = RootCertStore::empty();
-    if let Some(ca) = &admin.ca {
-        let before = roots.len();
-        for certificate in CertificateDer::pem_slice_iter(ca) {
-            roots.add(certificate?)?;
-        }
-        if roots.len() == before {
-            return Err("`ca` contains no certificate in PEM format".into());
-        }
-    }
-    if encrypted {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
-    let Some((certificate, key)) = &admin.client_certificate else {
-        return Ok(builder.with_no_client_auth());
+fn tls_config(admin: &Admin) -> Result<ClientConfig, BoxError> {
+    let certificates = |name, pem: &[u8]| {
+        tls::certificates_in(pem).ok_or(format!("`{name}` contains no certificate in PEM format"))
     };
-    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>()?;
-    Ok(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key.0.as_bytes())?)?)
+    let own = admin.ca.as_ref().map(|ca| certificates("ca", ca)).transpose()?.unwrap_or_default();
+    let identity = match &admin.client_certificate {
+        Some((chain, key)) => Some((
+            certificates("client_certificate", chain)?,
+            tls::key_in(key.0.as_bytes()).ok_or("`client_certificate` has no private key in PEM format")?,
+        )),
+        None => None,
+    };
+    Ok(tls::client_config(own, Trust::FileAndSystem, Verify::Full, identity)?)
 }

@@ -5,6 +5,8 @@
 
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod amqp;
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) mod amqp_url;
 #[cfg(feature = "_network")]
 pub(crate) mod connect;
 #[cfg(feature = "_network")]

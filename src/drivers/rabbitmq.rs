@@ -45,10 +45,10 @@ mod connection;
 mod driver;
 mod guard;
 mod message;
+mod options;
 mod publisher;
 mod subscription;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -61,11 +61,14 @@ use lapin::types::{AMQPValue, FieldTable};
 use uuid::Uuid;
 
 pub use config::Config;
+pub(crate) use config::DIALECT;
 pub use message::Properties;
+pub use options::RabbitMq;
+pub(crate) use options::connect;
 
 pub use crate::connection::{ConnectionEvent, Tls};
 
-use self::connection::{Connection, GetConfig, OnEvent, classify};
+use self::connection::{Connection, classify};
 use self::driver::{Access, RabbitDriver};
 use self::message::short;
 use self::publisher::Publisher;
@@ -97,56 +100,10 @@ const LONGEST_NAME: usize = 251;
 /// 255 bytes, because it counts characters.
 const LONGEST_UNICODE: usize = 100;
 
-/// The options of a connection to RabbitMQ.
-///
-/// Uses one connection to consume and one to publish. A broker that is short of memory reads nothing from a connection
-/// that publishes, so acks would not arrive there.
-#[must_use]
-pub struct RabbitMq {
-    config: GetConfig,
-    on_event: OnEvent,
-}
-
-impl RabbitMq {
-    /// Uses these settings for each connection.
-    pub fn new(config: Config) -> Self {
-        Self::with_config(move || std::future::ready(Ok(config.clone())))
-    }
-
-    /// Calls a function for the settings of each connection, so that rotated passwords are used. The call may take up to
-    /// 10 s.
-    pub fn with_config<F: Future<Output = Result<Config>> + Send + 'static>(
-        config: impl Fn() -> F + Send + Sync + 'static,
-    ) -> Self {
-        Self { config: Arc::new(move || Box::pin(config())), on_event: Arc::new(|_| {}) }
-    }
-
-    /// Calls a function when one of the two connections opens, is lost or is blocked. These events are also logged.
-    pub fn on_event(mut self, observe: impl Fn(ConnectionEvent) + Send + Sync + 'static) -> Self {
-        self.on_event = Arc::new(observe);
-        self
-    }
-
-    /// Connects. Tries for up to 30 s while no host answers. Later, lost connections are opened again without a limit.
-    ///
-    /// # Errors
-    ///
-    /// At once: `Invalid`, `Unauthorized`, or `NotFound` for the virtual host. After 30 s: the last error of each host.
-    pub async fn connect(self) -> Result<Broker> {
-        let connection =
-            |purpose| Connection::new(Arc::clone(&self.config), purpose, Arc::clone(&self.on_event));
-        let publisher = Publisher::new(connection("publish"));
-        let shared = Shared { consuming: connection("consume"), publisher };
-        let channel = crate::drivers::common::connect::connect(|| shared.consuming.channel()).await?;
-        let _ = channel.close(200, "".into()).await;
-        Ok(Broker::new(RabbitBackend { shared: Arc::new(shared) }))
-    }
-}
-
-impl fmt::Debug for RabbitMq {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RabbitMq").finish_non_exhaustive()
-    }
+/// Creates a broker on its two connections.
+fn broker(consuming: Connection, publishing: Connection) -> Broker {
+    let shared = Shared { consuming, publisher: Publisher::new(publishing) };
+    Broker::new(RabbitBackend { shared: Arc::new(shared) })
 }
 
 /// The parts that all sources of a broker share.

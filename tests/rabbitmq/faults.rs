@@ -1,7 +1,6 @@
 //! Faults of the broker, of the network and of other programs.
 
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,13 +11,13 @@ use futures::future::join_all;
 use lapin::types::{AMQPValue, FieldTable};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw as RawCodec;
-use windlass::rabbitmq::{Config, RabbitMq, Tls};
+use windlass::rabbitmq::{Config, RabbitMq};
 use windlass::source::{Delivery, Health, Nack};
 use windlass::{Broker, Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer, Result};
 
 use crate::support::ledger::Ledger;
-use crate::support::rabbit::{Node, Options, QueueType, Raw, Tls as NodeTls};
-use crate::support::{Authority, Logs, Proxy, bounded, log_to, receive, until, until_some};
+use crate::support::rabbit::{Node, Options, QueueType, Raw};
+use crate::support::{Proxy, bounded, receive, until, until_some};
 use crate::{broker_with, broker_with_losses, until_ready};
 
 #[tokio::test(start_paused = true)]
@@ -64,52 +63,6 @@ async fn a_rotated_password_is_used_after_a_lost_connection() {
     proxy.cut().await;
     until("the message is published", async || broker.publish("rotated", "1").await.is_ok()).await;
     ledger.until(1).await;
-}
-
-#[tokio::test]
-async fn tls_checks_both_certificates() {
-    let authority = Authority::new("windlass tests");
-    let tls = NodeTls {
-        authority: authority.certificate(),
-        server: authority.server(&["localhost"]),
-        demand_certificate: true,
-    };
-    let node = Node::start(Options::new().tls(tls)).await;
-    let client = authority.client("orders");
-    let folder = node.folder().to_owned();
-    let file = |name: &str, text: &str| -> PathBuf {
-        let path = folder.join(name);
-        std::fs::write(&path, text).unwrap();
-        path
-    };
-    let mut config = Config::from_uri(&format!("amqps://localhost:{}", node.amqps_port())).unwrap();
-    let mut tls = Tls::default();
-    tls.ca_file = Some(file("authority.pem", &authority.certificate()));
-    config.tls = Some(tls.clone());
-    let without_certificate = config.clone();
-    tls.certificate_file = Some(file("client.pem", &client.certificate));
-    tls.key_file = Some(file("client.key", &client.key));
-    config.tls = Some(tls.clone());
-    let broker = bounded("connect", RabbitMq::new(config.clone()).connect()).await.unwrap();
-    broker.create_queue("encrypted").await.unwrap();
-    broker.publish("encrypted", "{}").await.unwrap();
-    // The certificate of the broker has another name.
-    tls.server_name = Some("other.test".to_owned());
-    config.tls = Some(tls);
-    for config in [without_certificate, config] {
-        let warning = first_warning(config).await.to_lowercase();
-        assert!(warning.contains("certificate"), "{warning}");
-    }
-}
-
-/// Returns the warning about the first failed attempt. `connect` itself tries for 30 s.
-async fn first_warning(config: Config) -> String {
-    let logs = Logs::default();
-    let _guard = log_to(logs.clone());
-    tokio::select! {
-        connected = RabbitMq::new(config).connect() => panic!("no warning: {connected:?}"),
-        () = until("the first attempt fails", async || !logs.text().is_empty()) => logs.text(),
-    }
 }
 
 #[tokio::test]

@@ -17,6 +17,7 @@ mod messages;
 mod mixed;
 mod network;
 mod publishing;
+mod settings;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;

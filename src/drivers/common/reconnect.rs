@@ -90,7 +90,11 @@ impl<L: Link> Reconnecting<L> {
                 let task = tokio::spawn(async move {
                     result.send_replace(Some(connecting.await.map(Arc::new)));
                 });
-                *state = State::Attempted { outcome: outcome.clone(), _task: AbortOnDropHandle::new(task) };
+                let attempt =
+                    State::Attempted { outcome: outcome.clone(), _task: AbortOnDropHandle::new(task) };
+                // Dropping the old link can call a function of the user, so the lock is released first.
+                let _old = replace(&mut *state, attempt);
+                drop(state);
                 Ok(outcome)
             }
         }
@@ -98,7 +102,8 @@ impl<L: Link> Reconnecting<L> {
 
     /// Stops connecting for good. Returns the connection if it is usable, for an orderly end.
     pub(crate) fn close(&self) -> Option<Arc<L>> {
-        replace(&mut *self.lock(), State::Closed).usable()
+        let last = replace(&mut *self.lock(), State::Closed);
+        last.usable()
     }
 }
 

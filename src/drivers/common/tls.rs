@@ -90,15 +90,22 @@ pub(crate) fn client_config(
     }
 }
 
+pub(crate) fn certificates_in(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok().filter(|found| !found.is_empty())
+}
+
+/// Returns the first private key. Drops the error of the parser, which could quote the key.
+pub(crate) fn key_in(pem: &[u8]) -> Option<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(pem).ok()
+}
+
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let found = CertificateDer::pem_slice_iter(&read(file)?).collect::<Result<Vec<_>, _>>().ok();
-    let found = found.filter(|found| !found.is_empty());
-    found.ok_or_else(|| invalid(format!("`{}` holds no certificates in PEM format", file.display())))
+    certificates_in(&read(file)?)
+        .ok_or_else(|| invalid(format!("`{}` holds no certificates in PEM format", file.display())))
 }
 
 fn key(file: &Path) -> Result<PrivateKeyDer<'static>> {
-    // The error of the parser could quote the key.
-    PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|_| {
+    key_in(&read(file)?).ok_or_else(|| {
         invalid(format!("`{}` holds no private key in PEM format, or an encrypted one", file.display()))
     })
 }

@@ -1,10 +1,15 @@
+//! The settings of a connection, and how they are read from a URI and from environment variables.
+
 use std::fmt;
-use std::path::PathBuf;
+use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
-
-use crate::connection::Tls;
+use crate::connection::{Credentials, Settings, Tls, environment, with_prefix};
+use crate::drivers::common::amqp_url::Parameters;
+use crate::drivers::common::endpoint::{Endpoint, read_password};
+use crate::drivers::common::url::{Address, Clarity, Dialect, Host};
 use crate::error::{Error, ErrorKind, Result};
+
+pub(crate) const DIALECT: Dialect = Dialect { plain_in_login: "#", has_fragments: false };
 
 /// The settings of a connection to RabbitMQ.
 ///
@@ -20,7 +25,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// # Ok::<(), windlass::Error>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, serde::Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
@@ -43,6 +48,14 @@ pub struct Config {
     pub connect_timeout_ms: u64,
     /// The time limit for the confirmation of a published message. Default: 5,000 ms.
     pub publish_timeout_ms: u64,
+    /// The limit for the channels of one connection. Further channels use another one. Default: that of the broker.
+    pub channel_max: Option<u16>,
+    /// True if the client certificate is the login, with the mechanism `EXTERNAL`. Default: false.
+    pub certificate_login: bool,
+    #[serde(skip)]
+    pub(super) startup_timeout: Option<Duration>,
+    #[serde(skip)]
+    pub(super) clarity: Clarity,
 }
 
 impl Default for Config {
@@ -57,6 +70,10 @@ impl Default for Config {
             heartbeat_seconds: 10,
             connect_timeout_ms: 5_000,
             publish_timeout_ms: 5_000,
+            channel_max: None,
+            certificate_login: false,
+            startup_timeout: None,
+            clarity: Clarity::Clear,
         }
     }
 }
@@ -66,84 +83,87 @@ impl Config {
     ///
     /// Missing parts have their defaults, but a user without a password has an empty one. Special characters are
     /// percent-encoded: the virtual host `a/b` is `a%2Fb`.
-    /// Known parameters are `heartbeat` (seconds), `connection_timeout` (milliseconds), `cacertfile`, `certfile`,
-    /// `keyfile` and `server_name_indication`. The last four turn on encryption.
+    ///
+    /// These parameters work besides those of [`Settings`], also for `amqp10://`:
+    ///
+    /// | parameter | meaning |
+    /// |---|---|
+    /// | `heartbeat` | the time between two heartbeats, in seconds |
+    /// | `connection_timeout` | the time limit for connecting to one host, in milliseconds |
+    /// | `channel_max`, `connection_name` | the limit for the channels of a connection, and its name |
+    /// | `cacertfile`, `certfile`, `keyfile`, `server_name_indication` | the fields of [`Tls`]; each turns on encryption |
+    /// | `verify` | `verify_peer` turns on encryption; `verify_none` accepts any certificate |
+    /// | `auth_mechanism` | `external` logs in with the client certificate; `plain` and `amqplain` use `PLAIN` |
+    /// | `frame_max`, `depth`, `fail_if_no_peer_cert`, `locale`, and the retries and time limits of pika | ignored |
     ///
     /// # Errors
     ///
     /// `Invalid`, with the part that is wrong, and without the password.
     pub fn from_uri(uri: &str) -> Result<Self> {
-        let mut config = Self::default();
-        let (scheme, rest) = uri.split_once("://").unwrap_or_default();
-        config.tls = match scheme {
-            "amqp" => None,
-            "amqps" => Some(Tls::default()),
-            _ => return Err(invalid("the URI must start with `amqp://` or `amqps://`")),
-        };
-        let (rest, parameters) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, virtual_host) = rest.split_once('/').unwrap_or((rest, ""));
-        if !authority.contains('@') && (virtual_host.contains('@') || parameters.contains('@')) {
-            // Other errors would show a part of the password.
-            return Err(invalid("percent-encode `/` and `?` in the login, and `@` after the hosts"));
-        }
-        if !virtual_host.is_empty() {
-            config.virtual_host = decode("the virtual host", virtual_host)?;
-        }
-        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
-        if !login.is_empty() {
-            let (user, password) = login.split_once(':').unwrap_or((login, ""));
-            (config.user, config.password) = (decode("the user", user)?, decode("the password", password)?);
-        }
-        if !hosts.is_empty() {
-            config.hosts = hosts.split(',').map(str::to_owned).collect();
-        }
-        for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
-            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            let field = match name {
-                "heartbeat" => "HEARTBEAT_SECONDS",
-                "connection_timeout" => "CONNECT_TIMEOUT_MS",
-                "cacertfile" => "TLS_CA_FILE",
-                "certfile" => "TLS_CERTIFICATE_FILE",
-                "keyfile" => "TLS_KEY_FILE",
-                "server_name_indication" => "TLS_SERVER_NAME",
-                _ => {
-                    return Err(invalid(format!(
-                        "the URI has the unknown parameter `{}`",
-                        name.escape_debug()
-                    )));
-                }
-            };
-            let set = decode(name, value).and_then(|value| config.set(field, &value));
-            set.map_err(|error| error.with_context("parameter", name))?;
-        }
+        let mut endpoint = Endpoint::new(Settings::new(uri), DIALECT)?;
+        let config =
+            Self::from_endpoint(&mut endpoint).map_err(|error| endpoint.url.clarity.conceal(error))?;
+        let of_file = endpoint.password_file.as_deref().map(read_password).transpose()?;
+        let config = config
+            .with_login(Credentials { user: endpoint.url.user, password: of_file.or(endpoint.url.password) });
         config.check()?;
         Ok(config)
     }
 
+    /// Reads everything except the login.
+    pub(super) fn from_endpoint(endpoint: &mut Endpoint) -> Result<Self> {
+        if !matches!(&*endpoint.url.scheme, "amqp" | "amqps") {
+            return Err(invalid("the URI must start with `amqp://` or `amqps://`"));
+        }
+        let (parameters, default) = (Parameters::take(endpoint)?, Self::default());
+        let url = &endpoint.url;
+        let text =
+            |host: &Host| host.port.map_or_else(|| host.name.clone(), |port| host.address(port).to_string());
+        Ok(Self {
+            hosts: if url.hosts.is_empty() { default.hosts } else { url.hosts.iter().map(text).collect() },
+            virtual_host: if url.path.is_empty() { default.virtual_host } else { url.path.clone() },
+            tls: endpoint.tls.clone(),
+            name: parameters.name.unwrap_or(default.name),
+            heartbeat_seconds: parameters.heartbeat_seconds.unwrap_or(default.heartbeat_seconds),
+            connect_timeout_ms: parameters.connect_timeout_ms.unwrap_or(default.connect_timeout_ms),
+            publish_timeout_ms: endpoint
+                .publish_timeout
+                .map_or(default.publish_timeout_ms, |limit| limit.as_millis() as u64),
+            channel_max: parameters.channel_max,
+            certificate_login: parameters.certificate_login,
+            startup_timeout: endpoint.startup_timeout,
+            clarity: url.clarity,
+            ..default
+        })
+    }
+
+    pub(super) fn with_login(self, login: Credentials) -> Self {
+        match login {
+            Credentials { user: None, password: None } => self,
+            Credentials { user, password } => {
+                Self { user: user.unwrap_or(self.user), password: password.unwrap_or_default(), ..self }
+            }
+        }
+    }
+
     /// Reads the environment variables that start with `prefix`, such as `ORDERS_RABBITMQ_URI` for `ORDERS_RABBITMQ`.
     ///
-    /// After `<prefix>_`, the names are `URI`, `HOSTS` (separated by commas), `VIRTUAL_HOST`, `USER`, `PASSWORD`,
-    /// `PASSWORD_FILE`, `NAME`, `HEARTBEAT_SECONDS`, `CONNECT_TIMEOUT_MS`, `PUBLISH_TIMEOUT_MS`, `TLS` (`true` or
-    /// `false`), `TLS_CA_FILE`, `TLS_CERTIFICATE_FILE`, `TLS_KEY_FILE` and `TLS_SERVER_NAME`. The others override parts
-    /// of `URI`, and the last four turn on encryption. Variables that Kubernetes adds for a service named `rabbitmq`,
-    /// such as `RABBITMQ_PORT`, are ignored.
+    /// After `<prefix>_`, the names are `URI`, `HOST` or `HOSTS` (separated by commas), `PORT` (for hosts without one),
+    /// `VIRTUAL_HOST`, `USER`, `PASSWORD`, `PASSWORD_FILE`, `NAME`, `HEARTBEAT_SECONDS`, `CONNECT_TIMEOUT_MS`,
+    /// `PUBLISH_TIMEOUT_MS`, `TLS` (`true` or `false`), and `TLS_CA_FILE` and so on for the fields of [`Tls`], which turn
+    /// on encryption. The others override parts of `URI`. Variables that Kubernetes adds for a service named
+    /// `rabbitmq`, such as `RABBITMQ_PORT=tcp://10.0.0.1:5672`, are ignored.
     ///
     /// # Errors
     ///
     /// `Invalid`, with the variable. An unknown name with this prefix is an error, too.
     pub fn from_env(prefix: &str) -> Result<Self> {
-        let text = |value: std::ffi::OsString| value.to_string_lossy().into_owned();
-        Self::from_variables(prefix, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+        Self::from_variables(prefix, environment())
     }
 
     fn from_variables(prefix: &str, variables: impl Iterator<Item = (String, String)>) -> Result<Self> {
-        let ours = variables.filter_map(|(name, value)| {
-            Some((name.strip_prefix(prefix)?.strip_prefix('_')?.to_owned(), value))
-        });
-        let is_of_kubernetes =
-            |name: &str| name == "PORT" || name.starts_with("PORT_") || name.starts_with("SERVICE_");
-        let mut ours: Vec<_> = ours.filter(|(name, _)| !is_of_kubernetes(name)).collect();
-        ours.sort_by_key(|(name, _)| (name != "URI", name.clone())); // `TLS` comes before its parts
+        let mut ours = with_prefix(prefix, variables);
+        ours.sort_by_key(|(name, _)| name != "URI");
         let mut config = Self::default();
         for (name, value) in ours {
             let set = match &*name {
@@ -158,18 +178,18 @@ impl Config {
 
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let number = || value.parse().map_err(|_| invalid("must be a whole number"));
-        let file = || Some(PathBuf::from(value));
         match name {
-            "HOSTS" => self.hosts = value.split(',').map(|host| host.trim().to_owned()).collect(),
+            "HOST" | "HOSTS" => self.hosts = value.split(',').map(|host| host.trim().to_owned()).collect(),
+            // Other values belong to other programs.
+            "PORT" => {
+                if let Ok(port) = value.parse() {
+                    self.hosts = self.addresses(port)?.iter().map(Address::to_string).collect();
+                }
+            }
             "VIRTUAL_HOST" => value.clone_into(&mut self.virtual_host),
             "USER" => value.clone_into(&mut self.user),
             "PASSWORD" => value.clone_into(&mut self.password),
-            "PASSWORD_FILE" => {
-                let password = std::fs::read_to_string(value);
-                let password =
-                    password.map_err(|error| invalid("cannot read the file").with_source(error))?;
-                self.password = password.trim_end_matches(['\r', '\n']).to_owned();
-            }
+            "PASSWORD_FILE" => self.password = read_password(value.as_ref())?,
             "NAME" => value.clone_into(&mut self.name),
             "HEARTBEAT_SECONDS" => {
                 self.heartbeat_seconds =
@@ -177,16 +197,13 @@ impl Config {
             }
             "CONNECT_TIMEOUT_MS" => self.connect_timeout_ms = number()?,
             "PUBLISH_TIMEOUT_MS" => self.publish_timeout_ms = number()?,
-            "TLS" => match value {
-                "true" => drop(self.tls.get_or_insert_default()),
-                "false" => self.tls = None,
-                _ => return Err(invalid("must be `true` or `false`")),
-            },
-            "TLS_CA_FILE" => self.tls.get_or_insert_default().ca_file = file(),
-            "TLS_CERTIFICATE_FILE" => self.tls.get_or_insert_default().certificate_file = file(),
-            "TLS_KEY_FILE" => self.tls.get_or_insert_default().key_file = file(),
-            "TLS_SERVER_NAME" => self.tls.get_or_insert_default().server_name = Some(value.to_owned()),
-            _ => return Err(invalid("unknown variable; see `Config::from_env` for the names")),
+            _ => {
+                let mut shared = Settings { tls: self.tls.take(), ..Settings::default() };
+                if !name.starts_with("TLS") || !shared.set(&name.to_lowercase(), value)? {
+                    return Err(invalid("unknown variable; see `Config::from_env` for the names"));
+                }
+                self.tls = shared.tls;
+            }
         }
         Ok(())
     }
@@ -195,9 +212,7 @@ impl Config {
         if self.hosts.is_empty() {
             return Err(invalid("`hosts` is empty; name at least one host"));
         }
-        for host in self.hosts() {
-            host?;
-        }
+        self.hosts()?;
         for (field, text) in
             [("user", &self.user), ("virtual_host", &self.virtual_host), ("name", &self.name)]
         {
@@ -212,33 +227,23 @@ impl Config {
     }
 
     /// Returns the names and ports of the hosts.
-    pub(super) fn hosts(&self) -> impl Iterator<Item = Result<(&str, u16)>> {
-        let default = if self.tls.is_some() { 5671 } else { 5672 };
-        self.hosts.iter().map(move |host| {
-            let wrong =
-                || invalid(format!("`{}` is not a host; write `name` or `name:port`", host.escape_debug()));
-            let (name, port) = match host.rsplit_once(':') {
-                // An IPv6 address without brackets has no port.
-                Some((name, _)) if name.contains(':') && !name.ends_with(']') => (host.as_str(), default),
-                Some((name, port)) => (name, port.parse().map_err(|_| wrong())?),
-                None => (host.as_str(), default),
-            };
-            let name = name.trim_start_matches('[').trim_end_matches(']');
-            let strange = |c: char| c.is_whitespace() || c.is_control() || "/@?#%".contains(c);
-            if name.is_empty() || name.contains(strange) { Err(wrong()) } else { Ok((name, port)) }
-        })
+    pub(super) fn hosts(&self) -> Result<Vec<Address>> {
+        self.addresses(if self.tls.is_some() { 5671 } else { 5672 })
+    }
+
+    fn addresses(&self, default_port: u16) -> Result<Vec<Address>> {
+        let address = |host: &String| match &**host {
+            "" => Err(invalid("a host is empty; write `name` or `name:port`")),
+            host => Ok(Host::parse(host)?.address(default_port)),
+        };
+        self.hosts.iter().map(address).collect()
     }
 
     /// Returns the JSON schema of a document with these fields.
-    #[cfg(feature = "schema")]
+    #[cfg(feature = "schemars")]
     pub fn json_schema() -> serde_json::Value {
         schemars::schema_for!(Self).to_value()
     }
-}
-
-fn decode(part: &str, text: &str) -> Result<String> {
-    let decoded = percent_decode_str(text).decode_utf8();
-    decoded.map(Into::into).map_err(|_| invalid(format!("{part} is not valid UTF-8 after percent-decoding")))
 }
 
 fn invalid(text: impl Into<String>) -> Error {
@@ -248,6 +253,9 @@ fn invalid(text: impl Into<String>) -> Error {
 /// Hides the user and the password.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.clarity == Clarity::Ambiguous {
+            return f.debug_struct("Config").finish_non_exhaustive();
+        }
         f.debug_struct("Config")
             .field("hosts", &self.hosts)
             .field("virtual_host", &self.virtual_host)
@@ -277,12 +285,12 @@ mod tests {
         let config = Config::from_uri(uri).unwrap();
         assert_eq!((config.user.as_str(), config.password.as_str()), ("a@b", "p:/"));
         assert_eq!((config.virtual_host.as_str(), config.heartbeat_seconds), ("x/y", 3));
-        let hosts: Result<Vec<_>> = config.hosts().collect();
-        assert_eq!(hosts.unwrap(), [("one", 5671), ("two", 99), ("::1", 98)]);
+        let hosts: Vec<_> = config.hosts().unwrap().iter().map(Address::to_string).collect();
+        assert_eq!(hosts, ["one:5671", "two:99", "[::1]:98"]);
         assert_eq!(config.tls.unwrap().ca_file.unwrap().to_str(), Some("/ca.pem"));
     }
 
-    #[cfg(feature = "schema")]
+    #[cfg(feature = "schemars")]
     #[test]
     fn a_document_and_its_schema_have_the_same_fields() {
         let document = serde_json::json!({"hosts": ["rabbit-1"], "heartbeat_seconds": 3});
@@ -295,8 +303,8 @@ mod tests {
     #[test]
     fn errors_name_the_part_and_hide_the_password() {
         assert!(error("http://host").contains("amqp://"));
-        assert!(error("amqp://user:secret@host:port").contains("`host:port` is not a host"));
-        assert!(error("amqp://user:secret@host?frame_max=1").contains("`frame_max`"));
+        assert!(error("amqp://user:secret@host:port").contains("the host is invalid"));
+        assert!(error("amqp://user:secret@host?hartbeat=1").contains("`hartbeat`"));
         assert!(error("amqp://host?heartbeat=x").contains("parameter heartbeat"));
         for uri in ["amqp://user:secret@host:port", "amqp://user:secret/1@host", "amqp://user:1?secret@host"]
         {
@@ -317,6 +325,7 @@ mod tests {
         let error = read(&[("MQ_USR", "b")]).unwrap_err().to_string();
         assert!(error.contains("MQ_USR") && error.contains("unknown variable"), "{error}");
         assert!(read(&[("MQ_URI", "host")]).unwrap_err().to_string().contains("MQ_URI"));
+        assert_eq!(read(&[("MQ_PORT", "7"), ("MQ_HOST", "a,b:8")]).unwrap().hosts, ["a:7", "b:8"]);
         let of_kubernetes =
             ["MQ_PORT", "MQ_PORT_5672_TCP_ADDR", "MQ_SERVICE_HOST"].map(|name| (name, "10.0.0.1"));
         assert_eq!(read(&of_kubernetes).unwrap(), Config::default());

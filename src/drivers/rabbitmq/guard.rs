@@ -15,10 +15,9 @@ use async_rs::traits::Reactor;
 use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
 use futures::io::{AsyncRead, AsyncWrite};
-use lapin::tcp::AsyncTcpStream;
-use tokio::net::TcpStream;
 
 use crate::drivers::common::amqp::is_reserved;
+use crate::drivers::common::socket::Socket;
 
 /// The smallest size of a read.
 const PIECE: usize = 64 * 1_024;
@@ -256,7 +255,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 }
 
 /// TCP or TLS, guarded.
-type Stream = Guarded<AsyncTcpStream<Compat<TcpStream>>>;
+type Stream = Guarded<Compat<Socket>>;
 
 /// Tokio with guarded streams. lapin accepts only streams of the type that its runtime declares.
 ///

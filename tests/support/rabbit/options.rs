@@ -48,7 +48,8 @@ impl Options {
     /// Writes all configuration files.
     pub(crate) fn write(&self, folder: &Path, ports: &Ports) -> io::Result<()> {
         fs::create_dir_all(folder.join("log"))?;
-        fs::write(folder.join("enabled_plugins"), "[rabbitmq_management].\n")?;
+        let external = if self.has_tls() { ", rabbitmq_auth_mechanism_ssl" } else { "" };
+        fs::write(folder.join("enabled_plugins"), format!("[rabbitmq_management{external}].\n"))?;
         // The age of the statistics of quorum queues, 5 s by default. `rabbitmq.conf` has no setting for it.
         let advanced = "[{rabbit, [{quorum_tick_interval, 1000}]}].\n";
         fs::write(folder.join("advanced.config"), advanced)?;
@@ -84,6 +85,9 @@ impl Options {
             let verify = if tls.demand_certificate { "verify_peer" } else { "verify_none" };
             text += &format!(
                 "listeners.ssl.1 = 127.0.0.1:{}\n\
+                 auth_mechanisms.1 = PLAIN\n\
+                 auth_mechanisms.2 = EXTERNAL\n\
+                 ssl_cert_login_from = common_name\n\
                  management.ssl.ip = 127.0.0.1\n\
                  management.ssl.port = {}\n",
                 ports.tls, ports.management_tls

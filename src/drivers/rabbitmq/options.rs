@@ -1,0 +1,79 @@
+//! Opens a broker from a [`Config`], or from the settings that all brokers share.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::config::Config;
+use super::connection::{Connection, GetConfig};
+use crate::broker::Broker;
+use crate::connection::ConnectionEvent;
+use crate::drivers::common::dialer::{Dialer, log_events};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::error::Result;
+
+/// Opens `amqp://` or `amqps://`.
+pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
+    let settings = Arc::new((Config::from_endpoint(&mut endpoint)?, endpoint.clone()));
+    let rabbit = RabbitMq::with_config(move || {
+        let settings = Arc::clone(&settings);
+        async move {
+            let (config, endpoint) = &*settings;
+            Ok(config.clone().with_login(endpoint.login().await?))
+        }
+    });
+    RabbitMq { endpoint, ..rabbit }.connect().await
+}
+
+/// The options of a connection to RabbitMQ.
+///
+/// Uses one connection to consume and one to publish. A broker that is short of memory reads nothing from a connection
+/// that publishes, so acks would not arrive there.
+#[must_use]
+pub struct RabbitMq {
+    config: GetConfig,
+    /// The settings that stay the same: the observer, and the time limit for the startup.
+    endpoint: Endpoint,
+}
+
+impl RabbitMq {
+    /// Uses these settings for each connection.
+    pub fn new(config: Config) -> Self {
+        let endpoint = Endpoint { startup_timeout: config.startup_timeout, ..Endpoint::default() };
+        Self { endpoint, ..Self::with_config(move || std::future::ready(Ok(config.clone()))) }
+    }
+
+    /// Calls a function for the settings of each connection, so that rotated passwords are used. The call may take up to
+    /// 10 s. The parameter `startup_timeout_ms` has no effect here.
+    pub fn with_config<F: Future<Output = Result<Config>> + Send + 'static>(
+        config: impl Fn() -> F + Send + Sync + 'static,
+    ) -> Self {
+        Self { config: Arc::new(move || Box::pin(config())), endpoint: Endpoint::default() }
+    }
+
+    /// Calls a function when one of the two connections opens, is lost or is blocked. These events are also logged.
+    pub fn on_event(mut self, observe: impl Fn(ConnectionEvent) + Send + Sync + 'static) -> Self {
+        self.endpoint.on_event = Some(Arc::new(observe));
+        self
+    }
+
+    /// Connects. Tries for up to 30 s while no host answers. Later, lost connections are opened again without a limit.
+    ///
+    /// # Errors
+    ///
+    /// At once: `Invalid`, `Unauthorized`, or `NotFound` for the virtual host. After 30 s: the last error of each host.
+    pub async fn connect(self) -> Result<Broker> {
+        let dialer = Dialer::new(&self.endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
+        let [consuming, publishing] =
+            ["consume", "publish"].map(|purpose| Connection::new(&dialer, &self.config, purpose));
+        let channel = dialer.start(|| consuming.channel()).await?;
+        let _ = channel.close(200, "".into()).await;
+        publishing.set_publish_timeout(consuming.publish_timeout());
+        Ok(super::broker(consuming, publishing))
+    }
+}
+
+impl fmt::Debug for RabbitMq {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RabbitMq").finish_non_exhaustive()
+    }
+}

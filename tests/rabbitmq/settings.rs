@@ -1,0 +1,151 @@
+//! Certificates, logins and the parameters of URLs, over both protocols.
+
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::OnceCell;
+use windlass::connection::{Credentials, Settings};
+use windlass::rabbitmq::{Config, RabbitMq};
+use windlass::{Broker, Connector, ErrorKind};
+
+use crate::support::ledger::Ledger;
+use crate::support::rabbit::{Node, Options, Series, Tls};
+use crate::support::{Authority, Proxy, receive, until};
+
+/// Returns the ends of the schemes that this node speaks: `amqp` and `amqp10`.
+fn versions(node: &Node) -> &'static [&'static str] {
+    if cfg!(feature = "amqp10") && node.series() >= Series(4, 3) { &["", "10"] } else { &[""] }
+}
+
+/// Returns a node for `localhost` that demands a certificate. Its folder has one for the user `orders`.
+async fn encrypted() -> &'static Node {
+    static NODE: OnceCell<Node> = OnceCell::const_new();
+    let start = async || {
+        let authority = Authority::new("windlass tests");
+        let (server, client) = (authority.server(&["localhost"]), authority.client("orders"));
+        let tls = Tls { authority: authority.certificate(), server, demand_certificate: true };
+        let node = Node::start(Options::new().tls(tls)).await;
+        let other = Authority::new("other").certificate();
+        for (name, text) in
+            [("client.pem", client.certificate), ("client.key", client.key), ("other.pem", other)]
+        {
+            std::fs::write(node.folder().join(name), text).unwrap();
+        }
+        node.uri_of("orders", [".*"; 3]).await;
+        node
+    };
+    NODE.get_or_init(start).await
+}
+
+/// Fills in the placeholders of a URL.
+fn url(node: &Node, version: &str, template: &str) -> String {
+    template
+        .replace("://", &format!("{version}://"))
+        .replace("PORT", &node.amqps_port().to_string())
+        .replace("CLIENT", "certfile=~/client.pem&keyfile=~/client.key")
+        .replace('~', node.folder().to_str().unwrap())
+}
+
+async fn round_trip(broker: &Broker, queue: &str) {
+    broker.create_queue(queue).await.unwrap();
+    broker.publish(queue, "7").await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    let delivery = receive(&source).await;
+    assert_eq!(delivery.message.body(), "7");
+    source.ack(delivery.receipt).await.unwrap();
+    broker.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn each_way_to_trust_the_broker_and_to_log_in_works() {
+    let node = encrypted().await;
+    for template in [
+        "amqps://localhost:PORT?CLIENT&cacertfile=~/ca.pem&verify=verify_peer",
+        "amqp://localhost:PORT?CLIENT&cacertfile=~/ca.pem",
+        "amqps://127.0.0.1:PORT?CLIENT&cacertfile=~/ca.pem&server_name_indication=localhost",
+        "amqps://127.0.0.1:PORT?CLIENT&tls_ca_file=~/ca.pem&tls_verify=ca",
+        "amqps://127.0.0.1:PORT?CLIENT&cacertfile=~/server.pem",
+        "amqps://127.0.0.1:PORT?CLIENT&verify=verify_none",
+        "amqps://unknown:wrong@localhost:PORT?CLIENT&cacertfile=~/ca.pem&auth_mechanism=external",
+    ] {
+        for version in versions(node) {
+            let url = url(node, version, template);
+            round_trip(&windlass::open(&url).await.expect(&url), "encrypted").await;
+        }
+        let config = Config::from_uri(&url(node, "", template)).unwrap();
+        round_trip(&RabbitMq::new(config).connect().await.unwrap(), "encrypted").await;
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_that_fails_its_check_is_refused_with_the_fix() {
+    let node = encrypted().await;
+    for (template, fix) in [
+        ("amqps://localhost:PORT?CLIENT", "tls_ca_file"),
+        ("amqps://localhost:PORT?CLIENT&cacertfile=~/other.pem&tls_verify=ca", "tls_verify=none"),
+        ("amqps://localhost:PORT?CLIENT&cacertfile=~/client.pem", "tls_ca_file"),
+        ("amqps://127.0.0.1:PORT?CLIENT&cacertfile=~/ca.pem", "tls_server_name"),
+        ("amqps://localhost:PORT?cacertfile=~/ca.pem", "tls_certificate_file"),
+    ] {
+        for version in versions(node) {
+            let error = windlass::open(&url(node, version, template)).await.unwrap_err();
+            assert!(
+                error.to_string().contains(fix) && !error.is_transient(),
+                "{version} {template}: {error:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_url_with_a_certificate_never_connects_without_encryption() {
+    let node = encrypted().await;
+    let plain = format!("amqp://localhost:{}?cacertfile=~/ca.pem&startup_timeout_ms=3000", node.amqp_port());
+    for version in versions(node) {
+        let error = windlass::open(&url(node, version, &plain)).await.unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_parameters_of_other_clients_reach_the_broker_or_are_ignored() {
+    let node = Node::shared().await;
+    let parameters =
+        "heartbeat=7&channel_max=9&connection_name=tuned&frame_max=8192&locale=en_US&verify=verify_none";
+    for version in versions(node) {
+        let url = format!(" AMQP{version}://127.0.0.1:{}/%2f?{parameters}\n", node.amqp_port());
+        let broker = windlass::open(&url).await.unwrap();
+        let is_tuned =
+            |connection: &serde_json::Value| connection["timeout"] == 7 && connection["channel_max"] == 9;
+        until("the broker shows the settings", async || {
+            let all = node.management().try_get("/api/connections").await.unwrap_or_default();
+            *version == "10" || all.as_array().is_some_and(|all| all.iter().any(is_tuned))
+        })
+        .await;
+        round_trip(&broker, "tuned").await;
+    }
+}
+
+#[tokio::test]
+async fn a_consumer_goes_on_with_a_new_password() {
+    let node = Node::shared().await;
+    for version in versions(node) {
+        let (name, proxy) = (format!("new-password{version}"), Proxy::start(node.amqp_port()));
+        node.uri_of(&name, [".*"; 3]).await;
+        node.management().put_user(&name, "first").await;
+        let password = Arc::new(Mutex::new("first"));
+        let current = Arc::clone(&password);
+        let connector =
+            Connector::new(Settings::new(format!("amqp{version}://{name}@127.0.0.1:{}", proxy.port())))
+                .credentials(move || std::future::ready(Ok(Credentials::new(*current.lock().unwrap()))));
+        let (broker, ledger) = (connector.connect().await.unwrap(), Ledger::default());
+        broker.create_queue(&name).await.unwrap();
+        let consumer = ledger.consume(&broker, &name).await;
+
+        node.management().put_user(&name, "second").await;
+        proxy.cut().await;
+        until("the old password is refused", async || consumer.stats().receive_errors > 0).await;
+        *password.lock().unwrap() = "second";
+        until("the message is published", async || broker.publish(&name, "1").await.is_ok()).await;
+        ledger.until(1).await;
+    }
+}
