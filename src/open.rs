@@ -104,7 +104,7 @@ impl Connector {
             #[cfg(feature = "redis")]
             "redis" => crate::drivers::redis::Redis::new(self.settings.url).connect().await,
             #[cfg(feature = "sqs")]
-            "sqs" => Box::pin(crate::drivers::sqs::open(&self.settings.url)).await,
+            "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,
             feature => {
                 let slashes = if rest.starts_with("//") { "//" } else { "" };
                 Err(invalid(format!(

@@ -7,11 +7,117 @@
 //! # }
 //! ```
 //!
-//! Credentials come from the environment, as for the AWS command line: variables, profiles, SSO, and the roles of
-//! instances, containers and Kubernetes service accounts. So does the region for `sqs:`. Add
-//! `?endpoint=http://localhost:4566` for a local test server. [`Sqs`] takes a configuration of the SDK instead.
+//! # Connect
 //!
-//! # Attempts are deliveries
+//! Credentials come from the environment, as for the AWS command line: variables, profiles, SSO, `aws login`, and the
+//! roles of instances, containers and Kubernetes service accounts. So do the region for `sqs:`, `AWS_CA_BUNDLE`,
+//! `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`. [`Sqs`] takes a configuration of the SDK instead.
+//!
+//! | parameter | meaning |
+//! |---|---|
+//! | `endpoint=http://localhost:4566` | a test server, or a private endpoint |
+//! | `profile=work` | a profile, whose credentials override those in variables |
+//! | `native_attributes=true` | see [Stored format](#stored-format) |
+//! | `content_deduplication=true` | see [`Sqs::content_deduplication`] |
+//!
+//! | [setting](crate::connection::Settings) | on SQS |
+//! |---|---|
+//! | `host`, `port` | They replace those of `endpoint`. Without `endpoint` and `tls`, a port other than 443 means plain HTTP. |
+//! | `user`, `password`, a credentials function | An access key id and its secret, without a session token. They are read again when SQS refuses them. |
+//! | `tls` | It needs an `https://` endpoint. `server_name` is refused. |
+//! | `startup_timeout_ms` | If it is set, `open` waits for SQS. By default, the broker connects at its first use. |
+//! | `publish_timeout_ms` | Default: 9,000 ms. |
+//! | `lease_ms` | The [visibility timeout](Sqs::visibility_timeout). |
+//!
+//! The [event](crate::connection::ConnectionEvent) `Connected` follows the first reply of a region. `Lost` follows when
+//! requests no longer reach it.
+//!
+//! # Existing queues
+//!
+//! Name a queue by its name, its URL or its ARN. The last two also reach other accounts and regions. Requests go to the
+//! endpoint of the region, not to the host in the URL.
+//!
+//! The dead-letter queue is the first of these. A source logs a warning if that queue is missing.
+//!
+//! 1. The [option](crate::source::SourceOptions) `dead_letter_queue`. A plain name is in the account of the queue.
+//! 2. The target of the redrive policy. `create_queue` then adds no other dead-letter queue.
+//! 3. `orders.dlq` for `orders`. SQS allows no dots in names, so this queue is named `orders-dlq` there.
+//!
+//! If the target of the policy is not accessible, dead letters go to `orders-dlq`. While that queue has messages,
+//! [`DeadLetters`](crate::dead_letters::DeadLetters) reads it instead of the target, unless the option chooses one.
+//!
+//! ## Redrive policies
+//!
+//! SQS moves a message after `maxReceiveCount` receives, whatever their reason. Set the count well above the attempts of
+//! your retry policy. On a queue with a redrive policy:
+//!
+//! - [`browse`](crate::Broker::browse) is refused, and so is `DeadLetters` on such a dead-letter queue. Both are also
+//!   refused without the permission to read the policy.
+//! - Nothing is prefetched. Raise `max_concurrent` for more throughput.
+//! - If a message is requeued or postponed at its last receive, a copy replaces it, so that SQS counts from the start.
+//!   The copy is delayed by at most 15 minutes.
+//! - SQS can still move a healthy message after crashes, if the copy is refused, or on a FIFO queue, where a copy would
+//!   lose its place.
+//!
+//! A message that SQS has moved has the cause `max_receive_count`, and is redriven to its own queue. Its age counts from
+//! its `SentTimestamp`, and its attempts include each listing. Other messages without a record have the cause `unknown`
+//! if only one queue has this target. Otherwise a redrive keeps them.
+//!
+//! SQS knows the origin only of messages that it has moved. To redrive the others in the AWS console, choose a destination.
+//!
+//! ## Amazon SNS
+//!
+//! Without raw delivery, SNS puts each message in an envelope. The option [`Body::Sns`](crate::source::Body::Sns) opens
+//! it, and turns its attributes, `TopicArn` and `Subject` into headers. The signature is not checked. Other bodies pass
+//! unchanged. Dead letters and redriven messages keep the envelope.
+//!
+//! ## FIFO queues and groups
+//!
+//! The names of FIFO queues end with `.fifo`. The header `MessageGroupId` sets the group of a message, and
+//! `MessageDeduplicationId` its deduplication id. By default, all messages are in one group, and none is a duplicate.
+//! On a standard queue, `MessageGroupId` names the tenant for fair queuing.
+//!
+//! The next message of a group is delivered when the previous one is settled, also if that takes several retries. FIFO
+//! queues are slower, because each request receives only one message. A larger batch could have several messages of one
+//! group.
+//!
+//! Messages that SQS has moved stay in their group. So a listing shows at most 10 of each group, and a redrive does not
+//! get past one that it keeps.
+//!
+//! # Permissions
+//!
+//! Each action has the prefix `sqs:`.
+//!
+//! | task | on the queue | on its dead-letter queue |
+//! |---|---|---|
+//! | publish | `GetQueueUrl`, `SendMessage` | |
+//! | consume | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `DeleteMessage`, `ChangeMessageVisibility` | `GetQueueUrl`, `SendMessage` |
+//! | `stats` | `GetQueueUrl`, `GetQueueAttributes` | |
+//! | `browse` | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `ChangeMessageVisibility` | |
+//! | list dead letters | `GetQueueUrl`, `GetQueueAttributes` | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `ChangeMessageVisibility` |
+//! | redrive or purge | `GetQueueUrl`, `GetQueueAttributes`, `SendMessage` | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `DeleteMessage`, `ChangeMessageVisibility`, `SendMessage` |
+//! | `create_queue` | `CreateQueue` | `CreateQueue` |
+//! | `delete_queue` | `GetQueueUrl`, `DeleteQueue` | |
+//!
+//! - Give consumers `SendMessage` on their queue, too, if you can. They need it to copy a message at its last receive, or
+//!   a dead letter that its queue has refused.
+//! - A consumer without `GetQueueAttributes` logs a warning, and cannot take a redrive policy into account.
+//! - For existing queues, `create_queue` needs only `GetQueueUrl`, and `GetQueueAttributes` to see a redrive policy.
+//! - Finding the origin of a dead letter with the cause `unknown` needs `ListDeadLetterSourceQueues`.
+//! - With a KMS key of your own, receiving needs `kms:Decrypt`. Sending also needs `kms:GenerateDataKey`.
+//!
+//! # Limits
+//!
+//! - SQS deletes all messages after the retention period of their queue, even dead letters. For new queues,
+//!   [`create_queue`](crate::Broker::create_queue) sets 14 days, which is the longest. Other tools often set 4 days.
+//! - A retry is delayed by at most 12 hours, and [`publish_after`](crate::Broker::publish_after) by at most 15 minutes.
+//! - A handler can run for at most 12 hours. Then SQS delivers its message again.
+//! - Messages that wait for a retry count as [`in_flight`](crate::broker::QueueStats::in_flight). While a queue has
+//!   about 120,000 messages in flight, consumers receive nothing.
+//! - A message that is almost as large as SQS allows can lose the detail of its cause, or its headers, when it is
+//!   dead-lettered.
+//!
+//! ## Attempts are deliveries
 //!
 //! SQS counts how often it has delivered a message, not how often a handler has failed. So
 //! [`Message::attempt`](crate::Message::attempt) also grows when a process dies, when a shutdown interrupts a handler,
@@ -22,242 +128,34 @@
 //! The retry policy applies only when a handler returns. A message that crashes its process each time is dead-lettered
 //! after 1,000 deliveries, with the cause `too_many_deliveries`.
 //!
-//! # Queues
-//!
-//! - SQS allows no dots in names, so the dead-letter queue `orders.dlq` is named `orders-dlq` there.
-//! - Remove the redrive policy of a queue. With it, SQS moves messages away, perhaps before their last retry.
-//!   [`source`](crate::Broker::source) logs a warning.
-//! - SQS deletes all messages after the retention period of their queue, even dead letters. For new queues,
-//!   [`create_queue`](crate::Broker::create_queue) sets 14 days, which is the longest. Other tools often set 4 days.
-//! - A retry is delayed by at most 12 hours, and [`publish_after`](crate::Broker::publish_after) by at most 15 minutes.
-//! - A handler can run for at most 12 hours. Then SQS delivers its message again.
-//! - Messages that wait for a retry count as [`in_flight`](crate::broker::QueueStats::in_flight). While a queue has
-//!   about 120,000 messages in flight, consumers receive nothing.
-//! - A message that is almost as large as SQS allows can lose the detail of its cause, or its headers, when it is
-//!   dead-lettered.
-//!
-//! # Permissions
-//!
-//! | permission | needed for |
-//! |---|---|
-//! | `sqs:GetQueueUrl` | everything |
-//! | `sqs:SendMessage` | publishing, and consuming: on the queue and on its dead-letter queue |
-//! | `sqs:ReceiveMessage`, `sqs:DeleteMessage`, `sqs:ChangeMessageVisibility` | consuming |
-//! | `sqs:CreateQueue`, `sqs:DeleteQueue` | [`create_queue`](crate::Broker::create_queue), [`delete_queue`](crate::Broker::delete_queue) |
-//! | `sqs:GetQueueAttributes` | [`stats`](crate::Broker::stats), and redriving and purging dead letters |
-//!
-//! # FIFO queues
-//!
-//! The names of FIFO queues end with `.fifo`. The header `MessageGroupId` sets the group of a message, and
-//! `MessageDeduplicationId` its deduplication id. By default, all messages are in one group, and none is a duplicate.
-//!
-//! The next message of a group is delivered when the previous one is settled, also if that takes several retries. FIFO
-//! queues are slower, because each request receives only one message. A larger batch could have several messages of one
-//! group.
-//!
-//! # Messages of other programs
+//! # Stored format
 //!
 //! Other programs can send messages with only a body. Message attributes become headers. To read messages of windlass,
 //! note that:
 //!
 //! - A body that SQS does not take as text, such as binary data, is sent as `data:;base64,AP8=`.
 //! - The attribute `windlass-id` has the id, and `windlass-properties` has the headers and properties as JSON.
+//! - A redriven or copied message keeps the attributes with which it was received. The header
+//!   `windlass-earlier-deliveries` of a copy adds to its attempt.
+//!
+//! With `native_attributes`, dead letters keep their attributes, too. Up to 8 headers with text or bytes are sent as
+//! attributes instead of JSON. SQS allows 10 attributes. So a message that arrived with 9 can get a new id, and one with
+//! 10 has no room for its cause.
 
+mod backend;
+mod connection;
 mod driver;
+mod errors;
+mod http;
 mod message;
-mod requests;
+mod name;
+mod options;
+mod origins;
+mod publisher;
+mod queue;
+mod receiver;
+mod sns;
+mod targets;
 
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
-
-use aws_config::{BehaviorVersion, Region, SdkConfig};
-use aws_sdk_sqs::types::QueueAttributeName;
-use aws_smithy_http_client::tls::{Provider, rustls_provider::CryptoMode};
-use futures::future::BoxFuture;
-
-use self::driver::SqsDriver;
-use self::requests::{Requests, is_fifo};
-use crate::broker::{Backend, Broker, QueueStats};
-use crate::clock::SystemClock;
-use crate::engine::Engine;
-use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::queue::dead_letter_queue;
-use crate::source::MessageSource;
-
-/// The longest delay of a new message.
-const LONGEST_DELAY: Duration = Duration::from_secs(900);
-
-/// The options of a connection to Amazon SQS.
-///
-/// ```no_run
-/// # fn connect(sdk_config: aws_config::SdkConfig) -> windlass::Result<()> {
-/// use std::time::Duration;
-/// use windlass::sqs::Sqs;
-///
-/// let broker = Sqs::new(sdk_config).visibility_timeout(Duration::from_secs(120)).broker()?;
-/// # Ok(())
-/// # }
-/// ```
-#[must_use]
-pub struct Sqs {
-    config: SdkConfig,
-    visibility_timeout: Duration,
-}
-
-impl Sqs {
-    /// Uses the region, the credentials, the endpoint and the HTTP client of this configuration.
-    pub fn new(config: SdkConfig) -> Self {
-        Self { config, visibility_timeout: Duration::from_secs(60) }
-    }
-
-    /// Sets the time after which the messages of a dead process are delivered again. Default: 60 s.
-    ///
-    /// Rounded down to whole seconds, and limited to 4 s to 12 hours. Consumers renew it while a handler runs.
-    pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
-        self.visibility_timeout = Duration::from_secs(timeout.as_secs().clamp(4, 43_200));
-        self
-    }
-
-    /// Creates the broker. It connects when it is used.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the configuration has no region.
-    pub fn broker(self) -> Result<Broker> {
-        if self.config.region().is_none() {
-            let text = "there is no region; write `sqs://eu-central-1`, or set AWS_REGION";
-            return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
-        }
-        let requests = Arc::new(Requests::new(&self.config, self.visibility_timeout));
-        Ok(Broker::new(SqsBackend { requests }))
-    }
-}
-
-impl fmt::Debug for Sqs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sqs").field("visibility_timeout", &self.visibility_timeout).finish_non_exhaustive()
-    }
-}
-
-/// Opens `sqs:`, `sqs://region` or `sqs://region?endpoint=url`.
-pub(crate) async fn open(url: &str) -> Result<Broker> {
-    let (scheme, parameters) = url.split_once('?').unwrap_or((url, ""));
-    let region = scheme.trim_start_matches("sqs:").trim_start_matches("//");
-    let endpoint = parameters.strip_prefix("endpoint=");
-    let is_region = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if !region.chars().all(is_region) || endpoint.is_none() && !parameters.is_empty() {
-        let text = "write `sqs:`, `sqs://eu-central-1` or `sqs://eu-central-1?endpoint=http://localhost:4566`, and set \
-                    the credentials in the environment";
-        return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
-    }
-    let mut loader = aws_config::defaults(BehaviorVersion::latest()).http_client(http_client());
-    if !region.is_empty() {
-        loader = loader.region(Region::new(region.to_owned()));
-    }
-    if let Some(endpoint) = endpoint {
-        loader = loader.endpoint_url(endpoint);
-    }
-    Sqs::new(loader.load().await).broker()
-}
-
-fn http_client() -> aws_sdk_sqs::config::SharedHttpClient {
-    aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
-}
-
-struct SqsBackend {
-    requests: Arc<Requests>,
-}
-
-impl Backend for SqsBackend {
-    fn system(&self) -> &'static str {
-        "aws_sqs"
-    }
-
-    fn needs_serial_publishing(&self, queue: &str) -> bool {
-        is_fifo(queue)
-    }
-
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            let url = self.requests.url("open", queue).await?;
-            match self.requests.attributes("open", queue, [QueueAttributeName::RedrivePolicy]).await {
-                Ok([Some(policy)]) => tracing::warn!(
-                    target: "windlass::sqs",
-                    queue,
-                    policy,
-                    "SQS moves messages out of this queue by itself, perhaps before their last retry; remove the \
-                     redrive policy of the queue"
-                ),
-                // Consumers need no permission to read attributes.
-                Err(error) if error.kind() != ErrorKind::Refused => return Err(error),
-                Ok([None]) | Err(_) => {}
-            }
-            let driver = SqsDriver::new(Arc::clone(&self.requests), queue, url);
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
-    }
-
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let refused = |kind, text| Err(Error::new(kind, "publish").with_message(text));
-            if delay > LONGEST_DELAY {
-                return refused(
-                    ErrorKind::Invalid,
-                    "SQS delays a message by at most 15 minutes; publish it later",
-                );
-            }
-            if !delay.is_zero() && is_fifo(queue) {
-                return refused(ErrorKind::Unsupported, "SQS cannot delay single messages of a FIFO queue");
-            }
-            self.requests.send(queue, &message, delay).await
-        })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            // If only the longer name of the dead-letter queue is refused, no queue is created.
-            self.requests.create(&dead_letter_queue(queue)).await?;
-            self.requests.create(queue).await
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            match self.requests.delete(queue).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                deleted => deleted,
-            }
-        })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            let names = [
-                QueueAttributeName::ApproximateNumberOfMessages,
-                QueueAttributeName::ApproximateNumberOfMessagesDelayed,
-                QueueAttributeName::ApproximateNumberOfMessagesNotVisible,
-            ];
-            let counts = self.requests.attributes("stats", queue, names).await?;
-            let [ready, delayed, in_flight] = counts.map(|count| count.and_then(|count| count.parse().ok()));
-            Ok(QueueStats { ready: ready.unwrap_or(0), delayed, in_flight })
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move {
-            let url = self.requests.url("browse", queue).await?;
-            SqsDriver::new(Arc::clone(&self.requests), queue, url).browse(limit).await
-        })
-    }
-}
+pub use self::options::Sqs;
+pub(crate) use self::options::connect;

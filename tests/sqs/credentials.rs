@@ -5,6 +5,7 @@ use std::path::Path;
 use axum::Router;
 use axum::routing::{get, post, put};
 
+use crate::gateway::{Gateway, Rule};
 use crate::support::child::{Child, arguments, send};
 use crate::support::serve;
 use crate::{broker, shared_server};
@@ -65,6 +66,7 @@ async fn every_source_of_aws_credentials_works() {
     write(&home, "token", "t");
     write(&home, "profile/.aws/config", PROFILE);
     write(&home, &format!("profile/{SSO_TOKEN_FILE}"), SSO_TOKEN);
+    let proxy = format!("http://127.0.0.1:{}", Gateway::start(|_| Rule::Pass).await.port);
     let container = format!("{issuer}/container");
     let (token, profile) = (home.join("token"), home.join("profile"));
     let text = |path: &Path| path.to_str().unwrap().to_owned();
@@ -74,7 +76,8 @@ async fn every_source_of_aws_credentials_works() {
             ("AWS_EC2_METADATA_SERVICE_ENDPOINT", issuer.clone()),
             ("AWS_EC2_METADATA_DISABLED", "false".into()),
         ],
-        &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", container)],
+        // This proxy has no credentials, and must not be asked for them.
+        &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", container), ("HTTP_PROXY", proxy)],
         &[
             ("AWS_WEB_IDENTITY_TOKEN_FILE", text(&token)),
             ("AWS_ROLE_ARN", "arn:aws:iam::000000000000:role/r".into()),

@@ -55,7 +55,7 @@ async fn an_unreachable_server_is_reported() {
     broker.publish(&known, "{}").await.unwrap();
     proxy.refuse(true).await;
     proxy.cut().await;
-    // The SDK tries several times, and an earlier try may have succeeded.
+    // The driver tries several times, and an earlier try may have succeeded.
     let error = broker.publish(&known, "{}").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unconfirmed);
     let error = broker.publish("another", "{}").await.unwrap_err();
@@ -92,7 +92,7 @@ async fn wrong_credentials_are_reported() {
         ("UnrecognizedClientException", ErrorKind::Unauthorized),
         ("InvalidSignatureException", ErrorKind::Unauthorized),
         ("AccessDeniedException", ErrorKind::Refused),
-        ("ExpiredTokenException", ErrorKind::Refused),
+        ("ExpiredTokenException", ErrorKind::Unauthorized),
     ] {
         let broker = broker_at(&serve(answer(error)).await);
         let found = bounded("an answer", broker.source("orders")).await.err().unwrap();

@@ -4,27 +4,36 @@
 
 mod broker;
 mod conformance;
+mod connection;
 mod credentials;
+mod errors;
 mod faults;
 mod fifo;
+mod gateway;
 mod ledger;
 mod messages;
 mod mixed;
+mod native;
+mod permissions;
+mod plain;
 mod queues;
+mod redrive_policy;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aws_config::{BehaviorVersion, Region, SdkConfig};
 use aws_sdk_sqs::config::{Credentials, SharedCredentialsProvider};
 use tokio::sync::OnceCell;
-use windlass::Broker;
+use windlass::source::Nack;
 use windlass::sqs::Sqs;
+use windlass::{Broker, Message, MessageSource, Result};
 
-use support::{Server, until};
+use support::{Server, receive, until};
 
 /// Short, so that tests wait little, but long enough for a busy machine.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -49,6 +58,20 @@ fn config(port: u16) -> SdkConfig {
 
 fn broker(port: u16) -> Broker {
     Sqs::new(config(port)).visibility_timeout(VISIBILITY_TIMEOUT).broker().expect("there is a region")
+}
+
+/// Returns a URL that reaches only this port.
+fn url(port: u16, parameters: &str) -> String {
+    format!("sqs://test:hidden@us-east-1?endpoint=http://127.0.0.1:{port}&{parameters}")
+}
+
+/// Dead-letters one message with the cause `test`, and closes the source.
+async fn dead_letter_next(source: Result<Arc<dyn MessageSource>>) -> Message {
+    let source = source.unwrap();
+    let delivery = receive(&source).await;
+    source.nack(delivery.receipt, Nack::dead_letter("test")).await.unwrap();
+    source.close().await.unwrap();
+    delivery.message
 }
 
 /// Creates a queue with a new name. `name` has at most 60 characters.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::QueueAttributeName as Attribute;
+use windlass::Message;
 use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
-use windlass::{ErrorKind, Message};
 
-use crate::support::{Logs, log_to, receive};
+use crate::support::receive;
 use crate::{broker, config, new_queue, shared_server};
 
 async fn client() -> Client {
@@ -27,22 +27,6 @@ async fn both_queues_keep_messages_for_14_days_and_move_none_by_themselves() {
         assert_eq!(attributes.get(&Attribute::RedrivePolicy), None);
     }
     broker.create_queue(&queue).await.expect("the queue exists");
-}
-
-#[tokio::test]
-async fn a_redrive_policy_is_accepted_with_a_warning() {
-    let (broker, client, logs) = (broker(shared_server().await), client().await, Logs::default());
-    let _guard = log_to(logs.clone());
-    let target = new_queue(&broker, "policy-target").await;
-    let policy = format!(
-        r#"{{"deadLetterTargetArn": "arn:aws:sqs:us-east-1:000000000000:{target}", "maxReceiveCount": 2}}"#
-    );
-    let create = client.create_queue().queue_name("policy").attributes(Attribute::RedrivePolicy, policy);
-    create.send().await.unwrap();
-    broker.create_queue("policy").await.unwrap();
-    broker.source("policy").await.unwrap();
-    let log = logs.text();
-    assert!(log.contains("remove the redrive policy") && log.contains("maxReceiveCount"), "{log}");
 }
 
 #[tokio::test]
@@ -75,14 +59,4 @@ async fn a_delay_of_more_than_15_minutes_is_refused() {
     let queue = new_queue(&broker, "delayed").await;
     let error = broker.publish_after(&queue, "{}", Duration::from_secs(901)).await.unwrap_err();
     assert!(error.to_string().contains("at most 15 minutes"), "{error}");
-}
-
-#[tokio::test]
-async fn an_invalid_url_is_refused_with_an_example() {
-    for url in ["sqs://localhost:4566", "sqs://eu-central-1?region=x", "sqs://key:secret@eu-central-1"] {
-        let error = windlass::open(url).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        let text = error.to_string();
-        assert!(text.contains("sqs://eu-central-1?endpoint=") && !text.contains("secret"), "{text}");
-    }
 }

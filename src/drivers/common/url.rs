@@ -20,6 +20,8 @@ pub(crate) struct Url {
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
     pub(crate) hosts: Vec<Host>,
+    /// The hosts before the settings have overridden them.
+    pub(crate) written_hosts: Vec<Host>,
     /// The path without its first slash.
     pub(crate) path: String,
     /// The parameters that were not [taken](Self::take).
@@ -94,6 +96,7 @@ impl Url {
         let (rest, parameters) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         self.hosts = Host::list(&decode("the host", hosts)?)?;
+        self.written_hosts = self.hosts.clone();
         self.path = decode("the path", path)?;
         for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));

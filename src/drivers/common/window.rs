@@ -54,12 +54,7 @@ impl Window {
         let unconfirmed = || Error::new(ErrorKind::Unconfirmed, "publish");
         let sent = until(end, send(prepared, Arc::clone(&place))).await;
         let sent = sent.ok_or_else(|| unconfirmed().with_message("the broker did not answer in time"))?;
-        sent.map_err(|error| match error.kind() {
-            ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Other => {
-                unconfirmed().with_source(error)
-            }
-            _ => error,
-        })?;
+        sent.map_err(|error| if is_unknown(&error) { unconfirmed().with_source(error) } else { error })?;
         *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = SystemClock.now();
         Ok(())
     }
@@ -78,6 +73,11 @@ impl Window {
             }
         }
     }
+}
+
+/// Returns true if the broker may have stored a message despite this error.
+pub(crate) fn is_unknown(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Other)
 }
 
 fn until<F: Future>(end: Instant, work: F) -> impl Future<Output = Option<F::Output>> {

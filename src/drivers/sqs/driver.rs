@@ -1,22 +1,28 @@
+//! Fetches and settles the messages of one queue.
+
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use aws_sdk_sqs::error::BuildError;
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry as Change,
-    DeleteMessageBatchRequestEntry as Delete, MessageSystemAttributeName,
+    DeleteMessageBatchRequestEntry as Delete,
 };
 use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 
-use super::message;
-use super::requests::{LIMIT, Requests, classify, is_fifo, native_name, refused, seconds};
+use super::connection::{Effect, LIMIT};
+use super::errors::{is_brief, is_denial, of_reply};
+use super::message::{EARLIER_DELIVERIES, incomplete, receives};
+use super::publisher::{Publisher, seconds};
+use super::queue::{Policy, Queue};
+use super::receiver::Receiver;
+use super::targets::Targets;
 use crate::clock::{Clock, SystemClock, within};
 use crate::engine::{Action, Driver};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{dead_letter_queue, missing};
 use crate::source::{Capabilities, DeadLetter};
 
 /// The largest batch that SQS takes.
@@ -25,37 +31,53 @@ const BATCH: usize = 10;
 /// The number of batches that are settled at once.
 const BATCHES: usize = 8;
 
-/// The time for which a request waits for messages, in seconds. Short, because closing a source waits for the request,
-/// and the engine allows only 4 s for that.
-const WAIT: i32 = 2;
-
 /// The longest time between receiving a message and its next delivery.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
 
-/// Fetches and settles the messages of one queue for one source.
 pub(super) struct SqsDriver {
-    requests: Arc<Requests>,
-    queue: String,
-    url: String,
+    pub(super) queue: Queue,
+    pub(super) policy: Policy,
+    pub(super) targets: Targets,
+    pub(super) receiver: Receiver,
+    pub(super) publisher: Arc<Publisher>,
 }
 
-#[derive(Clone)]
-pub(super) struct Token {
-    receipt: Arc<str>,
+type Token = Arc<Received>;
+
+/// One delivery.
+pub(super) struct Received {
+    receipt: String,
     received_at: Instant,
+    /// The message, if the redrive policy would move it instead of delivering it again.
+    at_limit: Option<Message>,
+    /// True after SQS has confirmed a copy. Then a repeated settlement only deletes the message.
+    is_copied: AtomicBool,
 }
 
 impl SqsDriver {
-    pub(super) fn new(requests: Arc<Requests>, queue: &str, url: String) -> Self {
-        Self { requests, queue: queue.to_owned(), url }
+    async fn receive(&self, max: usize) -> Result<Vec<(Message, Token)>> {
+        let batch = self.receiver.receive(&self.queue, max.min(BATCH)).await?;
+        let (received_at, mut messages) = (SystemClock.now(), Vec::with_capacity(batch.len()));
+        for mut received in batch {
+            let message = self.receiver.read(&self.queue, &mut received).await;
+            let is_last =
+                matches!(self.policy, Policy::Moves { receives: limit, .. } if receives(&received) >= limit);
+            let (receipt, at_limit) =
+                (received.receipt_handle.unwrap_or_default(), is_last.then(|| message.clone()));
+            messages.push((
+                message,
+                Arc::new(Received { receipt, received_at, at_limit, is_copied: false.into() }),
+            ));
+        }
+        Ok(messages)
     }
 
     /// Receives messages and returns them to the queue. Stops after half of the visibility timeout, so that no message
     /// is received twice.
     pub(super) async fn browse(&self, limit: usize) -> Result<Vec<Message>> {
         let (start, mut found, mut result) = (SystemClock.now(), Vec::new(), Ok(()));
-        while found.len() < limit && SystemClock.now() - start < self.requests.visibility_timeout / 2 {
-            let fetched = within(&SystemClock, LIMIT, self.fetch(limit - found.len())).await;
+        while found.len() < limit && SystemClock.now() - start < self.receiver.lease / 2 {
+            let fetched = within(&SystemClock, LIMIT, Box::pin(self.receive(limit - found.len()))).await;
             match fetched.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "browse"))) {
                 Ok(messages) if messages.is_empty() => break,
                 Ok(messages) => found.extend(messages),
@@ -81,7 +103,6 @@ impl SqsDriver {
     ) -> Result<Vec<Result<()>>> {
         let timeouts = join_all(batch.iter().map(|(token, action)| self.prepare(token, action))).await;
         let (mut deletes, mut changes) = (Vec::new(), Vec::new());
-        let incomplete = |error: BuildError| Error::new(ErrorKind::Other, "settle").with_source(error);
         for (index, ((token, action), timeout)) in batch.iter().zip(&timeouts).enumerate() {
             let (id, receipt) = (index.to_string(), &*token.receipt);
             match timeout {
@@ -99,7 +120,8 @@ impl SqsDriver {
         }
         let (deleted, changed) = futures::join!(self.delete(deletes), self.change(changes));
         let refused = |failed: &BatchResultErrorEntry| {
-            refused("settle", &native_name(&self.queue), Some(&failed.code), failed.message.as_deref())
+            let status = if failed.sender_fault { 400 } else { 500 };
+            of_reply("settle", &self.queue.name().native(), status, Some(&failed.code), failed.message())
         };
         let result = |(index, timeout): (usize, Result<Option<Duration>>)| {
             let failed = if timeout?.is_none() { &deleted } else { &changed };
@@ -116,64 +138,79 @@ impl SqsDriver {
         // The time since the delivery counts towards the limit. One second covers the rounding and the request.
         let held = SystemClock.now() - token.received_at + Duration::from_secs(1);
         let left = LONGEST_TIMEOUT.saturating_sub(held);
-        match action {
-            Action::Remove => Ok(None),
-            Action::Requeue => Ok(Some(Duration::ZERO)),
-            Action::Extend if left.is_zero() => Err(Error::new(ErrorKind::Stale, "extend")),
-            Action::Extend => Ok(Some(left.min(self.requests.visibility_timeout))),
-            Action::DeadLetter(letter) => self.dead_letter(letter).await.map(|()| None),
-            Action::Retry { message, delay } => {
-                // If the dead-letter queue refused this message, only a copy can carry the cause. A FIFO queue cannot
-                // delay a copy. Without one, the handler is called again.
-                let needs_copy = DeadLetter::pending(message).is_some() && !is_fifo(&self.queue);
-                if needs_copy && self.requests.send(&self.queue, message, *delay).await.is_ok() {
-                    return Ok(None);
-                }
-                Ok(Some(left.min(*delay)))
+        let timeout = match action {
+            Action::Remove => return Ok(None),
+            Action::Extend if left.is_zero() => return Err(Error::new(ErrorKind::Stale, "extend")),
+            Action::Extend => return Ok(Some(left.min(self.receiver.lease))),
+            _ if token.is_copied.load(Ordering::Relaxed) => None,
+            Action::DeadLetter(letter) => Box::pin(self.dead_letter(letter)).await.map(|()| None)?,
+            Action::Requeue => self.replace(token, action, Duration::ZERO).await,
+            Action::Retry { delay, .. } => self.replace(token, action, left.min(*delay)).await,
+        };
+        token.is_copied.store(timeout.is_none(), Ordering::Relaxed);
+        Ok(timeout)
+    }
+
+    /// Sends the replacement of a message, if it has one. Returns the delay if the message itself must return.
+    async fn replace(&self, token: &Token, action: &Action, delay: Duration) -> Option<Duration> {
+        let (Some(copy), queue) = (self.replacement(token, action), &self.queue.text) else {
+            return Some(delay);
+        };
+        let error = Box::pin(self.publisher.copy(queue, &copy, Some(delay))).await.err()?;
+        let (id, error) = (copy.id(), Chain(&error));
+        tracing::warn!(target: "windlass::sqs", queue, id, %error, "cannot copy a message, so it returns unchanged");
+        Some(delay)
+    }
+
+    /// Returns the copy that returns to the queue in place of a message.
+    fn replacement(&self, token: &Token, action: &Action) -> Option<Message> {
+        match (action, &token.at_limit) {
+            // A copy would lose its place in the group.
+            _ if self.queue.name().is_fifo() => None,
+            // The dead-letter queue has refused this message. Only a copy can carry the cause.
+            (Action::Retry { message, .. }, _) if DeadLetter::pending(message).is_some() => {
+                (!self.targets.relies_on_policy).then(|| message.clone())
             }
+            // SQS would move the message, although not all of its deliveries were failed attempts.
+            (Action::Retry { message, .. }, Some(last)) if message.attempt() <= last.attempt() => {
+                Some(last.clone().with_header(EARLIER_DELIVERIES, last.attempt()))
+            }
+            (Action::Requeue, Some(last)) => {
+                Some(last.clone().with_header(EARLIER_DELIVERIES, last.attempt() - 1))
+            }
+            _ => None,
         }
     }
 
-    /// Sends a dead letter. If it is too long for SQS, leaves out the detail of its cause, then the whole record, and
-    /// at last everything but the body.
     async fn dead_letter(&self, letter: &Message) -> Result<()> {
-        let queue = dead_letter_queue(&self.queue);
-        let mut without_detail = letter.headers().clone();
-        without_detail.remove("windlass-cause-detail");
-        let mut sent = Ok(());
-        for letter in [
-            letter.clone(),
-            letter.clone().with_headers(without_detail),
-            letter.clone().with_headers(DeadLetter::remove_from(letter.headers())),
-            Message::identified(String::new(), letter.body().clone()),
-        ] {
-            sent = self.requests.send(&queue, &letter, Duration::ZERO).await;
-            if !sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::Invalid) {
-                break;
+        match (self.publisher.dead_letter(&self.targets.first, letter).await, &self.targets.second) {
+            (Err(error), Some(second)) if is_denial(&error) || error.kind() == ErrorKind::NotFound => {
+                self.publisher.dead_letter(second, letter).await.or(Err(error))
             }
+            (sent, _) => sent,
         }
-        sent.map_err(|error| match error.kind() {
-            ErrorKind::Unroutable => missing("dead-letter", &queue),
-            _ => error,
-        })
     }
 
     async fn delete(&self, entries: Vec<Delete>) -> Result<Vec<BatchResultErrorEntry>> {
         if entries.is_empty() {
             return Ok(Vec::new());
         }
-        let request = self.requests.client.delete_message_batch().queue_url(&self.url);
-        let deleted = request.set_entries(Some(entries)).send().await;
-        deleted.map(|deleted| deleted.failed).map_err(|error| classify("settle", &self.queue, error))
+        let Queue { connection, text, url, .. } = &self.queue;
+        let deleted = connection.call("settle", text, Effect::Idempotent, |client| {
+            client.delete_message_batch().queue_url(url).set_entries(Some(entries.clone())).send()
+        });
+        Ok(deleted.await?.failed)
     }
 
     async fn change(&self, entries: Vec<Change>) -> Result<Vec<BatchResultErrorEntry>> {
         if entries.is_empty() {
             return Ok(Vec::new());
         }
-        let request = self.requests.client.change_message_visibility_batch().queue_url(&self.url);
-        let changed = request.set_entries(Some(entries)).send().await;
-        changed.map(|changed| changed.failed).map_err(|error| classify("settle", &self.queue, error))
+        let Queue { connection, text, url, .. } = &self.queue;
+        let changed = connection.call("settle", text, Effect::Idempotent, |client| {
+            client.change_message_visibility_batch().queue_url(url).set_entries(Some(entries.clone())).send()
+        });
+        Ok(changed.await?.failed)
     }
 }
 
@@ -181,7 +218,7 @@ impl Driver for SqsDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
-        &self.queue
+        &self.queue.text
     }
 
     fn system(&self) -> &'static str {
@@ -189,30 +226,14 @@ impl Driver for SqsDriver {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let lease = Some(self.requests.visibility_timeout);
+        let lease = Some(self.receiver.lease);
         Capabilities::new().with_lease(lease).with_exact_attempts(false).with_retries_overtake(true)
     }
 
     async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        let max = if is_fifo(&self.queue) { 1 } else { max.min(BATCH) };
-        let request = self.requests.receiver.receive_message().queue_url(&self.url);
-        let request = request
-            .max_number_of_messages(max as i32)
-            .wait_time_seconds(WAIT)
-            .visibility_timeout(seconds(self.requests.visibility_timeout))
-            .message_attribute_names("All")
-            .message_system_attribute_names(MessageSystemAttributeName::ApproximateReceiveCount)
-            .message_system_attribute_names(MessageSystemAttributeName::MessageGroupId);
-        let received = request.send().await;
+        let max = if self.queue.name().is_fifo() { 1 } else { max };
         // All errors are transient here. SQS refuses new credentials for some seconds, for example.
-        let received =
-            received.map_err(|error| classify("receive", &self.queue, error).with_transient(true))?;
-        let received_at = SystemClock.now();
-        let messages = received.messages.unwrap_or_default().into_iter().map(|mut received| {
-            let receipt = received.receipt_handle.take().unwrap_or_default().into();
-            (message::received(received, &self.queue), Token { receipt, received_at })
-        });
-        Ok(messages.collect())
+        Box::pin(self.receive(max)).await.map_err(|error| error.with_transient(true))
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
@@ -224,19 +245,20 @@ impl Driver for SqsDriver {
             batches.push(self.settle_batch(batch, &settled));
         }
         let results: Vec<_> = stream::iter(batches).buffered(BATCHES).try_collect().await?;
-        let results = results.concat();
-        // Deleting a message again does no harm, so the engine can repeat a batch of acks.
-        let are_acks = batch.iter().all(|(_, action)| matches!(action, Action::Remove));
-        let mut errors = results.iter().filter_map(|result| result.as_ref().err());
-        match errors.find(|error| error.kind() == ErrorKind::Disconnected) {
-            Some(lost) if are_acks => Err(lost.clone()),
-            _ => Ok(results),
-        }
+        Ok(results.concat())
     }
 
-    /// Longer than the default, because a request to a distant region takes longer.
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        is_brief(error)
+    }
+
     fn prefetch_time(&self) -> Duration {
-        Duration::from_millis(500)
+        match self.policy {
+            // Each stop or crash would use up a receive of all prefetched messages.
+            Policy::Moves { .. } => Duration::ZERO,
+            // Longer than the default, because a request to a distant region takes longer.
+            Policy::None | Policy::Unknown => Duration::from_millis(500),
+        }
     }
 
     /// Needs no pause, because each fetch waits for messages.

@@ -1,0 +1,253 @@
+//! The methods of a broker on SQS.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_sdk_sqs::error::ProvideErrorMetadata;
+use aws_sdk_sqs::types::QueueAttributeName;
+use futures::future::{BoxFuture, FutureExt, TryFutureExt};
+
+use super::connection::{Connection, Effect};
+use super::driver::SqsDriver;
+use super::errors::is_denial;
+use super::name::Name;
+use super::publisher::{Features, Publisher};
+use super::queue::{Policy, Queue};
+use super::receiver::Receiver;
+use super::targets::{self, Targets};
+use crate::broker::{Backend, QueueStats};
+use crate::clock::SystemClock;
+use crate::engine::Engine;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::dead_letter_queue;
+use crate::source::{Body, MessageSource, SourceOptions};
+
+/// The time for which SQS keeps a message, in seconds: 14 days, the longest.
+const RETENTION: &str = "1209600";
+
+const CREATE: &str = "create queue";
+
+pub(super) struct SqsBackend {
+    pub(super) connection: Arc<Connection>,
+    publisher: Arc<Publisher>,
+    lease: Duration,
+}
+
+impl SqsBackend {
+    pub(super) fn new(
+        connection: Connection,
+        features: Features,
+        lease: Duration,
+        publish_limit: Duration,
+    ) -> Self {
+        let connection = Arc::new(connection);
+        let publisher = Arc::new(Publisher::new(Arc::clone(&connection), features, publish_limit));
+        Self { connection, publisher, lease }
+    }
+
+    /// Checks the options, and finds the queue.
+    async fn find(&self, operation: &'static str, queue: &str, options: &SourceOptions) -> Result<Queue> {
+        let body = if options.body == Body::Sns { Body::Sns } else { Body::Standard };
+        let dead_letter_queue = options.dead_letter_queue.clone();
+        options.refuse_beyond(&SourceOptions { dead_letter_queue, body, ..SourceOptions::default() })?;
+        Queue::find(&self.connection, operation, queue).await
+    }
+
+    fn driver(&self, queue: Queue, policy: Policy, targets: Targets, options: &SourceOptions) -> SqsDriver {
+        let (receiver, publisher) = (Receiver::new(&queue, self.lease, options), Arc::clone(&self.publisher));
+        SqsDriver { queue, policy, targets, receiver, publisher }
+    }
+
+    /// Creates a queue, or accepts the one that exists.
+    async fn create(&self, queue: &str) -> Result<()> {
+        let name = Name::new(queue);
+        let created = self.connection.call(CREATE, queue, Effect::Idempotent, |client| {
+            let request = client.create_queue().queue_name(name.native());
+            let mut request = request.attributes(QueueAttributeName::MessageRetentionPeriod, RETENTION);
+            if name.is_fifo() {
+                request = request.attributes(QueueAttributeName::FifoQueue, "true");
+            }
+            request.send().map(|created| match created {
+                // The queue has other settings. Consumers can work with all of them.
+                Err(error) if error.code().is_some_and(|code| code.ends_with("Exists")) => Ok(()),
+                created => created.map(drop),
+            })
+        });
+        let refusal = if name.is_plain() {
+            match created.await {
+                Err(error) if is_denial(&error) => error,
+                created => return created,
+            }
+        } else {
+            // `CreateQueue` takes no account, so it could create the queue in the wrong one.
+            let text =
+                format!("queue \"{}\" does not exist; create it by its name, in its account", name.native());
+            Error::new(ErrorKind::Invalid, CREATE).with_message(text)
+        };
+        let found = self.connection.find_url(CREATE, queue).await;
+        found.map(drop).map_err(|error| if is_out_of_reach(&error) { refusal } else { error })
+    }
+}
+
+impl Backend for SqsBackend {
+    fn system(&self) -> &'static str {
+        "aws_sqs"
+    }
+
+    fn needs_serial_publishing(&self, queue: &str) -> bool {
+        Name::new(queue).is_fifo()
+    }
+
+    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    }
+
+    fn source_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        for_user(async move {
+            let queue = self.find("open", queue, options).await?;
+            let policy = queue.policy().await?;
+            if options.dead_letter_queue.as_ref() == Some(&queue.text) {
+                // A redrive or a purge also receives the messages that it leaves in the queue.
+                check_looking(&queue, &policy)?;
+            }
+            let targets = Targets::choose(&queue, &policy, options).await?;
+            let driver = self.driver(queue, policy, targets, options);
+            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
+        })
+    }
+
+    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        self.publish_after(queue, message, Duration::ZERO)
+    }
+
+    fn publish_after<'a>(
+        &'a self,
+        queue: &'a str,
+        message: Message,
+        delay: Duration,
+    ) -> BoxFuture<'a, Result<()>> {
+        for_user(async move { self.publisher.publish(queue, &message, delay).await })
+    }
+
+    fn republish<'a>(
+        &'a self,
+        queue: &'a str,
+        _: &'a SourceOptions,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        for_user(async move { self.publisher.copy(queue, &message, None).await })
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        for_user(async move {
+            match async { Queue::find(&self.connection, CREATE, queue).await?.policy().await }.await {
+                Ok(Policy::Moves { .. }) => return Ok(()),
+                Err(error) if !is_out_of_reach(&error) => return Err(error),
+                _ => targets::refuse_native_name(CREATE, queue)?,
+            }
+            // If only the longer name of the dead-letter queue is refused, no queue is created.
+            self.create(&dead_letter_queue(queue)).await?;
+            self.create(queue).await
+        })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        let deleted = async move {
+            let url = self.connection.url("delete queue", queue).await?;
+            let deleted = self.connection.call("delete queue", queue, Effect::Idempotent, |client| {
+                client.delete_queue().queue_url(&url).send()
+            });
+            deleted.await
+        };
+        for_user(deleted.map(|deleted| match deleted {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            deleted => deleted.map(drop),
+        }))
+    }
+
+    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { self.stats_with(queue, &SourceOptions::default()).await })
+    }
+
+    fn stats_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<QueueStats>> {
+        for_user(async move { self.find("stats", queue, options).await?.stats().await })
+    }
+
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+    }
+
+    fn browse_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        for_user(async move {
+            let queue = self.find("browse", queue, options).await?;
+            check_looking(&queue, &queue.policy().await?)?;
+            self.driver(queue, Policy::None, Targets::default(), options).browse(limit).await
+        })
+    }
+
+    fn dead_letter_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<String>> {
+        for_user(async move {
+            match async { targets::to_read(&self.find("find queue", queue, options).await?, options).await }
+                .await
+            {
+                // Dead letters outlive their queue.
+                Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
+                    target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
+                    target => Ok(target),
+                },
+                found => found,
+            }
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.connection.close() })
+    }
+}
+
+/// Marks a missing permission as transient, because it can be granted. Otherwise `Forward` would dead-letter a message.
+fn for_user<'a, T>(work: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
+    Box::pin(work.map_err(|error| if is_denial(&error) { error.with_transient(true) } else { error }))
+}
+
+fn is_out_of_reach(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound || is_denial(error)
+}
+
+/// Returns an error if receiving a message and returning it could dead-letter the message.
+fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
+    let (kind, text) = match policy {
+        Policy::None => return Ok(()),
+        Policy::Moves { target, receives } => (
+            ErrorKind::Unsupported,
+            format!(
+                "the redrive policy moves a message to \"{target}\" after {receives}; use `stats`, or remove the policy"
+            ),
+        ),
+        Policy::Unknown => (
+            ErrorKind::Refused,
+            "a redrive policy could move the message; allow `sqs:GetQueueAttributes` to rule that out"
+                .to_owned(),
+        ),
+    };
+    let text = format!("SQS counts each look as a receive, and {text}");
+    Err(Error::new(kind, queue.operation).with_message(text).with_context("queue", &queue.text))
+}

@@ -1,0 +1,129 @@
+//! Maps the errors of SQS, and of gateways in front of it, to kinds.
+
+use std::error::Error as StdError;
+use std::iter::successors;
+
+use aws_credential_types::provider::error::CredentialsError;
+use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
+
+use crate::drivers::common::tls;
+use crate::error::{Chain, Error, ErrorKind};
+use crate::queue::missing;
+
+/// Returns true if a permission is missing.
+pub(super) fn is_denial(error: &Error) -> bool {
+    error.kind() == ErrorKind::Refused && !error.is_transient()
+}
+
+/// Returns true if the same request may succeed in a moment.
+pub(super) fn is_brief(error: &Error) -> bool {
+    error.is_transient() && error.kind() != ErrorKind::NotFound
+}
+
+/// Maps an error of the SDK.
+pub(super) fn classify<E>(operation: &'static str, queue: &str, error: SdkError<E>) -> Error
+where
+    E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
+{
+    let mut causes = successors(error.source(), |&cause| cause.source());
+    if let Some(cause) = causes.find(|cause| cause.is::<CredentialsError>()) {
+        let cause = without_identity(&Chain(cause).to_string());
+        let text = format!("cannot load AWS credentials: {cause}; set them as for the AWS command line");
+        return Error::new(ErrorKind::Unauthorized, operation).with_message(text).with_transient(true);
+    }
+    let kind = match &error {
+        SdkError::ServiceError(reply) => {
+            return of_reply(operation, queue, reply.raw().status().as_u16(), error.code(), error.message());
+        }
+        SdkError::TimeoutError(_) => ErrorKind::Timeout,
+        SdkError::DispatchFailure(failure) if failure.is_timeout() => ErrorKind::Timeout,
+        SdkError::DispatchFailure(_) | SdkError::ResponseError(_) => ErrorKind::Disconnected,
+        _ => ErrorKind::Other,
+    };
+    tls::explain(&error)
+        .unwrap_or_else(|| Error::new(kind, operation).with_context("queue", queue).with_source(error))
+}
+
+/// Maps a reply. Gateways send no code.
+pub(super) fn of_reply(
+    operation: &'static str,
+    queue: &str,
+    status: u16,
+    code: Option<&str>,
+    message: Option<&str>,
+) -> Error {
+    let (kind, is_transient, fix) = code.and_then(|code| of_code(operation, code)).unwrap_or_else(|| {
+        let kind = of_status(status);
+        (kind, kind.is_transient(), "")
+    });
+    let text = match code {
+        _ if kind == ErrorKind::NotFound => return missing(operation, queue),
+        Some(code) => format!("{code}: {}{fix}", without_identity(message.unwrap_or_default())),
+        None => {
+            format!("the reply with HTTP status {status} is not from SQS; check the endpoint and the proxy")
+        }
+    };
+    Error::new(kind, operation).with_transient(is_transient).with_message(text).with_context("queue", queue)
+}
+
+/// Returns the kind, true if the error is transient, and the fix. Many errors have another code in the older protocol.
+fn of_code(operation: &str, code: &str) -> Option<(ErrorKind, bool, &'static str)> {
+    use ErrorKind::{Invalid, NotFound, Other, Refused, Stale, Timeout, Unauthorized, Unsupported};
+    Some(match code.trim_start_matches("AWS.SimpleQueueService.").trim_end_matches("Exception") {
+        "QueueDoesNotExist" | "NonExistentQueue" | "ResourceNotFound" => (NotFound, true, ""),
+        "ReceiptHandleIsInvalid" | "MessageNotInflight" | "InvalidIdFormat" => (Stale, false, ""),
+        // An expired receipt, or a delivery that is 12 hours old. The other parameters of this operation are valid.
+        "InvalidParameterValue" if operation == "settle" => (Stale, false, ""),
+        "UnrecognizedClient" | "InvalidClientTokenId" | "InvalidAccessKeyId" => (Unauthorized, false, ""),
+        "InvalidSignature" | "SignatureDoesNotMatch" | "IncompleteSignature" => (Unauthorized, false, ""),
+        "InvalidSecurity" | "MissingAuthenticationToken" | "MissingClientTokenId" => {
+            (Unauthorized, false, "")
+        }
+        "ExpiredToken" => (Unauthorized, true, "; renew the credentials"),
+        "RequestExpired" => (Unauthorized, true, "; check the clock of this machine"),
+        "AccessDenied" | "NotAuthorized" | "OptInRequired" => {
+            (Refused, false, "; see `windlass::sqs` for the permissions")
+        }
+        "Throttling" | "RequestThrottled" | "KMS.Throttling" | "KmsThrottled" => (Refused, true, ""),
+        "OverLimit" | "QueueDeletedRecently" => (Refused, true, ""),
+        "KMS.AccessDenied" | "KmsAccessDenied" => {
+            (Refused, false, "; allow `kms:Decrypt` and `kms:GenerateDataKey` on the key of the queue")
+        }
+        code if code.starts_with("KMS.") || code.starts_with("Kms") => {
+            (Refused, false, "; check the KMS key of the queue")
+        }
+        "UnsupportedOperation" | "InvalidAction" | "UnknownOperation" => (Unsupported, false, ""),
+        "ValidationError" | "BatchRequestTooLong" | "RequestEntityTooLarge" => (Invalid, false, ""),
+        code if ["Invalid", "Missing", "Malformed"].iter().any(|start| code.starts_with(start)) => {
+            (Invalid, false, "")
+        }
+        "InternalError" | "InternalFailure" | "ServiceUnavailable" | "RequestAborted" => (Other, true, ""),
+        "RequestTimeout" => (Timeout, true, ""),
+        _ => return None,
+    })
+}
+
+fn of_status(status: u16) -> ErrorKind {
+    match status {
+        401 | 407 => ErrorKind::Unauthorized,
+        408 | 504 => ErrorKind::Timeout,
+        413 => ErrorKind::Invalid,
+        300..500 => ErrorKind::Refused,
+        502 => ErrorKind::Disconnected,
+        _ => ErrorKind::Other,
+    }
+}
+
+/// Hides users and access keys. Keeps only the first line, because the others can quote the session token.
+fn without_identity(text: &str) -> String {
+    let is_identity = |word: &str| [":iam::", ":sts::", "Credential="].iter().any(|part| word.contains(part));
+    let words = text.lines().next().unwrap_or_default().split(' ');
+    words.map(|word| if is_identity(word) { "(hidden)" } else { word }).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn an_expired_receipt_is_stale() {
+    let kind =
+        |operation| of_reply(operation, "orders.fifo", 400, Some("InvalidParameterValue"), None).kind();
+    assert_eq!((kind("settle"), kind("publish")), (ErrorKind::Stale, ErrorKind::Invalid));
+}

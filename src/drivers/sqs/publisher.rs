@@ -1,0 +1,197 @@
+//! Sends new messages, and copies of received ones.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_sdk_sqs::types::{MessageSystemAttributeNameForSends, MessageSystemAttributeValue};
+use uuid::Uuid;
+
+use super::connection::{Connection, Effect, LIMIT};
+use super::message::{self, Attributes, Original};
+use super::name::Name;
+use crate::drivers::common::window::Window;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Message};
+use crate::queue::{is_dead_letter_queue, missing};
+use crate::source::DeadLetter;
+
+/// The longest delay of a new message.
+pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
+
+/// The number of unconfirmed messages. Each one needs an HTTP connection.
+const WINDOW: u32 = 1_000;
+
+/// The features of SQS that the user has turned on.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Features {
+    pub(super) native_attributes: bool,
+    pub(super) content_deduplication: bool,
+}
+
+pub(super) struct Publisher {
+    connection: Arc<Connection>,
+    features: Features,
+    limit: Duration,
+    new: Window,
+    /// Separate, so that a burst of new messages delays no settlement.
+    copies: Window,
+}
+
+/// The parts of a request that stores a message.
+#[derive(Clone)]
+struct Draft {
+    body: String,
+    attributes: Attributes,
+    /// `None` stands for the delay of the queue.
+    delay: Option<Duration>,
+    group: Option<String>,
+    deduplication: Option<String>,
+    trace: Option<String>,
+}
+
+impl Publisher {
+    pub(super) fn new(connection: Arc<Connection>, features: Features, limit: Duration) -> Self {
+        Self { connection, features, limit, new: Window::new(WINDOW), copies: Window::new(WINDOW) }
+    }
+
+    pub(super) async fn publish(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
+        let is_fifo = Name::new(queue).is_fifo();
+        let refused = |kind, text| Err(Error::new(kind, "publish").with_message(text));
+        if delay > LONGEST_DELAY {
+            return refused(
+                ErrorKind::Invalid,
+                "SQS delays a message by at most 15 minutes; publish it later",
+            );
+        }
+        if !delay.is_zero() && is_fifo {
+            return refused(ErrorKind::Unsupported, "SQS cannot delay single messages of a FIFO queue");
+        }
+        let mut draft = self.draft(queue, message, Attributes::new(), is_dead_letter_queue(queue))?;
+        draft.delay = Some(delay).filter(|delay| !delay.is_zero());
+        match header(message, message::DEDUPLICATION) {
+            Some(id) if is_fifo => draft.deduplication = Some(id),
+            None if is_fifo && self.features.content_deduplication => {
+                match self
+                    .send(&self.new, self.limit, queue, &Draft { deduplication: None, ..draft.clone() })
+                    .await
+                {
+                    // A queue without this feature needs an id.
+                    Err(error) if error.kind() == ErrorKind::Invalid => {}
+                    sent => return sent,
+                }
+            }
+            _ => {}
+        }
+        self.send(&self.new, self.limit, queue, &draft).await
+    }
+
+    /// Sends a received message in the form in which it arrived. SQS never drops the copy as a duplicate.
+    pub(super) async fn copy(&self, queue: &str, message: &Message, delay: Option<Duration>) -> Result<()> {
+        let (message, Original { mut attributes, trace, .. }) = Original::restore(message);
+        let is_dead = DeadLetter::of(&message).is_some();
+        if is_dead && attributes.len() >= message::MAX_ATTRIBUTES {
+            // Only the record says where the copy belongs. So the attributes move into the properties.
+            attributes.clear();
+        }
+        let delay = delay.map(|delay| delay.min(LONGEST_DELAY));
+        let mut draft = Draft { delay, trace, ..self.draft(queue, &message, attributes, is_dead)? };
+        match self.send(&self.copies, LIMIT, queue, &draft).await {
+            Err(error) if may_be_too_long(&error) && draft.attributes.remove(message::ID).is_some() => {
+                self.send(&self.copies, LIMIT, queue, &draft).await
+            }
+            sent => sent,
+        }
+    }
+
+    /// Sends a dead letter. If it is too long for SQS, leaves out the detail of its cause, then the whole record, and
+    /// at last everything but the body.
+    pub(super) async fn dead_letter(&self, queue: &str, letter: &Message) -> Result<()> {
+        let (letter, Original { attributes, trace, .. }) = Original::restore(letter);
+        let attributes = if self.features.native_attributes { attributes } else { Attributes::new() };
+        let mut without_detail = letter.headers().clone();
+        without_detail.remove("windlass-cause-detail");
+        let mut sent = Ok(());
+        for letter in [
+            letter.clone(),
+            letter.clone().with_headers(without_detail),
+            letter.clone().with_headers(DeadLetter::remove_from(letter.headers())),
+            Message::identified(String::new(), letter.body().clone()),
+        ] {
+            let draft =
+                Draft { trace: trace.clone(), ..self.draft(queue, &letter, attributes.clone(), true)? };
+            sent = self.send(&self.copies, LIMIT, queue, &draft).await;
+            if !sent.as_ref().is_err_and(may_be_too_long) {
+                break;
+            }
+        }
+        sent.map_err(|error| match error.kind() {
+            ErrorKind::Unroutable => missing("dead-letter", queue),
+            _ => error,
+        })
+    }
+
+    fn draft(&self, queue: &str, message: &Message, mut native: Attributes, is_dead: bool) -> Result<Draft> {
+        if self.features.native_attributes {
+            message::add_headers(&mut native, message)?;
+        }
+        let (attributes, is_fifo) = (message::attributes(message, native)?, Name::new(queue).is_fifo());
+        let unique = || Uuid::new_v4().to_string();
+        let is_valid =
+            |id: &String| (1..=128).contains(&id.len()) && id.bytes().all(|c| c.is_ascii_graphic());
+        let group = match header(message, message::GROUP) {
+            group if !is_fifo => group.filter(is_valid),
+            // A dead letter must not wait until the previous one is settled. Its properties keep the group.
+            group if is_dead && (group.is_none() || attributes.contains_key(message::PROPERTIES)) => {
+                Some(unique())
+            }
+            group => group.or_else(|| Some("windlass".into())),
+        };
+        let body = message::body(message);
+        Ok(Draft { body, attributes, delay: None, group, deduplication: is_fifo.then(unique), trace: None })
+    }
+
+    async fn send(&self, window: &Window, limit: Duration, queue: &str, draft: &Draft) -> Result<()> {
+        let trace =
+            |text| MessageSystemAttributeValue::builder().data_type("String").string_value(text).build();
+        let trace = draft.trace.as_ref().map(trace).transpose().map_err(message::incomplete)?;
+        let system =
+            &trace.map(|trace| HashMap::from([(MessageSystemAttributeNameForSends::AwsTraceHeader, trace)]));
+        let send = |url: String, _| async move {
+            let sent = self.connection.call("publish", queue, Effect::Stores(limit), |client| {
+                client
+                    .send_message()
+                    .queue_url(&url)
+                    .message_body(&draft.body)
+                    .set_message_attributes(Some(draft.attributes.clone()))
+                    .set_message_system_attributes(system.clone())
+                    .set_delay_seconds(draft.delay.map(seconds))
+                    .set_message_group_id(draft.group.clone())
+                    .set_message_deduplication_id(draft.deduplication.clone())
+                    .send()
+            });
+            let empty =
+                || Error::new(ErrorKind::Other, "publish").with_message("the reply has no message id");
+            sent.await?.message_id.map(drop).ok_or_else(empty)
+        };
+        let sent = Box::pin(window.publish(limit, 1, self.connection.url("publish", queue), send)).await;
+        sent.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
+            _ => error,
+        })
+    }
+}
+
+fn may_be_too_long(error: &Error) -> bool {
+    error.kind() == ErrorKind::Invalid && !error.is_transient()
+}
+
+fn header(message: &Message, name: &str) -> Option<String> {
+    message.headers().get(name).and_then(HeaderValue::as_str).map(str::to_owned)
+}
+
+/// Returns whole seconds, rounded up.
+pub(super) fn seconds(duration: Duration) -> i32 {
+    let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
+    i32::try_from(seconds).unwrap_or(i32::MAX)
+}

@@ -1,0 +1,134 @@
+//! Decides which queue has the dead letters of another one.
+
+use super::errors::is_denial;
+use super::name::Name;
+use super::queue::{Policy, Queue};
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::dead_letter_queue;
+use crate::source::SourceOptions;
+
+/// The number of attempts of the default retry policy.
+const ATTEMPTS: u32 = 4;
+
+/// The places for the dead letters of a source.
+#[derive(Default)]
+pub(super) struct Targets {
+    pub(super) first: String,
+    /// The queue for dead letters that `first` does not accept. A role may have permissions only for `<queue>-dlq`.
+    pub(super) second: Option<String>,
+    /// True if a refused dead letter must not be copied, because SQS would start to count its receives again.
+    pub(super) relies_on_policy: bool,
+}
+
+impl Targets {
+    /// Chooses the targets, and names the problems of the queue.
+    pub(super) async fn choose(queue: &Queue, policy: &Policy, options: &SourceOptions) -> Result<Self> {
+        let (name, default) = (&*queue.text, dead_letter_queue(&queue.text));
+        let (first, second) = match (&options.dead_letter_queue, policy) {
+            _ if options.dead_letters_of(name) == name => {
+                return Ok(Self { first: name.into(), ..Self::default() });
+            }
+            (Some(text), _) => (chosen(queue, text)?, None),
+            (None, Policy::Moves { target, .. }) => (target.clone(), Some(default)),
+            (None, _) => (default, None),
+        };
+        let is_missing = is_missing(queue, &first).await?;
+        if is_missing {
+            let text = format!(
+                "the dead-letter queue \"{}\" does not exist, or is not accessible; create it, or set the option \
+                 `dead_letter_queue` to another queue",
+                Name::new(&first).native()
+            );
+            if options.dead_letter_queue.is_some() {
+                return Err(Error::new(ErrorKind::NotFound, "open").with_message(text));
+            }
+            tracing::warn!(target: "windlass::sqs", queue = name, "dead letters stay in their queue: {text}");
+        }
+        warn_about(name, policy);
+        let relies_on_policy =
+            matches!((policy, is_missing), (Policy::Moves { .. }, _) | (Policy::Unknown, true));
+        Ok(Self { first, second, relies_on_policy })
+    }
+}
+
+fn warn_about(queue: &str, policy: &Policy) {
+    match policy {
+        Policy::Moves { receives: receives @ ..ATTEMPTS, .. } => tracing::warn!(
+            target: "windlass::sqs",
+            queue,
+            "the redrive policy allows {receives} attempts, and the default retry policy needs {ATTEMPTS}; raise \
+             `maxReceiveCount`"
+        ),
+        Policy::Unknown => tracing::warn!(
+            target: "windlass::sqs",
+            queue,
+            "if this queue has a redrive policy, SQS can dead-letter healthy messages; allow `sqs:GetQueueAttributes`"
+        ),
+        _ => {}
+    }
+}
+
+async fn is_missing(queue: &Queue, target: &str) -> Result<bool> {
+    match queue.connection.find_url(queue.operation, target).await {
+        Ok(_) => Ok(false),
+        // Sending to a URL does not need this permission.
+        Err(error) if is_denial(&error) => Ok(Name::new(target).url().is_none()),
+        // The suffix can make a name too long.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// Checks the option `dead_letter_queue`. Returns it in the form of the queue's name, which the records then get.
+fn chosen(queue: &Queue, target: &str) -> Result<String> {
+    let text = match queue.sibling(target) {
+        Some(target) if Name::new(&target).native() != queue.name().native() => return Ok(target),
+        Some(_) => "dead letters would return to their handler; set `dead_letter_queue` to another queue",
+        None if !queue.name().is_plain() => return Ok(target.to_owned()),
+        None => "the dead-letter queue is in another account or region; name both queues by their ARNs",
+    };
+    Err(Error::new(ErrorKind::Invalid, queue.operation).with_message(text).with_context("queue", &queue.text))
+}
+
+/// Returns the queue that the tools for dead letters read.
+pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<String> {
+    if let Some(target) = &options.dead_letter_queue {
+        return chosen(queue, target);
+    }
+    let default = dead_letter_queue(&queue.text);
+    let Policy::Moves { target, .. } = queue.policy().await? else {
+        return match refuse_native_name(queue.operation, &queue.text) {
+            Err(error) if is_missing(queue, &default).await? => Err(error),
+            _ => Ok(default),
+        };
+    };
+    if Name::new(&default).native() == Name::new(&target).native() || !has_messages(queue, &default).await? {
+        return Ok(target);
+    }
+    tracing::warn!(
+        target: "windlass::sqs",
+        queue = queue.text,
+        "reading `{default}` until it is empty; set the option `dead_letter_queue` to read `{target}` now"
+    );
+    Ok(default)
+}
+
+async fn has_messages(queue: &Queue, other: &str) -> Result<bool> {
+    match async { Queue::find(&queue.connection, queue.operation, other).await?.stats().await }.await {
+        Ok(stats) => Ok(stats.ready + stats.in_flight.unwrap_or(0) > 0),
+        Err(error)
+            if is_denial(&error) || matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) =>
+        {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Refuses `orders-dlq` in a call that is meant for `orders`.
+pub(super) fn refuse_native_name(operation: &'static str, queue: &str) -> Result<()> {
+    let Some(origin) = Name::new(queue).native_origin() else { return Ok(()) };
+    let text =
+        format!("`{queue}` is a dead-letter queue, whose name is `{}` here", dead_letter_queue(&origin));
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}
