@@ -53,11 +53,34 @@
 //!
 //! windlass::conformance_tests!(InMemory);
 //! ```
+//!
+//! # Skipped cases
+//!
+//! Some cases do not apply to every broker. A Rust test cannot ignore itself while it runs, so such a case counts as
+//! passed. It prints a line to stderr, which `cargo test` shows without `--nocapture`:
+//!
+//! ```text
+//! skipped: a_message_returns_when_its_lease_ends on jobs::InMemory: the broker has no leases
+//! ```
+//!
+//! The line starts with `partly skipped` if the other checks of the case have run.
+//!
+//! # Leases
+//!
+//! A requeued message must arrive before its lease ends, because after that it returns anyway. Choose a lease of
+//! several seconds, and more than twice the [`delay_unit`](Harness::delay_unit). A case is partly skipped if the lease
+//! is too short to show the difference.
+//!
+//! Implement [`end_leases`](Harness::end_leases) if the broker can refuse a stale delivery.
 
 // A failed case must say what it expected, and then end.
 #![allow(clippy::expect_used)]
 
 mod cases;
+mod lease;
+mod skips;
+mod stale;
+mod steps;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -67,7 +90,7 @@ use std::time::Duration;
 pub use cases::run;
 
 use crate::clock::{Clock, SystemClock};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 use crate::source::{Capabilities, MessageSource};
 
@@ -92,6 +115,14 @@ pub trait Harness: Sized + Send + Sync + 'static {
 
     /// Cuts the connections of all sources, as a broken network would.
     fn cut_connections(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Ends the leases of all messages in flight, on the broker only. The clock of the sources must not jump.
+    ///
+    /// The engine then passes late settlements to the driver, which must return `Stale`. Called only if the broker has
+    /// leases. Default: returns `Unsupported`, which skips these cases. Keep it if the broker cannot refuse them.
+    fn end_leases(&self) -> impl Future<Output = Result<()>> + Send {
+        async { Err(Error::new(ErrorKind::Unsupported, "end leases")) }
+    }
 
     /// Lets `time` pass. Default: sleeps. If the source has a [`ControlledClock`](crate::clock::ControlledClock), advance
     /// it instead.

@@ -1,19 +1,27 @@
 //! The cases. Each is a sentence that holds for every source.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
 use super::Harness;
-use crate::clock::{SystemClock, within};
-use crate::error::{ErrorKind, Result};
+use super::lease::Lease;
+use super::skips::{reporting_skips, skip, skip_part};
+use super::stale::{
+    a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
+};
+use super::steps::{
+    Source, ack, arrives, close, cross_off, cut_connections, expect_all, expect_empty, expect_gone,
+    expect_id, expect_lost, expect_nothing, expect_stale, ids, nack, next, only_dead_letter, open,
+    pass_lease, publish, receive, receive_again, release, send, soon,
+};
+use crate::error::ErrorKind;
 use crate::message::{HeaderValue, Headers, Message};
-use crate::source::{DeadLetter, Delivery, Health, MessageSource, Nack};
-
-type Source = Arc<dyn MessageSource>;
+use crate::source::{DeadLetter, Delivery, Health, Nack, Prefetch};
 
 #[doc(hidden)]
 #[macro_export]
@@ -60,6 +68,9 @@ macro_rules! __conformance_cases {
             a_lost_connection_loses_no_message,
             a_stale_ack_deletes_nothing,
             unsettled_deliveries_are_counted_and_lose_no_message,
+            // Deliveries that the broker has taken back.
+            a_delivery_that_arrived_again_is_stale,
+            a_delivery_that_another_source_took_over_is_stale,
             // Releasing and closing.
             release_returns_prefetched_messages,
             a_release_leaves_received_messages_alone,
@@ -79,104 +90,19 @@ macro_rules! __conformance_run {
         /// Runs one case. Panics if the source breaks the rule, or if a step of the harness fails.
         pub async fn run<H: Harness>(case: &'static str) {
             let harness = soon("setting up", H::set_up(case)).await.expect("set up");
-            match case {
-                $(stringify!($case) => $case(&harness).await,)+
-                _ => panic!("there is no case {case}"),
-            }
+            let checks = async {
+                match case {
+                    $(stringify!($case) => $case(&harness).await,)+
+                    _ => panic!("there is no case {case}"),
+                }
+            };
+            reporting_skips::<H>(case, Box::pin(checks)).await;
             soon("tearing down", harness.tear_down()).await.expect("tear down");
         }
     };
 }
 
 crate::__conformance_cases!(__conformance_run);
-
-/// The time limit for one step. It is long, because only tests that fail wait for it.
-const LIMIT: Duration = Duration::from_secs(60);
-
-async fn soon<R>(what: &str, work: impl Future<Output = R>) -> R {
-    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| panic!("{what} takes longer than {LIMIT:?}"))
-}
-
-async fn open<H: Harness>(harness: &H) -> Source {
-    soon("opening a source", harness.source()).await.expect("open a source")
-}
-
-/// Publishes a message for each id, with the id as its body.
-async fn publish<H: Harness>(harness: &H, ids: impl IntoIterator<Item = impl Into<String>>) {
-    for id in ids {
-        let id = id.into();
-        send(harness, Message::new(id.clone()).with_id(id)).await;
-    }
-}
-
-async fn send<H: Harness>(harness: &H, message: Message) {
-    soon("publishing", harness.publish(message)).await.expect("publish");
-}
-
-async fn receive(source: &Source) -> Delivery {
-    soon("receiving", source.receive()).await.expect("receive a message")
-}
-
-/// Receives the message with this id.
-async fn next(source: &Source, id: &str) -> Delivery {
-    let delivery = receive(source).await;
-    assert_eq!(delivery.message.id(), id, "another message was received");
-    delivery
-}
-
-/// Receives the message with this id, and does not settle it.
-async fn arrives(source: &Source, id: &str) {
-    let _ = next(source, id).await;
-}
-
-async fn ack(source: &Source, delivery: Delivery) {
-    soon("an ack", source.ack(delivery.receipt)).await.expect("ack");
-}
-
-async fn nack(source: &Source, delivery: Delivery, nack: Nack) {
-    soon("a nack", source.nack(delivery.receipt, nack)).await.expect("nack");
-}
-
-async fn close(source: &Source) {
-    soon("closing", source.close()).await.expect("close");
-}
-
-/// Checks that no message arrives for a while.
-async fn expect_nothing<H: Harness>(harness: &H, source: &Source) {
-    tokio::select! {
-        biased;
-        received = source.receive() => panic!("received {received:?}, expected nothing"),
-        () = harness.pass(harness.delay_unit() / 4) => {}
-    }
-}
-
-/// Waits until the broker delivers unsettled messages of lost sources again.
-async fn pass_lease<H: Harness>(harness: &H) {
-    if let Some(lease) = harness.capabilities().lease {
-        harness.pass(lease + harness.delay_unit()).await;
-    }
-}
-
-async fn expect_stale(what: &str, settled: impl Future<Output = Result<()>>) {
-    let error = soon(what, settled).await.expect_err("the receipt is stale");
-    assert_eq!(error.kind(), ErrorKind::Stale, "{error}");
-}
-
-fn ids(prefix: &str, count: usize) -> Vec<String> {
-    (0..count).map(|index| format!("{prefix}{index:03}")).collect()
-}
-
-/// Receives and acks messages until each of `ids` has arrived once.
-async fn expect_all(source: &Source, ids: &[String]) {
-    let mut missing: BTreeMap<&str, ()> = ids.iter().map(|id| (id.as_str(), ())).collect();
-    while !missing.is_empty() {
-        let received = within(&SystemClock, LIMIT, source.receive()).await;
-        let delivery = received.unwrap_or_else(|| panic!("{missing:?} did not arrive")).expect("receive");
-        let id = delivery.message.id().to_owned();
-        assert!(missing.remove(id.as_str()).is_some(), "{id} arrived twice, or was never sent");
-        ack(source, delivery).await;
-    }
-}
 
 async fn any_body_arrives_unchanged<H: Harness>(harness: &H) {
     let source = open(harness).await;
@@ -215,6 +141,11 @@ async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &H) {
     ]
     .into_iter()
     .collect();
+    let changed: Vec<_> =
+        headers.iter().filter(|(_, value)| !harness.carries(value)).map(|(name, _)| name).collect();
+    if !changed.is_empty() {
+        skip_part(&format!("the broker may change these types: {}", changed.join(", ")));
+    }
     send(harness, Message::new("").with_headers(headers.clone())).await;
     let check = |message: &Message| {
         for (name, value) in headers.iter() {
@@ -228,9 +159,7 @@ async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &H) {
     };
     let delivery = receive(&source).await;
     check(&delivery.message);
-    nack(&source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
-    harness.pass(harness.delay_unit()).await;
-    check(&receive(&source).await.message);
+    check(&retry(harness, &source, delivery).await);
 }
 
 async fn id_and_properties_arrive<H: Harness>(harness: &H) {
@@ -249,13 +178,21 @@ async fn id_and_properties_arrive<H: Harness>(harness: &H) {
 
 async fn the_capabilities_are_as_declared<H: Harness>(harness: &H) {
     let source = open(harness).await;
-    assert_eq!(source.capabilities(), harness.capabilities());
+    let (actual, mut declared) = (source.capabilities(), harness.capabilities());
+    // Harnesses that are older than this field cannot declare it.
+    if actual.retries_overtake && !declared.retries_overtake {
+        skip_part("the harness does not declare `retries_overtake`");
+        declared.retries_overtake = true;
+    }
+    assert_eq!(actual, declared);
     assert!(!source.queue_name().is_empty(), "the queue has no name");
     assert_eq!(source.health(), Health::Ready);
 }
 
 async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &H) {
-    expect_nothing(harness, &open(harness).await).await;
+    let source = open(harness).await;
+    expect_nothing(harness, &source).await;
+    expect_empty(harness, &source).await;
 }
 
 async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) {
@@ -297,8 +234,9 @@ async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {
     let (source, other) = (open(harness).await, open(harness).await);
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
+    release(&source).await;
+    expect_empty(harness, &other).await;
     expect_nothing(harness, &source).await;
-    expect_nothing(harness, &other).await;
     ack(&source, delivery).await;
 }
 
@@ -311,25 +249,34 @@ async fn two_sources_share_the_messages<H: Harness>(harness: &H) {
     share(harness, vec![open(harness).await, open(harness).await]).await;
 }
 
-/// Checks that each message is received once, by one of `sources`.
+/// Checks that each message is received once, and that each of `sources` receives some.
 async fn share<H: Harness>(harness: &H, sources: Vec<Source>) {
     let ids = ids("m", 200);
     publish(harness, &ids).await;
     let (received, mut arrived) = tokio::sync::mpsc::channel(ids.len());
     let mut receivers = JoinSet::new();
+    let all_have_one = Arc::new(Barrier::new(sources.len()));
     for source in sources {
-        let received = received.clone();
+        let (received, mut all_have_one) = (received.clone(), Some(Arc::clone(&all_have_one)));
         receivers.spawn(async move {
             loop {
                 let delivery = source.receive().await.expect("receive");
-                let _ = received.send(delivery.message.id().to_owned()).await;
+                let id = delivery.message.id().to_owned();
                 ack(&source, delivery).await;
+                received.send(id).await.expect("the case outlives its receivers");
+                if let Some(barrier) = all_have_one.take() {
+                    barrier.wait().await;
+                }
             }
         });
     }
     let mut seen = Vec::new();
     while seen.len() < ids.len() {
-        seen.extend(soon("sharing 200 messages", arrived.recv()).await);
+        tokio::select! {
+            biased;
+            Some(Err(error)) = receivers.join_next() => panic!("a receiver failed: {error}"),
+            id = soon("sharing 200 messages", arrived.recv()) => seen.extend(id),
+        }
     }
     seen.sort();
     assert_eq!(seen, ids);
@@ -338,108 +285,149 @@ async fn share<H: Harness>(harness: &H, sources: Vec<Source>) {
 
 async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &H) {
     let (slow, fast) = (open(harness).await, open(harness).await);
-    let ids = ids("m", 50);
-    publish(harness, &ids).await;
+    let mut missing = ids("m", 50);
+    publish(harness, &missing).await;
+    // By default, the engine requeues a surplus after a while, which would hide that the driver took too many.
+    slow.set_prefetch(Prefetch::default().with_ordered(true));
     let held = receive(&slow).await;
-    let others: Vec<_> = ids.into_iter().filter(|id| id != held.message.id()).collect();
-    expect_all(&fast, &others).await;
+    cross_off(&mut missing, &held);
+    while missing.len() > 25 {
+        let delivery = soon("receiving beside a slow consumer", fast.receive()).await.expect("receive");
+        cross_off(&mut missing, &delivery);
+        ack(&fast, delivery).await;
+    }
+    slow.set_prefetch(Prefetch::default());
+    expect_all(&fast, &missing).await;
 }
 
 async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &H) {
     let source = open(harness).await;
-    let ids = ids("m", 20);
-    for id in &ids {
-        publish(harness, [id]).await;
+    let lease = Lease::from_now(&source);
+    let mut missing = Vec::new();
+    for id in ids("m", 20) {
+        publish(harness, [&id]).await;
+        missing.push(id);
         // Polled once, and dropped while it fetches.
-        drop(futures::poll!(source.receive()));
+        let polled = futures::poll!(source.receive());
+        if let Poll::Ready(received) = polled {
+            let delivery = received.expect("receive");
+            cross_off(&mut missing, &delivery);
+            ack(&source, delivery).await;
+        }
     }
-    // A message that a poll returned was dropped with its receipt, and returns when the source is closed.
-    close(&source).await;
-    expect_all(&open(harness).await, &ids).await;
+    // The source stays open, because closing it would also return the messages that it has lost.
+    lease.expect_all(&source, &missing).await;
 }
 
 async fn an_acked_message_never_returns<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     ack(&source, next(&source, "a").await).await;
-    close(&source).await;
-    pass_lease(harness).await;
-    expect_nothing(harness, &open(harness).await).await;
+    expect_gone(harness, &source).await;
 }
 
 async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     drop(source.ack(next(&source, "a").await.receipt));
-    close(&source).await;
-    pass_lease(harness).await;
-    expect_nothing(harness, &open(harness).await).await;
+    expect_gone(harness, &source).await;
 }
 
 async fn settling_one_message_leaves_the_others<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let lease = Lease::from_now(&source);
     publish(harness, ["a", "b", "c"]).await;
     let (_a, b, _c) = (next(&source, "a").await, next(&source, "b").await, next(&source, "c").await);
     ack(&source, b).await;
     close(&source).await;
-    expect_all(&open(harness).await, &["a".into(), "c".into()]).await;
+    let other = open(harness).await;
+    lease.expect_all(&other, &["a".into(), "c".into()]).await;
+    expect_empty(harness, &other).await;
 }
 
 async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let lease = Lease::from_now(&source);
     publish(harness, ["a", "b"]).await;
     let (a, b) = (next(&source, "a").await, next(&source, "b").await);
     drop(source.ack(a.receipt));
     drop(source.nack(b.receipt, Nack::requeue_now("test")));
-    ack(&source, next(&source, "b").await).await;
-    expect_nothing(harness, &source).await;
+    ack(&source, lease.next(&source, "b").await).await;
+    // Without its ack, `a` would be in flight until now.
+    close(&source).await;
+    expect_empty(harness, &open(harness).await).await;
 }
 
 async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H) {
     let (source, other) = (open(harness).await, open(harness).await);
+    let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
-    expect_stale("an ack", other.ack(next(&source, "a").await.receipt)).await;
+    let a = next(&source, "a").await;
+    release(&source).await;
+    // Both are first deliveries, so the broker may have given them the same number.
+    publish(harness, ["b"]).await;
+    let b = next(&other, "b").await;
+    expect_stale("an extension", other.extend(&a.receipt)).await;
+    expect_stale("an ack", other.ack(a.receipt)).await;
+    ack(&other, b).await;
     close(&source).await;
-    arrives(&other, "a").await;
+    ack(&other, lease.next(&other, "a").await).await;
 }
 
 async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     nack(&source, next(&source, "a").await, Nack::requeue_now("test")).await;
-    let delivery = next(&source, "a").await;
+    let delivery = lease.next(&source, "a").await;
+    expect_first_attempt(harness, &delivery);
+}
+
+fn expect_first_attempt<H: Harness>(harness: &H, delivery: &Delivery) {
     if harness.capabilities().exact_attempts {
         assert_eq!(delivery.message.attempt(), 1);
+    } else {
+        skip_part("the broker counts each delivery as an attempt");
     }
 }
 
 async fn a_retry_is_the_next_attempt<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let mut lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
-    for attempt in 1..=5 {
-        let delivery = next(&source, "a").await;
-        assert_eq!(delivery.message.attempt(), attempt);
+    let mut delivery = next(&source, "a").await;
+    for attempt in 2..=5 {
+        let next_lease = Lease::from_now(&source);
         nack(&source, delivery, Nack::retry("test")).await;
+        (delivery, lease) = (lease.next(&source, "a").await, next_lease);
+        assert_eq!(delivery.message.attempt(), attempt);
     }
 }
 
 async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let mut lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     let mut delivery = next(&source, "a").await;
     for attempt in 2..=3 {
         let due = source.clock().now() + harness.delay_unit();
         nack(&source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
-        delivery = next_at(harness, &source, "a", due).await;
+        delivery = next_at(harness, &source, lease, due).await;
+        lease = Lease::from_now(&source);
         assert_eq!(delivery.message.attempt(), attempt);
     }
 }
 
-/// Receives a message whose delay ends at `due`, and checks that it does not arrive much earlier.
-async fn next_at<H: Harness>(harness: &H, source: &Source, id: &str, due: Instant) -> Delivery {
-    let arrival = async { (next(source, id).await, source.clock().now()) };
+/// Receives the message `a`, whose delay ends at `due`, and checks that it does not arrive much earlier.
+async fn next_at<H: Harness>(harness: &H, source: &Source, lease: Lease, due: Instant) -> Delivery {
+    let arrival = async {
+        // An exact attempt shows that the retry returned the message, and not the end of its lease.
+        let is_exact = harness.capabilities().exact_attempts;
+        let delivery = if is_exact { receive(source).await } else { lease.receive_at(source, due).await };
+        (expect_id(delivery, "a"), source.clock().now())
+    };
     let ((delivery, at), ()) = tokio::join!(arrival, harness.pass(harness.delay_unit()));
-    assert!(at + harness.delay_unit() / 2 >= due, "{id} arrived {:?} early", due - at);
+    assert!(at + harness.delay_unit() / 2 >= due, "the message arrived {:?} early", due - at);
     delivery
 }
 
@@ -451,37 +439,55 @@ async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &H) {
     nack(&source, short, Nack::retry_after(unit, "test")).await;
     ack(&source, next(&source, "other").await).await;
     harness.pass(unit).await;
-    arrives(&source, "short").await;
+    ack(&source, next(&source, "short").await).await;
+    // If `short` had waited for `long`, both would be due now.
+    expect_nothing(harness, &source).await;
 }
 
 async fn a_delay_outlives_its_source<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
     let due = source.clock().now() + harness.delay_unit();
     nack(&source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
     close(&source).await;
     let source = open(harness).await;
-    assert_eq!(next_at(harness, &source, "a", due).await.message.attempt(), 2);
+    assert_eq!(next_at(harness, &source, lease, due).await.message.attempt(), 2);
 }
 
 async fn a_retried_message_is_unchanged<H: Harness>(harness: &H) {
     let source = open(harness).await;
-    let sent = Message::new(vec![0, 0xff, 0x80])
+    send(harness, sample()).await;
+    expect_sample(&retry(harness, &source, next(&source, "a").await).await);
+}
+
+/// Retries a first attempt after a delay, and returns the second one.
+async fn retry<H: Harness>(harness: &H, source: &Source, delivery: Delivery) -> Message {
+    nack(source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
+    harness.pass(harness.delay_unit()).await;
+    let message = receive(source).await.message;
+    assert_eq!(message.attempt(), 2, "the original arrived instead of its retry");
+    message
+}
+
+/// Returns a message in which no property has its default.
+fn sample() -> Message {
+    Message::new(vec![0, 0xff, 0x80])
         .with_id("a")
         .with_header("tenant", "acme")
         .with_content_type("application/octet-stream")
-        .with_correlation_id("request-3");
-    send(harness, sent.clone()).await;
-    nack(&source, next(&source, "a").await, Nack::retry_after(harness.delay_unit(), "test")).await;
-    harness.pass(harness.delay_unit()).await;
-    expect_same(&next(&source, "a").await.message, &sent);
+        .with_content_encoding("identity")
+        .with_correlation_id("request-3")
 }
 
-fn expect_same(message: &Message, sent: &Message) {
+fn expect_sample(message: &Message) {
+    let sent = sample();
+    assert_eq!(message.id(), sent.id());
     assert_eq!(message.body(), sent.body());
     assert_eq!(message.headers().get("tenant"), sent.headers().get("tenant"));
     assert_eq!(message.content_type(), sent.content_type());
+    assert_eq!(message.content_encoding(), sent.content_encoding());
     assert_eq!(message.correlation_id(), sent.correlation_id());
 }
 
@@ -490,31 +496,27 @@ async fn a_dead_letter_never_returns<H: Harness>(harness: &H) {
     publish(harness, ["a", "b"]).await;
     nack(&source, next(&source, "a").await, Nack::dead_letter("test")).await;
     ack(&source, next(&source, "b").await).await;
-    close(&source).await;
-    pass_lease(harness).await;
-    expect_nothing(harness, &open(harness).await).await;
+    expect_gone(harness, &source).await;
 }
 
 async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &H) {
     let source = open(harness).await;
-    let sent =
-        Message::new("body").with_id("a").with_header("tenant", "acme").with_content_type("text/plain");
-    send(harness, sent.clone()).await;
+    send(harness, sample()).await;
     nack(&source, next(&source, "a").await, Nack::retry("first")).await;
     let delivery = next(&source, "a").await;
     let cause = crate::source::Cause::new("terminal").with_detail("card declined");
     nack(&source, delivery, Nack::dead_letter(cause.clone())).await;
-    let letters = soon("listing dead letters", harness.dead_letters()).await.expect("list dead letters");
-    let [letter] = &letters[..] else { panic!("there are {} dead letters, expected 1", letters.len()) };
-    expect_same(letter, &sent);
-    assert_eq!(letter.id(), "a");
-    let record = DeadLetter::of(letter).expect("a dead letter has a record");
+    let letter = only_dead_letter(harness).await;
+    expect_sample(&letter);
+    let record = DeadLetter::of(&letter).expect("a dead letter has a record");
     assert_eq!((record.cause, record.attempts), (cause, 2));
     assert_eq!(record.queue, source.queue_name());
 }
 
+const NO_LEASES: &str = "the broker has no leases";
+
 async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
-    let Some(lease) = harness.capabilities().lease else { return };
+    let Some(lease) = harness.capabilities().lease else { return skip(NO_LEASES) };
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let _held = next(&source, "a").await;
@@ -522,12 +524,13 @@ async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
     expect_nothing(harness, &source).await;
     harness.pass(lease).await;
     let delivery = next(&source, "a").await;
-    if harness.capabilities().exact_attempts {
-        assert_eq!(delivery.message.attempt(), 1);
-    }
+    expect_first_attempt(harness, &delivery);
 }
 
 async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H) {
+    if harness.capabilities().lease.is_none() {
+        skip_part(NO_LEASES);
+    }
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -535,13 +538,14 @@ async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H) {
         harness.pass(harness.capabilities().lease.map_or(harness.delay_unit(), |lease| lease / 2)).await;
         soon("an extension", source.extend(&delivery.receipt)).await.expect("extend");
     }
-    expect_nothing(harness, &source).await;
+    expect_empty(harness, &source).await;
     ack(&source, delivery).await;
 }
 
+/// The source knows from its clock that the lease is over. In the cases of [`super::stale`], only the driver knows.
 async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &H) {
     if harness.capabilities().lease.is_none() {
-        return;
+        return skip(NO_LEASES);
     }
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
@@ -558,42 +562,44 @@ async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) {
     let ids = ids("m", 20);
     publish(harness, &ids).await;
     let _held = (receive(&source).await, receive(&source).await);
-    soon("cutting the connections", harness.cut_connections()).await.expect("cut");
+    cut_connections(harness).await;
     pass_lease(harness).await;
     publish(harness, ["later"]).await;
     let mut missing: Vec<_> = ids.into_iter().chain(["later".to_owned()]).collect();
-    let mut errors = 0;
+    let (mut received, mut acked) = (0, 0);
     while !missing.is_empty() {
-        match soon("receiving", source.receive()).await {
-            Ok(delivery) => {
-                missing.retain(|id| id != delivery.message.id());
-                let _ = soon("an ack", source.ack(delivery.receipt)).await;
-            }
-            // The source may report the lost connection while it reconnects.
-            Err(error) => {
-                errors += 1;
-                assert!(error.is_transient() && errors < 100, "{missing:?} did not arrive: {error}");
-            }
+        assert!(received < 1_000, "{missing:?} did not arrive, and other messages keep returning");
+        let delivery = receive_again(harness, &source).await;
+        received += 1;
+        missing.retain(|id| id != delivery.message.id());
+        match soon("an ack", source.ack(delivery.receipt)).await {
+            Ok(()) => acked += 1,
+            // The message may have been prefetched before the cut.
+            Err(error) => expect_lost(&error),
         }
         harness.pass(Duration::from_millis(10)).await;
     }
+    assert!(acked > 0, "no ack succeeds after a lost connection");
 }
 
 async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
     if harness.capabilities().lease.is_some() {
-        return;
+        return skip("a delivery with a lease can outlive its connection");
     }
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
-    soon("cutting the connections", harness.cut_connections()).await.expect("cut");
+    cut_connections(harness).await;
     let settled = soon("an ack", source.ack(delivery.receipt)).await;
-    assert!(settled.is_err(), "an ack over a lost connection succeeded");
+    expect_lost(&settled.expect_err("an ack over a lost connection fails"));
     arrives(&open(harness).await, "a").await;
 }
 
 /// By default, RabbitMQ deletes a message after 20 unsettled deliveries, so its queues need a higher limit.
 async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &H) {
+    if !harness.counts_unsettled() {
+        skip_part("the broker does not count unsettled deliveries");
+    }
     publish(harness, ["a"]).await;
     for round in 0..25 {
         let source = open(harness).await;
@@ -608,35 +614,43 @@ async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harnes
             nack(&source, delivery, Nack::requeue_now("test")).await;
             continue;
         }
-        soon("cutting the connections", harness.cut_connections()).await.expect("cut");
+        cut_connections(harness).await;
         pass_lease(harness).await;
     }
 }
 
 async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
-    let (source, other) = (open(harness).await, open(harness).await);
-    let first = ids("a", 100);
-    publish(harness, &first).await;
-    // A fast consumer prefetches.
-    for id in &first[..50] {
-        drop(source.ack(next(&source, id).await.receipt));
+    // Only the release can return the messages of an ordered source. Others also return after a while.
+    for ordered in [false, true] {
+        let (source, other) = (open(harness).await, open(harness).await);
+        source.set_prefetch(Prefetch::default().with_ordered(ordered));
+        let ids = ids(if ordered { "b" } else { "a" }, 100);
+        publish(harness, &ids).await;
+        let lease = Lease::from_now(&source);
+        // A fast consumer prefetches.
+        for id in &ids[..50] {
+            drop(source.ack(next(&source, id).await.receipt));
+        }
+        release(&source).await;
+        lease.expect_all(&other, &ids[50..]).await;
+        close(&other).await;
     }
-    soon("releasing", source.release()).await.expect("release");
-    expect_all(&other, &first[50..]).await;
 }
 
 async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     let delivery = next(&source, "a").await;
-    soon("releasing", source.release()).await.expect("release");
+    release(&source).await;
     ack(&source, delivery).await;
-    arrives(&source, "b").await;
+    ack(&source, next(&source, "b").await).await;
+    expect_empty(harness, &source).await;
 }
 
 async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
-    let (source, other) = (open(harness).await, open(harness).await);
+    let source = open(harness).await;
     for id in ids("m", 10) {
+        let lease = Lease::from_now(&source);
         let receive = tokio::spawn({
             let source = Arc::clone(&source);
             async move {
@@ -649,10 +663,20 @@ async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
         tokio::task::yield_now().await;
         publish(harness, [&id]).await;
         receive.abort();
-        let _ = receive.await;
-        soon("releasing", source.release()).await.expect("release");
-        ack(&other, next(&other, &id).await).await;
+        match receive.await {
+            Ok(received) => received.expect("receive"),
+            Err(error) => assert!(error.is_cancelled(), "{error}"),
+        }
+        release(&source).await;
+        expect_returned(harness, lease, &id).await;
     }
+}
+
+/// Receives a message with a new source. Then closes that source, so that it does not prefetch the next message.
+async fn expect_returned<H: Harness>(harness: &H, lease: Lease, id: &str) {
+    let other = open(harness).await;
+    ack(&other, lease.next(&other, id).await).await;
+    close(&other).await;
 }
 
 async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
@@ -667,25 +691,33 @@ async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harnes
 async fn end_during_a_fetch<H: Harness>(harness: &H, end: impl AsyncFn(Source)) {
     for round in 0..10 {
         let source = open(harness).await;
+        let lease = Lease::from_now(&source);
         let id = format!("m{round}");
         let fetching = async {
-            let _ = futures::poll!(source.receive());
+            if let Poll::Ready(Err(error)) = futures::poll!(source.receive()) {
+                panic!("cannot receive: {error}");
+            }
             for _ in 0..round {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::join!(fetching, publish(harness, [&id]));
+        if round % 2 == 0 {
+            tokio::join!(fetching, publish(harness, [&id]));
+        } else {
+            // In a race, the fetch might always come first and find nothing.
+            publish(harness, [&id]).await;
+            fetching.await;
+        }
         end(source).await;
-        let other = open(harness).await;
-        ack(&other, next(&other, &id).await).await;
-        close(&other).await;
+        expect_returned(harness, lease, &id).await;
     }
 }
 
 async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) {
     let source = open(harness).await;
-    publish(harness, ["a"]).await;
-    let delivery = next(&source, "a").await;
+    let lease = Lease::from_now(&source);
+    publish(harness, ["a", "b"]).await;
+    let (a, b) = (next(&source, "a").await, next(&source, "b").await);
     let waiting = tokio::spawn({
         let source = Arc::clone(&source);
         async move { source.receive().await.map(|delivery| delivery.message) }
@@ -697,18 +729,21 @@ async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) {
     let error =
         soon("a receive on a closed source", source.receive()).await.expect_err("the source is closed");
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Closed, false));
-    expect_stale("an ack", source.ack(delivery.receipt)).await;
+    expect_stale("an extension", source.extend(&a.receipt)).await;
+    expect_stale("an ack", source.ack(a.receipt)).await;
+    expect_stale("a nack", source.nack(b.receipt, Nack::dead_letter("test"))).await;
     assert_eq!(source.health(), Health::Closed);
-    arrives(&open(harness).await, "a").await;
+    lease.expect_all(&open(harness).await, &["a".into(), "b".into()]).await;
 }
 
 async fn a_source_can_be_closed_several_times<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     let _held = next(&source, "a").await;
     tokio::join!(close(&source), close(&source));
     close(&source).await;
-    arrives(&open(harness).await, "a").await;
+    expect_returned(harness, lease, "a").await;
     let unused = open(harness).await;
     close(&unused).await;
 }

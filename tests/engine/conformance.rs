@@ -1,5 +1,8 @@
 //! The conformance suite on the memory broker.
 
+mod faulty;
+mod findings;
+
 use std::sync::Arc;
 use std::time::Duration;
 

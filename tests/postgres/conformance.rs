@@ -64,9 +64,14 @@ impl Harness for OnPostgres {
         if time < LONG_LEASE {
             return SystemClock.sleep(time).await;
         }
+        self.end_leases().await.unwrap();
+    }
+
+    async fn end_leases(&self) -> Result<()> {
         let expire =
             "UPDATE windlass.messages SET leased_until = now() WHERE queue = $1 AND leased_until > now()";
         self.client.execute(expire, &[&self.queue]).await.unwrap();
+        Ok(())
     }
 
     fn delay_unit(&self) -> Duration {

@@ -70,6 +70,11 @@ impl Harness for OnRedis {
         end_leases(&self.server).await;
     }
 
+    async fn end_leases(&self) -> Result<()> {
+        end_leases(&self.server).await;
+        Ok(())
+    }
+
     fn delay_unit(&self) -> Duration {
         Duration::from_millis(400)
     }
