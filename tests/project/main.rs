@@ -13,5 +13,7 @@ mod layers;
 #[cfg(feature = "json")]
 #[rustfmt::skip] // as in the README
 mod readme;
+#[cfg(all(unix, feature = "cli"))]
+mod release;
 #[path = "../support/mod.rs"]
 mod support;

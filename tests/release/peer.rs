@@ -1,0 +1,164 @@
+//! Uses a broker on request. `build` compiles this file with the last release, and the tests with the working tree.
+//!
+//! The program takes a URL. For each line of JSON on its input, it prints one line of JSON.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use aws_config::{BehaviorVersion, Region, SdkConfig};
+use aws_sdk_sqs::config::{Credentials, SharedCredentialsProvider};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use windlass::dead_letters::DeadLetters;
+use windlass::message::HeaderValue;
+use windlass::source::{Cause, DeadLetter, Nack};
+use windlass::sqs::Sqs;
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer, Result};
+
+pub(crate) const QUEUE: &str = "orders";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Request {
+    CreateQueue,
+    /// Publishes the [`sample`].
+    Publish,
+    PublishAfter(Duration),
+    /// Publishes each number of the range as a message.
+    PublishNumbers(std::ops::Range<u32>),
+    /// Opens a source, settles one message, and closes the source. Returns the message.
+    Receive(Outcome),
+    ListDeadLetters,
+    /// Returns the number of redriven messages.
+    Redrive,
+    /// Starts a consumer of numbers, whose handlers wait for `Proceed`.
+    StartConsumer,
+    Proceed,
+    /// Returns the numbers for which the handler was called.
+    Handled,
+    StopConsumer,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Ack,
+    RetryAfter(Duration),
+    DeadLetter,
+}
+
+/// Returns a message with a binary body, all properties, and the types of headers that all brokers carry.
+pub(crate) fn sample() -> Message {
+    Message::new(vec![0, 0xff, b'a'])
+        .with_id("order-7")
+        .with_content_type("application/octet-stream")
+        .with_content_encoding("identity")
+        .with_correlation_id("request-3")
+        .with_header("text", "äöü")
+        .with_header("number", i64::MIN)
+        .with_header("flag", true)
+        .with_header("bytes", HeaderValue::Bytes(vec![0, 0xff].into()))
+        .with_header("time", HeaderValue::Timestamp(1_700_000_000))
+}
+
+/// Describes a message. Leaves out the headers that a broker or a later version adds.
+pub(crate) fn describe(message: &Message) -> Value {
+    let sample = sample();
+    let header = |(name, _)| format!("{name}: {:?}", message.headers().get(name));
+    json!({
+        "content": {
+            "id": message.id(),
+            "body": message.body()[..],
+            "properties": [message.content_type(), message.content_encoding(), message.correlation_property()],
+            "headers": Vec::from_iter(sample.headers().iter().map(header)),
+        },
+        "attempt": message.attempt(),
+        "record": DeadLetter::of(message).map(|record| (record.cause.to_string(), record.attempts, record.queue)),
+    })
+}
+
+pub(crate) struct Peer {
+    pub(crate) broker: Broker,
+    consumer: Option<ConsumerHandle>,
+    may_proceed: watch::Sender<bool>,
+    handled: Arc<Mutex<Vec<u32>>>,
+}
+
+impl Peer {
+    /// Connects to a broker. An `http://` URL is the endpoint of a server for SQS.
+    pub(crate) async fn connect(url: &str) -> Result<Self> {
+        let broker = if url.starts_with("http://") { sqs(url)? } else { windlass::open(url).await? };
+        Ok(Self { broker, consumer: None, may_proceed: watch::Sender::new(false), handled: Arc::default() })
+    }
+
+    pub(crate) async fn run(&mut self, request: Request) -> Result<Value> {
+        let letters = DeadLetters::new(&self.broker, QUEUE);
+        match request {
+            Request::Receive(outcome) => return self.receive(outcome).await,
+            Request::ListDeadLetters => return Ok(letters.list().await?.iter().map(describe).collect()),
+            Request::Redrive => return Ok(letters.redrive().await?.done.into()),
+            Request::Handled => return Ok(json!(*self.handled.lock().unwrap())),
+            Request::CreateQueue => self.broker.create_queue(QUEUE).await?,
+            Request::Publish => self.broker.publish(QUEUE, sample()).await?,
+            Request::PublishAfter(delay) => self.broker.publish_after(QUEUE, sample(), delay).await?,
+            Request::PublishNumbers(numbers) => {
+                for number in numbers {
+                    self.broker.publish(QUEUE, number.to_string()).await?;
+                }
+            }
+            Request::StartConsumer => self.consumer = Some(self.start_consumer().await?),
+            Request::Proceed => self.may_proceed.send_modify(|may| *may = true),
+            Request::StopConsumer => drop(self.consumer.take().expect("a consumer runs").stop().await),
+        }
+        Ok(Value::Null)
+    }
+
+    async fn receive(&self, outcome: Outcome) -> Result<Value> {
+        let source = self.broker.source(QUEUE).await?;
+        let delivery = source.receive().await?;
+        let (receipt, cause) = (delivery.receipt, Cause::new("declined").with_detail("no funds"));
+        let settled = match outcome {
+            Outcome::Ack => source.ack(receipt),
+            Outcome::RetryAfter(delay) => source.nack(receipt, Nack::retry_after(delay, cause)),
+            Outcome::DeadLetter => source.nack(receipt, Nack::dead_letter(cause)),
+        };
+        settled.await?;
+        source.close().await?;
+        Ok(describe(&delivery.message))
+    }
+
+    async fn start_consumer(&self) -> Result<ConsumerHandle> {
+        let (handled, may_proceed) = (Arc::clone(&self.handled), self.may_proceed.clone());
+        let handle = move |number: u32, _: Context| {
+            handled.lock().unwrap().push(number);
+            let mut may_proceed = may_proceed.subscribe();
+            async move {
+                may_proceed.wait_for(|may| *may).await.expect("the handler owns a sender");
+                Ok::<_, HandlerError>(())
+            }
+        };
+        QueueConsumer::new(self.broker.source(QUEUE).await?, handle).max_concurrent(4).start()
+    }
+}
+
+/// Returns a broker that reaches only this endpoint, and ignores the environment.
+fn sqs(endpoint: &str) -> Result<Broker> {
+    let config = SdkConfig::builder()
+        .behavior_version(BehaviorVersion::latest())
+        .region(Region::new("us-east-1"))
+        .endpoint_url(endpoint)
+        .credentials_provider(SharedCredentialsProvider::new(Credentials::new(
+            "test", "test", None, None, "test",
+        )))
+        .http_client(aws_smithy_http_client::Builder::new().build_http());
+    Sqs::new(config.build()).broker()
+}
+
+#[allow(dead_code, clippy::print_stdout)] // the tests call `Peer` directly
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let mut peer = Peer::connect(&std::env::args().nth(1).expect("the argument is a URL")).await?;
+    for line in std::io::stdin().lines() {
+        println!("{}", peer.run(serde_json::from_str(&line?)?).await?);
+    }
+    Ok(peer.broker.close().await?)
+}
