@@ -12,6 +12,8 @@ use crate::support::Proxy;
 use crate::{VISIBILITY_TIMEOUT, broker, new_queue, shared_server};
 
 /// A queue whose sources connect through a proxy that can cut them off.
+///
+/// It has no `end_leases`, because SQS reports success for a delete with a stale receipt.
 struct OnSqs {
     queue: String,
     proxy: Proxy,
