@@ -98,7 +98,7 @@ impl Connector {
                 self.run(crate::drivers::rabbitmq::DIALECT, crate::drivers::rabbitmq::connect).await
             }
             #[cfg(feature = "amqp10")]
-            "amqp10" => crate::drivers::amqp10::connect(&self.settings.url).await,
+            "amqp10" => self.run(Dialect::STANDARD, crate::drivers::amqp10::connect).await,
             #[cfg(feature = "postgres")]
             "postgres" => crate::drivers::postgres::Postgres::from_url(&self.settings.url)?.connect().await,
             #[cfg(feature = "redis")]

@@ -2,264 +2,125 @@
 //!
 //! ```no_run
 //! # async fn connect() -> windlass::Result<()> {
-//! let broker = windlass::open("amqp10://user:password@rabbit-1/virtual-host").await?;
+//! let broker = windlass::open("amqp10://user:password@rabbit-1,rabbit-2/virtual-host").await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
 //! To retry or dead-letter a message, a consumer sends one frame, and the broker delays or moves the message itself. So
 //! a crash does not duplicate it. The clocks of both must agree, because the consumer sends the time of the next
-//! attempt. In queues that were not created over `amqp10://`, dead letters are copies, which a crash can duplicate.
+//! attempt.
 //!
-//! The queues can be shared with programs that use `amqp://`. That driver also works on older releases and on classic
-//! queues, and only it has `publish_after`, `broadcast`, `subscribe` and `claim`. Messages that were published over
-//! `amqp://` arrive without headers that are lists or tables. RabbitMQ 4.3 cannot deliver a message with a decimal
-//! header over AMQP 1.0. `rabbitmq::Properties`, such as the priority, are available only over `amqp://`.
+//! # Connecting
 //!
-//! Each source has its own connection. `amqps10://` encrypts all of them. The parameter `?cacertfile=/ca.pem` adds
-//! certificate authorities to those of the system.
+//! The defaults are `guest:guest@localhost:5672` and the virtual host `/`. `amqps10://` encrypts, on port 5671. The URL
+//! takes the [common settings](crate::connection::Settings), and the same parameters as `amqp://`:
+//!
+//! | parameter | meaning |
+//! |---|---|
+//! | `cacertfile` | certificate authorities, in addition to those of the system |
+//! | `certfile`, `keyfile` | the client certificate |
+//! | `verify`, `server_name_indication` | `verify_peer` (default) or `verify_none`, and the name to check |
+//! | `auth_mechanism` | `plain` (default), or `external` to log in with the client certificate |
+//! | `heartbeat` | default: 10 s. A connection is lost after twice this time without a frame. 0 turns the check off |
+//! | `connection_timeout` | the time limit for each host. Default: 5,000 ms |
+//! | `connection_name` | the name in the management UI. Default: `windlass` |
+//! | `channel_max`, `frame_max` | no effect: a connection has one channel, and the broker limits the frames |
+//!
+//! The parameters of the first three rows turn on encryption, except `verify_none` alone. The time limit for
+//! publishing is 5 s by default.
+//!
+//! Each source has its own connection, and so has each queue or exchange that gets messages. These connections and the
+//! first one report [events](crate::connection::ConnectionEvent). Other calls, such as `stats`, connect briefly, and
+//! report none.
+//!
+//! # Existing queues
+//!
+//! A source reads the type and the arguments of its queue. AMQP does not show policies, so a warning stays after a
+//! policy has removed its cause.
+//!
+//! | queue | result |
+//! |---|---|
+//! | stream, auto-delete or exclusive | refused |
+//! | classic | refused, except as a dead-letter queue |
+//! | `x-single-active-consumer` | a source keeps the order, and stays active until it is paused, or unused for 10 s. Meanwhile, `browse` is refused |
+//! | `expires` | a paused source stays subscribed, so the queue stays. A single active consumer does not |
+//! | a delivery limit (20 by default), and no dead-letter exchange | one warning with the fix, because the broker **drops** a message at the limit. Lost connections count. Retries, pauses and `browse` do not |
+//!
+//! The [options](crate::source::SourceOptions) decide where dead letters go:
+//!
+//! | options | dead letters |
+//! |---|---|
+//! | none, and the queue was created over `amqp10://` | moved to `<queue>.dlq` |
+//! | none, and any other queue | copied to `<queue>.dlq`. The first one creates this queue |
+//! | `dead_letter_queue` | copied to this queue, which must exist |
+//! | `native_dead_letters` | moved to the `x-dead-letter-exchange` of the queue, with their cause |
+//!
+//! A crash can duplicate a copy. If a copy is refused, the message waits in its queue, and is offered again every 30 s.
+//!
+//! With `native_dead_letters`, the broker drops a message that its exchange cannot route, unless the queue has the
+//! `dead-letter-strategy` `at-least-once`. If the exchange comes from a policy, set `dead_letter_queue`, which then
+//! gets copies. Otherwise the source is refused, because it cannot know that there is an exchange.
+//!
+//! [`DeadLetters`](crate::dead_letters::DeadLetters) also lists and redrives the messages that the broker itself has
+//! dead-lettered. Their cause is `rejected`, `expired`, `maxlen` or `delivery_limit`.
+//!
+//! # Permissions
+//!
+//! | to | configure | write | read |
+//! |---|---|---|---|
+//! | consume, retry, move dead letters, `stats`, `browse` | | | the queue |
+//! | also copy dead letters | | `amq.default` | the queue |
+//! | `publish` | | `amq.default` | |
+//! | `publish_to` | | the exchange | |
+//! | list and redrive dead letters | | `amq.default` | the dead-letter queue |
+//! | `bind`, `unbind` | the exchange, if it is missing | the queue | the exchange |
+//! | `create_queue`, unless both queues exist | the queue and `<queue>.dlq` | `amq.default` | the queue |
+//! | `delete_queue` | the queue | | |
+//!
+//! A missing permission is a `Refused` that is not [transient](crate::Error::is_transient). A running source waits
+//! until it may read again. Opening a source tests the permissions, so the broker may log a refusal.
+//!
+//! # Limits
+//!
+//! - Only `amqp://` works on older releases and consumes classic queues. Only it has `publish_after`, `broadcast`,
+//!   `subscribe`, `claim` and `rabbitmq::Properties`, such as the priority.
+//! - Messages that were published over `amqp://` arrive without headers that are lists or tables. RabbitMQ 4.3 cannot
+//!   deliver a message with a decimal header over AMQP 1.0.
+//! - `publish_to` returns `Unconfirmed` if a bound queue is full, because other queues may have the message.
+//! - During a memory or disk alarm, the broker describes no queue. Then a source opens without its checks.
+//!
+//! # Stored format
+//!
+//! The queues can be shared with programs that use `amqp://`. A consumer cannot change the headers of a message in its
+//! queue. So it stores the attempt and the cause in annotations, such as `x-opt-header-windlass-attempt`, which both
+//! drivers read as headers. A copy keeps its [route](crate::Message::route) in the headers `windlass-exchange` and
+//! `windlass-routing-key`.
 
+mod address;
+mod backend;
+mod connection;
+mod decode;
+mod description;
 mod driver;
+mod error;
+mod inspection;
+mod link;
 mod management;
 mod message;
+mod options;
+mod outcome;
 mod publisher;
-mod server;
+mod receiver;
+mod sender;
 mod wire;
 
-use std::sync::Arc;
-use std::time::Duration;
+use self::backend::Amqp10Backend;
+use self::connection::Server;
+use crate::broker::Broker;
+use crate::drivers::common::endpoint::Endpoint;
+use crate::error::Result;
 
-use fe2o3_amqp::types::messaging::Address;
-use fe2o3_amqp::types::primitives::{OrderedMap, Value};
-use futures::future::BoxFuture;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-
-use self::driver::Amqp10Driver;
-use self::management::Management;
-use self::publisher::Publisher;
-use self::server::Server;
-use self::wire::Session;
-use crate::broker::{Backend, Broker, QueueStats};
-use crate::clock::{SystemClock, within};
-use crate::engine::{Driver, Engine};
-use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::queue::{dead_letter_queue, missing};
-use crate::source::{MessageSource, Prefetch};
-
-/// By default, a quorum queue drops a message after 20 lost connections. This limit is out of reach.
-const DELIVERY_LIMIT: i64 = 1_000_000;
-
-/// The time limit for one answer of the broker.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-
-/// `browse` ends if no message arrives for this time, because another consumer took the rest.
-const BROWSE_LIMIT: Duration = Duration::from_secs(1);
-
-/// Connects to the broker of a URL.
-pub(crate) async fn connect(url: &str) -> Result<Broker> {
-    let shared = Arc::new(Shared { server: Server::from_url(url)?, publisher: Publisher::default() });
-    let check = async || {
-        let opened = async { Session::open(&shared.server).await?.close().await };
-        shared.answer("connect", opened).await.map_err(|error| {
-            let is_wrong = matches!(error.kind(), ErrorKind::Unauthorized | ErrorKind::NotFound);
-            let is_transient = error.is_transient() && !is_wrong;
-            error.with_transient(is_transient)
-        })
-    };
-    crate::drivers::common::connect::connect(check).await?;
-    Ok(Broker::new(Amqp10Backend(shared)))
-}
-
-fn address(queue: &str) -> Address {
-    format!("/queues/{}", utf8_percent_encode(queue, NON_ALPHANUMERIC))
-}
-
-/// Returns the arguments of a queue with which the broker itself dead-letters messages, and loses none.
-fn dead_letter_arguments(queue: &str) -> [(&'static str, Value); 4] {
-    [
-        ("x-dead-letter-exchange", "".into()),
-        ("x-dead-letter-routing-key", dead_letter_queue(queue).into()),
-        ("x-dead-letter-strategy", "at-least-once".into()),
-        ("x-overflow", "reject-publish".into()),
-    ]
-}
-
-/// The parts that all sources of a broker share.
-struct Shared {
-    server: Server,
-    publisher: Publisher,
-}
-
-/// A queue, as the broker describes it.
-struct Description {
-    arguments: OrderedMap<Value, Value>,
-    messages: u64,
-}
-
-impl Shared {
-    async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
-        self.publisher.publish(&self.server, queue, message).await
-    }
-
-    /// Waits for the broker, for at most 5 s.
-    async fn answer<T>(&self, operation: &'static str, answer: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer = within(&SystemClock, ANSWER_LIMIT, answer).await;
-        answer.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
-    }
-
-    /// Runs requests on a connection to the management node.
-    async fn manage<T>(
-        &self,
-        operation: &'static str,
-        work: impl AsyncFnOnce(&mut Management) -> Result<T>,
-    ) -> Result<T> {
-        let done = self.answer(operation, async {
-            let mut node = Box::pin(Management::open(&self.server)).await?;
-            let done = work(&mut node).await;
-            let _ = node.close().await;
-            done
-        });
-        done.await
-    }
-
-    /// Returns true if the broker itself moves dead letters of this queue.
-    async fn moves_dead_letters(&self, operation: &'static str, queue: &str) -> Result<bool> {
-        match self.describe(operation, queue).await {
-            Ok(found) => Ok(dead_letter_arguments(queue)
-                .iter()
-                .all(|(name, value)| found.arguments.get(&Value::from(*name)) == Some(value))),
-            // A broker that is short of memory refuses requests. Consumers must still start, to empty its queues.
-            Err(error) if error.kind() == ErrorKind::Refused => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn describe(&self, operation: &'static str, queue: &str) -> Result<Description> {
-        self.manage(operation, async |node| describe(node, queue).await).await
-    }
-}
-
-/// Returns the description of a quorum queue, and an error for other types.
-async fn describe(node: &mut Management, queue: &str) -> Result<Description> {
-    let found = match node.request("GET", queue, Value::Null).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Err(missing("find queue", queue)),
-        found => found?,
-    };
-    let Value::Map(mut found) = found else { return Err(Error::new(ErrorKind::Other, "find queue")) };
-    let mut take = |name: &str| found.swap_remove(&Value::from(name)).unwrap_or(Value::Null);
-    if let Value::String(kind) = take("type")
-        && kind != "quorum"
-    {
-        let text = format!(
-            "queue \"{queue}\" is a {kind} queue, and only quorum queues can delay messages; use `amqp://` with the \
-             feature `rabbitmq`"
-        );
-        return Err(Error::new(ErrorKind::Unsupported, "find queue").with_message(text));
-    }
-    let arguments = if let Value::Map(arguments) = take("arguments") { arguments } else { OrderedMap::new() };
-    let messages = if let Value::Ulong(count) = take("message_count") { count } else { 0 };
-    Ok(Description { arguments, messages })
-}
-
-/// Creates a quorum queue. Succeeds if it exists with other settings.
-async fn declare(node: &mut Management, queue: &str) -> Result<()> {
-    let map = |entries: Vec<(&str, Value)>| {
-        Value::Map(entries.into_iter().map(|(name, value)| (Value::from(name), value)).collect())
-    };
-    let mut arguments =
-        vec![("x-queue-type", "quorum".into()), ("x-delivery-limit", Value::Long(DELIVERY_LIMIT))];
-    // The dead letters of a dead-letter queue stay in it.
-    if dead_letter_queue(queue) != queue {
-        arguments.extend(dead_letter_arguments(queue));
-    }
-    let body = map(vec![("durable", true.into()), ("arguments", map(arguments))]);
-    let refused = match node.request("PUT", queue, body).await {
-        Err(error) if error.kind() == ErrorKind::Refused => error,
-        done => return done.map(drop),
-    };
-    let found = match describe(node, queue).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Err(refused),
-        found => found?,
-    };
-    if !found.arguments.contains_key(&Value::from("x-delivery-limit")) {
-        tracing::warn!(
-            target: "windlass::amqp10",
-            queue,
-            "the queue may drop messages after 20 lost connections; prevent it with: rabbitmqctl set_policy \
-             -p VIRTUAL_HOST 'no-delivery-limit-{queue}' '^{queue}$' '{{\"delivery-limit\": {DELIVERY_LIMIT}}}' \
-             --apply-to queues"
-        );
-    }
-    Ok(())
-}
-
-struct Amqp10Backend(Arc<Shared>);
-
-impl Backend for Amqp10Backend {
-    fn system(&self) -> &'static str {
-        "rabbitmq"
-    }
-
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            self.0.moves_dead_letters("open", queue).await?;
-            let driver = Amqp10Driver::new(Arc::clone(&self.0), queue.to_owned());
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
-    }
-
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.0.publish(queue, &message).await })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let create = async |node: &mut Management| {
-                declare(node, &dead_letter_queue(queue)).await?;
-                declare(node, queue).await
-            };
-            self.0.manage("create queue", create).await
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let delete = async |node: &mut Management| node.request("DELETE", queue, Value::Null).await;
-            self.0.manage("delete queue", delete).await.map(drop)
-        })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            let ready = self.0.describe("stats", queue).await?.messages;
-            Ok(QueueStats { ready, ..QueueStats::default() })
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move {
-            let count = self.0.describe("browse", queue).await?.messages;
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(limit);
-            let driver = Amqp10Driver::new(Arc::clone(&self.0), queue.to_owned());
-            let mut found = Vec::new();
-            while found.len() < count {
-                driver.prefetch_within(count, Prefetch::default().with_ordered(true)).await?;
-                // After a lost connection, the broker delivers the same messages again.
-                if found.first().is_some_and(|(_, token)| driver.is_lost(token)) {
-                    return Err(Error::new(ErrorKind::Disconnected, "browse").with_context("queue", queue));
-                }
-                let fetched = driver.fetch(count - found.len()).await?;
-                if fetched.is_empty() && within(&SystemClock, BROWSE_LIMIT, driver.wait()).await.is_none() {
-                    break;
-                }
-                found.extend(fetched);
-            }
-            driver.close().await.map(|()| found.into_iter().map(|(message, _)| message).collect())
-        })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.publisher.close())
-    }
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    Ok(Broker::new(Amqp10Backend::new(Server::start(endpoint).await?)))
 }

@@ -6,13 +6,15 @@ use std::time::Duration;
 use fe2o3_amqp::types::primitives::{Array, Value};
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
+use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::source::Nack;
 use windlass::{Broker, ErrorKind, Message};
 
-use crate::support::rabbit::{Node, Options, QueueType, Raw, Tls};
-use crate::support::{Authority, Direction, Proxy, bounded, receive, until, until_some};
+use crate::foreign::{assert_fails, table, text};
+use crate::support::rabbit::{Node, Options, QueueType, Raw};
+use crate::support::{Direction, Proxy, bounded, receive, until, until_some};
 use crate::url;
 
 async fn broker_with(queue: &str) -> (&'static Node, Broker) {
@@ -30,7 +32,7 @@ async fn errors_name_the_fix_and_hide_the_password() {
         (format!("amqp10://guest:secret@127.0.0.1:{port}/"), ErrorKind::Unauthorized, "password"),
         (format!("amqp10://127.0.0.1:{port}/missing"), ErrorKind::NotFound, "missing"),
         ("amqp10://guest:secret@host:port".to_owned(), ErrorKind::Invalid, "port"),
-        ("amqp10://guest:secret@host?frame_max=1".to_owned(), ErrorKind::Invalid, "`frame_max`"),
+        ("amqp10://guest:secret@localhost:1?colour=1".to_owned(), ErrorKind::Invalid, "`colour`"),
     ] {
         let error = windlass::open(&url).await.unwrap_err();
         let text_of_error = windlass::error::Chain(&error).to_string();
@@ -69,26 +71,6 @@ async fn percent_encoded_urls_are_decoded() {
 }
 
 #[tokio::test]
-async fn tls_checks_the_certificate() {
-    let authority = Authority::new("windlass tests");
-    let tls = Tls {
-        authority: authority.certificate(),
-        server: authority.server(&["localhost"]),
-        demand_certificate: false,
-    };
-    let node = Node::start(Options::new().tls(tls)).await;
-    let file = node.folder().join("authority.pem");
-    std::fs::write(&file, authority.certificate()).unwrap();
-    let url = format!("amqps10://localhost:{}", node.amqps_port());
-    assert_eq!(windlass::open(&url).await.unwrap_err().kind(), ErrorKind::Disconnected);
-    let broker = windlass::open(&format!("{url}?cacertfile={}", file.display())).await.unwrap();
-    broker.create_queue("encrypted").await.unwrap();
-    broker.publish("encrypted", "{}").await.unwrap();
-    let source = broker.source("encrypted").await.unwrap();
-    source.ack(receive(&source).await.receipt).await.unwrap();
-}
-
-#[tokio::test]
 async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
     let node = Node::start(Options::new()).await;
     let broker = windlass::open(&url(&node.uri())).await.unwrap();
@@ -97,6 +79,10 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
         broker.publish("alarm", "{}").await.unwrap();
     }
     let open = broker.source("alarm").await.unwrap();
+    let raw = Raw::connect(&node.uri()).await;
+    let channel = raw.channel().await;
+    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
+    channel.queue_declare("log".into(), durable, table(&[("x-queue-type", text("stream"))])).await.unwrap();
     node.memory_alarm(true).await;
     let error = bounded("publish", broker.publish("alarm", "late")).await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Unconfirmed), "{error}");
@@ -105,11 +91,15 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
     // A service that starts now can consume, too.
     let late = windlass::open(&url(&node.uri())).await.unwrap();
     let source = late.source("alarm").await.unwrap();
-    for _ in 0..2 {
-        source.ack(receive(&source).await.receipt).await.unwrap();
-    }
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    let held = receive(&source).await;
+    let stream = late.source("log").await.unwrap();
+    assert_fails(bounded("receive", stream.receive()).await, ErrorKind::Unsupported, "is a stream,");
     node.memory_alarm(false).await;
     until("publishing works again", async || broker.publish("alarm", "{}").await.is_ok()).await;
+    // The source learns only now that the broker moves its dead letters.
+    source.nack(held.receipt, Nack::dead_letter("test")).await.unwrap();
+    assert!(until_some("the dead letter arrives", || raw.get("alarm.dlq")).await.header("x-death").is_some());
 }
 
 #[tokio::test]
@@ -308,16 +298,6 @@ async fn a_slow_handler_leaves_later_messages_to_others() {
         publish().await;
         let next = within(&SystemClock, Duration::from_secs(30), receive(&other)).await;
         assert!(next.is_some(), "the slow source holds a message");
-    }
-}
-
-#[tokio::test]
-async fn a_missing_permission_is_named() {
-    let (node, _) = broker_with("readable").await;
-    let reader = windlass::open(&url(&node.uri_of("reader", ["", "", ".*"]).await)).await.unwrap();
-    for refused in [reader.create_queue("forbidden").await, reader.publish("readable", "{}").await] {
-        let text = windlass::error::Chain(&refused.unwrap_err()).to_string();
-        assert!(text.contains("refused for user"), "{text}");
     }
 }
 

@@ -4,9 +4,15 @@
 
 mod broker;
 mod conformance;
+mod connection;
+mod dead_letters;
+mod existing;
 mod faults;
+mod foreign;
 mod ledger;
 mod mixed;
+mod permissions;
+mod routing;
 mod shared;
 mod stored;
 #[path = "../support/mod.rs"]

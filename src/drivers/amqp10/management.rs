@@ -1,78 +1,220 @@
+//! Describes, creates, binds and deletes queues, and finds out what the user may do.
+
+use bytes::Bytes;
 use fe2o3_amqp::frames::amqp::FrameBody;
-use fe2o3_amqp::types::definitions::{Handle, Role};
+use fe2o3_amqp::types::definitions::SenderSettleMode;
 use fe2o3_amqp::types::messaging::message::DecodeIntoMessage;
 use fe2o3_amqp::types::messaging::{AmqpValue, Body, MessageId, Properties};
-use fe2o3_amqp::types::performatives::Transfer;
+use fe2o3_amqp::types::performatives::Attach;
 use fe2o3_amqp::types::primitives::{Symbol, Value};
 use serde_amqp::read::SliceReader;
 
 use super::address;
-use super::server::{Server, lost};
-use super::wire::Session;
+use super::connection::{Server, in_time};
+use super::description::{Description, arguments_for};
+use super::error::{ended, forbidden, is_forbidden, lost};
+use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::error::{Error, ErrorKind, Result};
+use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
-/// A connection to the management node, which creates, describes and deletes queues.
-///
-/// The node takes HTTP requests in AMQP messages, over a pair of links.
-pub(super) struct Management(Session);
+/// The address of the node that takes HTTP requests in AMQP messages.
+const NODE: &str = "/management";
 
-impl Management {
-    pub(super) async fn open(server: &Server) -> Result<Self> {
-        let mut session = Session::open(server).await?;
-        if !session.accepts_messages {
-            let text = "the broker is short of memory or disk space, and accepts no requests";
-            return Err(Error::new(ErrorKind::Refused, "manage").with_message(text));
-        }
-        let paired = || Some([(Symbol::from("paired"), Value::Bool(true))].into_iter().collect());
-        session.attach(0, Role::Sender, "$me".into(), "/management".into(), paired()).await?;
-        session.attach(1, Role::Receiver, "/management".into(), "$me".into(), paired()).await?;
-        session.queue_flow(1, 0, 100, false)?;
-        Ok(Self(session))
+/// The handle of the link that tests a permission. Requests have 0, and responses 1.
+const PROBE: u32 = 2;
+
+/// The result of opening a link.
+pub(super) enum Access {
+    Granted,
+    Missing,
+    Forbidden(Error),
+}
+
+/// A connection for the requests of one call. It reports no events.
+pub(super) struct Management<'a> {
+    server: &'a Server,
+    operation: &'static str,
+    /// `None` at first and after an error, because the broker ends a session at a missing permission.
+    session: Option<Session>,
+}
+
+impl<'a> Management<'a> {
+    pub(super) fn new(server: &'a Server, operation: &'static str) -> Self {
+        Self { server, operation, session: None }
     }
 
-    /// Sends a request about a queue. Returns the body of the response.
-    pub(super) async fn request(&mut self, method: &str, queue: &str, body: Value) -> Result<Value> {
+    pub(super) async fn describe(&mut self, queue: &str) -> Result<Description> {
+        match self.request("GET", address::queue(queue), Value::Null).await {
+            Ok(response) if response.status == "404" => Err(missing(self.operation, queue)),
+            Ok(response) => Description::read(queue, response.body(self.operation)?),
+            // Any permission is enough, but the broker asks for `configure`.
+            Err(error) if is_forbidden(&error) => {
+                Err(forbidden(&format!("read access to queue '{queue}' refused for this user")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns `None` while the broker refuses requests, as in a memory alarm. Consumers must still start, to end it.
+    pub(super) async fn try_describe(&mut self, queue: &str) -> Result<Option<Description>> {
+        match self.describe(queue).await {
+            Err(error) if error.kind() == ErrorKind::Refused && error.is_transient() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Creates a quorum queue. Succeeds if it exists with other settings.
+    pub(super) async fn declare(&mut self, queue: &str) -> Result<()> {
+        let dead_letters = (!is_dead_letter_queue(queue)).then(|| dead_letter_queue(queue));
+        let body =
+            map([("durable", true.into()), ("arguments", map(arguments_for(dead_letters.as_deref())))]);
+        match self.request("PUT", address::queue(queue), body).await?.body(self.operation) {
+            Err(refused) if !self.exists(queue).await? => Err(refused),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn delete(&mut self, queue: &str) -> Result<()> {
+        self.change("DELETE", address::queue(queue), Value::Null).await
+    }
+
+    /// Binds first, because that needs no permission to configure the exchange.
+    pub(super) async fn bind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        address::check_key(self.operation, pattern)?;
+        let binding = map([
+            ("source", exchange.into()),
+            ("destination_queue", queue.into()),
+            ("binding_key", pattern.into()),
+            ("arguments", map([])),
+        ]);
+        let response = self.request("POST", "/bindings".into(), binding.clone()).await?;
+        let Err(refused) = response.body(self.operation) else { return Ok(()) };
+        self.describe(queue).await?;
+        // All refusals have the same status.
+        if !refused.message().is_some_and(|text| text.starts_with("no exchange")) {
+            return Err(refused);
+        }
+        let topic = map([("type", "topic".into()), ("durable", true.into())]);
+        let created = self.request("PUT", address::exchange(exchange), topic).await?;
+        // With 409, another program has just created it with another type.
+        if created.status != "409" {
+            created.body(self.operation)?;
+        }
+        self.change("POST", "/bindings".into(), binding).await
+    }
+
+    pub(super) async fn unbind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        address::check_key(self.operation, pattern)?;
+        self.change("DELETE", address::binding(queue, exchange, pattern), Value::Null).await
+    }
+
+    /// Needs no permission, because the broker looks for a queue before it checks one.
+    pub(super) async fn exists(&mut self, queue: &str) -> Result<bool> {
+        Ok(!matches!(self.try_writing(address::queue(queue)).await?, Access::Missing))
+    }
+
+    /// Opens a link to a queue or an exchange, and sends no message.
+    pub(super) async fn try_writing(&mut self, address: String) -> Result<Access> {
+        self.probe(sending(PROBE, Some(address))).await
+    }
+
+    /// Opens a link from a queue, and takes no message. This would delete an auto-delete queue.
+    pub(super) async fn try_reading(&mut self, queue: &str) -> Result<Access> {
+        self.probe(receiving(PROBE, address::queue(queue))).await
+    }
+
+    async fn probe(&mut self, link: Attach) -> Result<Access> {
+        let mut session = self.take_session().await?;
+        let probed = async {
+            session.attach(Attach { name: "windlass-probe".to_owned(), ..link }).await?;
+            session.detach(PROBE).await
+        };
+        match in_time(self.operation, probed).await {
+            Ok(()) => {
+                self.session = Some(session);
+                Ok(Access::Granted)
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Access::Missing),
+            Err(error) if is_forbidden(&error) => Ok(Access::Forbidden(error)),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn change(&mut self, method: &str, address: String, body: Value) -> Result<()> {
+        self.request(method, address, body).await?.body(self.operation).map(drop)
+    }
+
+    async fn request(&mut self, method: &str, address: String, body: Value) -> Result<Response> {
+        let mut session = self.take_session().await?;
+        if !session.accepts_transfers() {
+            let text = "the broker is short of memory or disk space, and accepts no requests";
+            return Err(Error::new(ErrorKind::Refused, self.operation).with_message(text));
+        }
         let properties = Properties {
             message_id: Some(MessageId::Ulong(0)),
-            to: Some(address(queue)),
+            to: Some(address),
             subject: Some(method.to_owned()),
-            reply_to: Some("$me".into()),
+            reply_to: Some(REPLY_TO.into()),
             ..Properties::default()
         };
         let mut payload = serde_amqp::to_vec(&properties).map_err(lost)?;
         payload.extend(serde_amqp::to_vec(&AmqpValue(body)).map_err(lost)?);
-        let performative = Transfer {
-            handle: Handle(0),
-            delivery_id: Some(0),
-            delivery_tag: Some(vec![0].into()),
-            message_format: Some(0),
-            settled: Some(true),
-            more: false,
-            rcv_settle_mode: None,
-            state: None,
-            resume: false,
-            aborted: false,
-            batchable: false,
-        };
-        self.0.send(FrameBody::Transfer { performative, payload: payload.into() }).await?;
+        session.queue_transfer(0, true, &mut Bytes::from(payload))?;
+        let response = in_time(self.operation, Response::receive(&mut session)).await?;
+        self.session = Some(session);
+        Ok(response)
+    }
+
+    async fn take_session(&mut self) -> Result<Session> {
+        if let Some(session) = self.session.take() {
+            return Ok(session);
+        }
+        let (mut session, _) = self.server.open().await?;
+        let requests = Attach { snd_settle_mode: SenderSettleMode::Settled, ..sending(0, Some(NODE.into())) };
+        for link in [requests, receiving(1, NODE.into())] {
+            let properties = Some([(Symbol::from("paired"), Value::Bool(true))].into_iter().collect());
+            session.queue(FrameBody::Attach(Attach { properties, ..link }))?;
+        }
+        session.queue_flow(1, 0, 100, false)?;
+        Ok(session)
+    }
+}
+
+struct Response {
+    status: String,
+    body: Value,
+}
+
+impl Response {
+    async fn receive(session: &mut Session) -> Result<Self> {
         let payload = loop {
-            match self.0.next().await? {
+            match session.next().await? {
                 FrameBody::Transfer { payload, .. } => break payload,
-                FrameBody::Detach(_) => return Err(Error::new(ErrorKind::Disconnected, "manage")),
+                FrameBody::Detach(detach) => return Err(ended(detach.error.as_ref())),
                 _ => {}
             }
         };
         let response = Body::<Value>::decode_message_from_reader(SliceReader::new(&payload)).map_err(lost)?;
         let body = if let Body::Value(AmqpValue(body)) = response.body { body } else { Value::Null };
-        let kind = match response.properties.and_then(|properties| properties.subject).as_deref() {
-            Some("200" | "201" | "204") => return Ok(body),
-            Some("404") => ErrorKind::NotFound,
-            _ => ErrorKind::Refused,
-        };
-        Err(Error::new(kind, "manage").with_context("queue", queue).with_source(body.to_string()))
+        Ok(Self {
+            status: response.properties.and_then(|properties| properties.subject).unwrap_or_default(),
+            body,
+        })
     }
 
-    pub(super) async fn close(self) -> Result<()> {
-        self.0.close().await
+    /// Returns the body of a success.
+    fn body(self, operation: &'static str) -> Result<Value> {
+        let kind = match self.status.as_str() {
+            "200" | "201" | "204" => return Ok(self.body),
+            "404" => ErrorKind::NotFound,
+            "503" => ErrorKind::Timeout,
+            _ => ErrorKind::Refused,
+        };
+        let text = if let Value::String(text) = self.body { text } else { format!("status {}", self.status) };
+        Err(Error::new(kind, operation).with_message(text))
     }
+}
+
+fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
+    Value::Map(entries.into_iter().map(|(name, value)| (Value::from(name), value)).collect())
 }

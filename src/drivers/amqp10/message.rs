@@ -1,109 +1,59 @@
-use std::borrow::Cow;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+//! Converts messages from and to the sections of AMQP 1.0.
 
-use fe2o3_amqp::types::definitions::Fields;
+use bytes::Bytes;
 use fe2o3_amqp::types::messaging::annotations::OwnedKey;
-use fe2o3_amqp::types::messaging::message::DecodeIntoMessage;
 use fe2o3_amqp::types::messaging::{
-    Address, AmqpValue, ApplicationProperties, Body, Data, Header, Message as Amqp, MessageAnnotations,
-    MessageId, Properties,
+    AmqpValue, ApplicationProperties, Body, Data, Header, Message as Amqp, MessageAnnotations, MessageId,
+    Properties,
 };
 use fe2o3_amqp::types::primitives::{Array, SimpleValue, Symbol, Timestamp, Value};
-use serde_amqp::read::SliceReader;
+use serde_amqp::to_vec;
 
-use crate::drivers::common::amqp::{ANNOTATION, ATTEMPT, UNSETTLED, is_reserved, take_counts, to_publish};
+use super::decode::DEATHS;
+use crate::drivers::common::amqp::{
+    ANNOTATION, ATTEMPT, Death, UNSETTLED, is_reserved, record_death, route_headers, take_counts, take_route,
+    to_publish,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 
-/// Messages that are nested more deeply are unreadable.
-const MAX_DEPTH: u32 = 64;
-
-/// Decodes a received message.
-pub(super) fn decode(payload: &[u8]) -> Result<Amqp<Body<Value>>, String> {
-    const DEATHS: &[u8] = b"\xa3\x0cx-opt-deaths";
-    // `serde_amqp` cannot read arrays of maps, and each dead letter has one near its start. Changing one bit of the
-    // type code turns this array into bytes.
-    let start = &payload[..payload.len().min(8 * 1_024)];
-    let deaths = memchr::memmem::find(start, DEATHS).map(|at| at + DEATHS.len());
-    let mut payload = Cow::Borrowed(payload);
-    if let Some(at) = deaths.filter(|at| matches!(payload.get(*at), Some(0xe0 | 0xf0))) {
-        payload.to_mut()[at] &= !0x40;
-    }
-    // `serde_amqp` would overflow the stack, which ends the process.
-    let mut rest = &payload[..];
-    while !rest.is_empty() {
-        skip(&mut rest, None, MAX_DEPTH).ok_or("the message is incomplete, or nested too deeply")?;
-    }
-    // It can panic, too.
-    let decode = || Body::decode_message_from_reader(SliceReader::new(&payload));
-    match catch_unwind(AssertUnwindSafe(decode)) {
-        Ok(decoded) => decoded.map_err(|error| error.to_string()),
-        Err(_) => Err("the AMQP 1.0 client cannot read this message".to_owned()),
-    }
-}
-
-/// Skips one value. Returns `None` if it is incomplete, or nested more than `depth` times. In an array, one type code
-/// comes before all elements, and is passed in `code`.
-fn skip(rest: &mut &[u8], code: Option<u8>, depth: u32) -> Option<()> {
-    let take = |rest: &mut &[u8], count: usize| {
-        let (taken, left) = rest.split_at_checked(count)?;
-        *rest = left;
-        Some(taken.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
-    };
-    let depth = depth.checked_sub(1)?;
-    let code = if let Some(code) = code { code } else { take(rest, 1)? as u8 };
-    let width = if code & 0x10 == 0 { 1 } else { 4 };
-    match code >> 4 {
-        // A descriptor and a value.
-        0 => (0..2).try_for_each(|_| skip(rest, None, depth)),
-        4 => Some(()),
-        kind @ 5..=9 => take(rest, 1 << (kind - 5)).map(drop),
-        0xa | 0xb => take(rest, width).and_then(|size| take(rest, size)).map(drop),
-        0xc | 0xd => {
-            let count = take(rest, width).and_then(|_| take(rest, width))?;
-            (0..count).try_for_each(|_| skip(rest, None, depth))
-        }
-        0xe | 0xf => {
-            let count = take(rest, width).and_then(|_| take(rest, width))?;
-            let mut code = take(rest, 1)? as u8;
-            while code == 0 {
-                skip(rest, None, depth)?; // the descriptor of all elements
-                code = take(rest, 1)? as u8;
-            }
-            if code >= 0xc0 {
-                return None; // `serde_amqp` reads the content of such elements as further elements, without end
-            }
-            let count = if code >> 4 == 4 { 0 } else { count }; // such elements have no bytes
-            (0..count).try_for_each(|_| skip(rest, Some(code), depth))
-        }
-        _ => None,
-    }
-}
-
 /// Converts a received message. Also returns the broker's count of unsettled deliveries.
-pub(super) fn read(received: Amqp<Body<Value>>) -> (Message, u32) {
+pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Message, u32) {
     let Amqp { header, message_annotations, properties, application_properties, body, .. } = received;
     let returned = header.map_or(0, |header| header.delivery_count);
     let application = application_properties.into_iter().flat_map(|application| application.0);
     let mut headers: Headers =
         application.map(|(name, value)| (name, read_value(Value::from(value)))).collect();
-    for (key, value) in message_annotations.into_iter().flat_map(|annotations| annotations.0) {
-        if let OwnedKey::Symbol(Symbol(name)) = key
-            && is_header(&name)
-        {
-            headers.insert(name, read_value(value));
+    let (mut exchange, mut key, mut deaths) = (String::new(), String::new(), Vec::new());
+    for (name, value) in message_annotations.into_iter().flat_map(|annotations| annotations.0) {
+        let OwnedKey::Symbol(Symbol(name)) = name else { continue };
+        match (name.as_str(), value) {
+            ("x-exchange", Value::String(text)) => exchange = text,
+            ("x-routing-key", Value::String(text)) => key = text,
+            (DEATHS, Value::List(entries)) => {
+                deaths.extend(entries.into_iter().filter_map(|entry| Death::read(&read_value(entry))));
+            }
+            (_, value) if is_header(&name) => drop(headers.insert(name, read_value(value))),
+            _ => {}
         }
     }
     let (attempt, unsettled) = take_counts(&mut headers, returned.into());
-    let (mut properties, body) = (properties.unwrap_or_default(), read_body(body));
-    let message = match properties.message_id.take() {
-        Some(id) => Message::identified(read_id(id), body.into()),
-        None => Message::new(body),
-    };
+    let message = with_properties(read_body(body), properties.unwrap_or_default());
     let mut message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
+    if let Some(route) = take_route(&mut headers, &exchange, &key, &deaths) {
+        message = message.with_route(route);
+    }
     if !headers.is_empty() {
         message = message.with_headers(headers);
     }
+    (if is_dead_letter { record_death(message, &deaths) } else { message }, returned)
+}
+
+fn with_properties(body: Vec<u8>, mut properties: Properties) -> Message {
+    let mut message = match properties.message_id.take() {
+        Some(id) => Message::identified(read_id(id), body.into()),
+        None => Message::new(body),
+    };
     if let Some(id) = properties.correlation_id.take() {
         message = message.with_correlation_id(read_id(id));
     }
@@ -117,7 +67,7 @@ pub(super) fn read(received: Amqp<Body<Value>>) -> (Message, u32) {
     if properties != Properties::default() {
         message = message.with_metadata(properties);
     }
-    (message, returned)
+    message
 }
 
 /// Returns true for annotations that are headers over AMQP 0-9-1, and that the broker does not write itself.
@@ -156,7 +106,7 @@ fn read_body(body: Body<Value>) -> Vec<u8> {
     }
 }
 
-fn read_value(value: Value) -> HeaderValue {
+pub(super) fn read_value(value: Value) -> HeaderValue {
     match value {
         Value::Null => HeaderValue::Null,
         Value::Bool(value) => value.into(),
@@ -193,8 +143,7 @@ fn read_value(value: Value) -> HeaderValue {
     }
 }
 
-/// Converts a message to publish to an address.
-pub(super) fn write(message: &Message, address: String) -> Result<Amqp<Data>> {
+fn write_headers(message: &Message, exchange: &str) -> Result<(ApplicationProperties, MessageAnnotations)> {
     let (mut application, mut annotations) =
         (ApplicationProperties::default(), MessageAnnotations::default());
     for (name, value) in to_publish(message.headers()) {
@@ -213,43 +162,38 @@ pub(super) fn write(message: &Message, address: String) -> Result<Amqp<Data>> {
             application.insert(name.to_owned(), count.into());
         }
     }
+    for (name, text) in route_headers(message, exchange) {
+        application.insert(name.to_owned(), text.into());
+    }
+    Ok((application, annotations))
+}
+
+/// Encodes a message for an address. `exchange` is empty if the address is a queue.
+pub(super) fn write(message: &Message, exchange: &str, address: &str) -> Result<Bytes> {
+    /// The start of a section with bytes, up to their number.
+    const DATA: &[u8] = b"\x00\x53\x75\xb0";
+    let (application, annotations) = write_headers(message, exchange)?;
     let symbol = |text: Option<&str>| text.map(Symbol::from);
     let properties = Properties {
         message_id: Some(MessageId::String(message.id().to_owned())),
-        to: Some(Address::from(address)),
+        to: Some(address.to_owned()),
         correlation_id: message.correlation_property().map(|id| MessageId::String(id.to_owned())),
         content_type: symbol(message.content_type()),
         content_encoding: symbol(message.content_encoding()),
         ..message.metadata::<Properties>().cloned().unwrap_or_default()
     };
-    Ok(Amqp::builder()
-        .header(Header { durable: true, ..Header::default() })
-        .message_annotations((!annotations.is_empty()).then_some(annotations))
-        .properties(properties)
-        .application_properties(application)
-        .data(message.body().as_ref())
-        .build())
-}
-
-/// Returns annotations that change the headers of a message in its queue. They set `headers`, and all headers of
-/// `message` that start with `windlass-`.
-pub(super) fn annotations<'a>(
-    message: &'a Message,
-    headers: impl IntoIterator<Item = (&'a str, HeaderValue)>,
-) -> Fields {
-    let marks = message.headers().iter().filter(|(name, _)| name.starts_with("windlass-"));
-    let marks = marks.map(|(name, value)| (name, value.clone()));
-    let annotations = headers.into_iter().chain(marks).filter_map(|(name, value)| {
-        // The broker converts only these types to AMQP 0-9-1.
-        let value = match value {
-            HeaderValue::Text(text) => Value::String(text),
-            HeaderValue::Bool(value) => Value::Bool(value),
-            HeaderValue::Timestamp(seconds) => Value::Long(i64::try_from(seconds).ok()?),
-            value => Value::Long(value.as_i64()?),
-        };
-        Some((Symbol(format!("{ANNOTATION}{name}")), value))
-    });
-    annotations.collect()
+    let sections = [
+        to_vec(&Header { durable: true, ..Header::default() }),
+        if annotations.is_empty() { Ok(Vec::new()) } else { to_vec(&annotations) },
+        to_vec(&properties),
+        to_vec(&application),
+    ];
+    let invalid = || Error::new(ErrorKind::Invalid, "publish");
+    let sections =
+        sections.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| invalid().with_source(error))?;
+    let size =
+        u32::try_from(message.body().len()).map_err(|_| invalid().with_message("the body exceeds 4 GiB"))?;
+    Ok([&sections.concat()[..], DATA, &size.to_be_bytes(), message.body()].concat().into())
 }
 
 fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
@@ -288,32 +232,4 @@ fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
             Value::Map(entries.collect::<Result<_>>()?)
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{MAX_DEPTH, decode, skip};
-
-    /// `AmqpValue`
-    const BODY: &[u8] = b"\x00\x53\x77";
-
-    #[test]
-    fn deep_nesting_does_not_end_the_process() {
-        let nested = b"\xd0\x00\x00\xff\xff\x00\x00\x00\x01".repeat(100_000);
-        assert!(decode(&[BODY, &nested, b"\x40"].concat()).unwrap_err().contains("nested"));
-        assert!(decode(&[BODY, b"\xc0\x02\x01\x40"].concat()).is_ok());
-    }
-
-    #[test]
-    fn arrays_are_skipped() {
-        // Two small integers, the same with a descriptor, and 255 times true.
-        for array in
-            [&b"\xe0\x04\x02\x54\x01\x02"[..], b"\xe0\x08\x02\x00\xa3\x01x\x54\x01\x02", b"\xe0\x02\xff\x41"]
-        {
-            let mut rest = array;
-            assert_eq!(skip(&mut rest, None, MAX_DEPTH), Some(()));
-            assert!(rest.is_empty());
-            assert_eq!(skip(&mut &array[..array.len() - 1], None, MAX_DEPTH), None);
-        }
-    }
 }

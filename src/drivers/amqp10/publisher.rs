@@ -1,121 +1,120 @@
+//! Publishes messages, with one connection for each queue or exchange.
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fe2o3_amqp::connection::ConnectionHandle;
-use fe2o3_amqp::link::delivery::DeliveryFut;
-use fe2o3_amqp::link::{SendError, Sender};
-use fe2o3_amqp::types::messaging::{Data, Message as Amqp, Outcome, Target};
-use fe2o3_amqp::{Connection, Session};
-use tokio::task::unconstrained;
-use tokio_util::task::AbortOnDropHandle;
+use bytes::Bytes;
+use fe2o3_amqp::types::messaging::{DeliveryState, Rejected};
+use tokio::sync::mpsc::OwnedPermit;
+use tokio::sync::oneshot;
 
+use super::address;
+use super::connection::Server;
+use super::error::{ended, explain, lost};
 use super::message::write;
-use super::server::{IDLE_LIMIT, Server, lost};
-use super::{ANSWER_LIMIT, address};
-use crate::clock::{SystemClock, within};
+use super::sender::{MAX_UNCONFIRMED, Outgoing, Sender};
+use crate::drivers::common::reconnect::Reconnecting;
+use crate::drivers::common::window::Window;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::queue::missing_exchange;
 
 /// If there are this many connections, the unused ones are closed.
-const MAX_LINKS: usize = 100;
+const MAX_CONNECTIONS: usize = 100;
 
-type Confirmation = DeliveryFut<Result<Outcome, SendError>>;
+/// The size of a body that takes one place in the window.
+const BYTES_PER_PLACE: usize = 16 * 1_024;
 
-/// The link to a queue, if it is open.
-type Slot = tokio::sync::Mutex<Option<Link>>;
+/// The start of the addresses for direct replies. Each client has another one, so they share a connection.
+const DIRECT_REPLY: &str = "amq.rabbitmq.reply-to.";
 
-/// A link for messages to one queue, on its own connection.
-struct Link {
-    sender: Sender,
-    /// Drops the link when its session ends, because confirmations fail only then.
-    _ending: AbortOnDropHandle<()>,
-    _connection: ConnectionHandle<()>,
+/// The connection for one queue or exchange.
+struct Destination {
+    sender: Reconnecting<Sender>,
+    window: Window,
 }
 
-impl Link {
-    async fn open(server: &Server, slot: &Arc<Slot>) -> Result<Self> {
-        let host_name = server.host_name();
-        let client = Connection::builder()
-            .container_id("windlass")
-            .hostname(host_name.as_str())
-            .sasl_profile(server.login.clone())
-            .idle_time_out(IDLE_LIMIT.as_millis() as u32);
-        let opened = client.open_with_stream(server.dial().await?).await;
-        let mut connection = opened.map_err(|error| server.classify(error))?;
-        let mut session = Session::begin(&mut connection).await.map_err(lost)?;
-        // Each message names its queue.
-        let sender = Sender::builder().name("windlass").target(Target::default());
-        let sender = sender.attach(&mut session).await.map_err(lost)?;
-        let slot = Arc::downgrade(slot);
-        let ending = tokio::spawn(async move {
-            let _ = session.on_end().await;
-            if let Some(slot) = slot.upgrade() {
-                *slot.lock().await = None;
-            }
-        });
-        Ok(Self { sender, _ending: AbortOnDropHandle::new(ending), _connection: connection })
-    }
-}
-
-/// Publishes messages and waits for their confirmation.
+/// Publishes messages and waits for their confirmation. [`Broker::publish`](crate::Broker::publish) lists the errors.
 ///
-/// Each queue has its own connection. The broker handles the messages of a session one after the other, and waits up to
+/// Destinations share no connection. The broker handles the messages of a session one after the other, and waits up to
 /// 65 s for a queue that has lost most of its nodes.
-#[derive(Default)]
-pub(super) struct Publisher(Mutex<HashMap<String, Arc<Slot>>>);
+pub(super) struct Publisher {
+    server: Arc<Server>,
+    destinations: Mutex<HashMap<String, Arc<Destination>>>,
+}
 
 impl Publisher {
-    /// Publishes a message, and returns when the broker has confirmed it. See
-    /// [`Broker::publish`](crate::Broker::publish) for the errors.
-    pub(super) async fn publish(&self, server: &Server, queue: &str, message: &Message) -> Result<()> {
-        let fail = |kind| Error::new(kind, "publish").with_context("queue", queue);
-        let message = write(message, address(queue))?;
-        let slot = self.slot(queue);
-        let sent = within(&SystemClock, ANSWER_LIMIT, send(&slot, server, message)).await;
-        let confirmation = sent.unwrap_or_else(|| {
-            let text = "not sent in time; the broker does not answer, or accepts no messages";
-            Err(fail(ErrorKind::Disconnected).with_message(text))
-        })?;
-        match within(&SystemClock, ANSWER_LIMIT, confirmation).await {
-            Some(Ok(Outcome::Accepted(_))) => Ok(()),
-            Some(Ok(Outcome::Released(_))) => Err(fail(ErrorKind::Unroutable)),
-            Some(Ok(_)) => Err(fail(ErrorKind::Refused).with_message("the queue accepts no messages")),
-            Some(Err(error)) => Err(fail(ErrorKind::Unconfirmed).with_source(error)),
-            None => Err(fail(ErrorKind::Unconfirmed).with_message("the broker did not answer in time")),
-        }
+    pub(super) fn new(server: Arc<Server>) -> Self {
+        Self { server, destinations: Mutex::default() }
     }
 
-    fn slot(&self, queue: &str) -> Arc<Slot> {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if slots.len() >= MAX_LINKS && !slots.contains_key(queue) {
-            slots.retain(|_, slot| Arc::strong_count(slot) > 1);
-        }
-        Arc::clone(slots.entry(queue.to_owned()).or_default())
+    pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
+        let address = address::queue(queue);
+        let destination =
+            self.destination(if queue.starts_with(DIRECT_REPLY) { DIRECT_REPLY } else { &address });
+        self.send(&destination, "", &address, message)
+            .await
+            .map_err(|error| error.with_context("queue", queue))
     }
 
-    /// Disconnects.
-    pub(super) async fn close(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    pub(super) async fn publish_to(&self, exchange: &str, key: &str, message: &Message) -> Result<()> {
+        address::check_key("publish", key)?;
+        let destination = self.destination(&address::exchange(exchange));
+        let sent = self.send(&destination, exchange, &address::route(exchange, key), message).await;
+        sent.map_err(|error| error.with_context("exchange", exchange))
+    }
+
+    async fn send(&self, to: &Destination, exchange: &str, address: &str, message: &Message) -> Result<()> {
+        let prepare = async {
+            let payload = write(message, exchange, address)?;
+            let sender = to.sender.get().await?;
+            Ok((sender.reserve(payload.len()).await?, payload, sender))
+        };
+        let send = |(permit, payload, sender): (OwnedPermit<_>, Bytes, Arc<Sender>), _place| async move {
+            let (outcome, reply) = oneshot::channel();
+            permit.send(Outgoing { address: address.to_owned(), payload, outcome, _place });
+            let reply = reply.await;
+            drop(sender); // its task must outlive a reconnect, to report the outcome
+            confirm(reply.map_err(lost)??, exchange)
+        };
+        let places = u32::try_from(message.body().len() / BYTES_PER_PLACE).unwrap_or(u32::MAX);
+        to.window.publish(self.server.options.publish_limit, places, prepare, send).await
+    }
+
+    fn destination(&self, name: &str) -> Arc<Destination> {
+        let mut destinations = self.destinations.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(found) = destinations.get(name) {
+            return Arc::clone(found);
+        }
+        if destinations.len() >= MAX_CONNECTIONS {
+            destinations.retain(|_, destination| Arc::strong_count(destination) > 1);
+        }
+        let server = Arc::clone(&self.server);
+        let sender = Reconnecting::new(&self.server.dialer, move || Sender::open(Arc::clone(&server)));
+        let created = Arc::new(Destination { sender, window: Window::new(MAX_UNCONFIRMED) });
+        destinations.insert(name.to_owned(), Arc::clone(&created));
+        created
+    }
+
+    /// Disconnects, as soon as the running calls have ended.
+    pub(super) fn close(&self) {
+        self.destinations.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 }
 
-async fn send(slot: &Arc<Slot>, server: &Server, message: Amqp<Data>) -> Result<Confirmation> {
-    let mut link = slot.lock().await;
-    let open = match &mut *link {
-        Some(open) => open,
-        // This future is large.
-        none => none.insert(Box::pin(Link::open(server, slot)).await?),
+/// Maps the outcome of a message. `exchange` is empty for a message to a queue.
+fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
+    let fail = |kind| Error::new(kind, "publish");
+    let reason = match outcome {
+        DeliveryState::Accepted(_) => return Ok(()),
+        DeliveryState::Released(_) => return Err(fail(ErrorKind::Unroutable)),
+        DeliveryState::Rejected(Rejected { error }) => error,
+        _ => None,
     };
-    // A large message has several frames. `unconstrained` lets nothing interrupt them, because a caller that drops
-    // this future in between would break the link for all others.
-    match unconstrained(open.sender.send_batchable(message)).await {
-        Ok(confirmation) => Ok(confirmation),
-        Err(SendError::MessageSizeExceeded(error)) => {
-            Err(Error::new(ErrorKind::Refused, "publish").with_source(error).with_transient(false))
-        }
-        Err(error) => {
-            *link = None;
-            Err(lost(error))
-        }
-    }
+    let text = explain(reason.as_ref());
+    Err(match ended(reason.as_ref()).kind() {
+        _ if exchange.is_empty() => fail(ErrorKind::Refused).with_message(text),
+        ErrorKind::NotFound => missing_exchange("publish", exchange),
+        _ => fail(ErrorKind::Other).with_message(format!("{text}; other queues may have the message")),
+    })
 }

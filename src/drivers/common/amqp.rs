@@ -1,11 +1,13 @@
-//! The headers that both drivers of RabbitMQ share. The broker converts them between AMQP 0-9-1 and AMQP 1.0.
+//! The parts that both drivers of RabbitMQ share. The broker converts headers between AMQP 0-9-1 and AMQP 1.0.
 
 mod delivery_limit;
 mod history;
+mod in_order;
 
 pub(crate) use self::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
 pub(crate) use self::history::{Death, record_death, route_headers, take_route};
 use self::history::{EXCHANGE, ROUTING_KEY};
+pub(crate) use self::in_order::InOrder;
 use crate::message::{HeaderValue, Headers};
 
 pub(crate) const ATTEMPT: &str = "windlass-attempt";

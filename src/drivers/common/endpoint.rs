@@ -45,7 +45,9 @@ impl Endpoint {
         override_hosts(&mut url.hosts, settings.host.as_deref(), settings.port)?;
         let password_file =
             settings.password_file.or(of_url.password_file.filter(|_| settings.password.is_none()));
-        url.path = settings.database.unwrap_or(url.path);
+        if let Some(database) = settings.database {
+            (url.path, url.extra_slashes) = (database, 0);
+        }
         url.user = settings.user.or(url.user);
         url.password = settings.password.or(url.password);
         let time = |first: Option<u64>, second| first.or(second).map(Duration::from_millis);

@@ -24,6 +24,8 @@ pub(crate) struct Url {
     pub(crate) written_hosts: Vec<Host>,
     /// The path without its first slash.
     pub(crate) path: String,
+    /// The number of slashes at the start of `path` that were not percent-encoded.
+    pub(crate) extra_slashes: usize,
     /// The parameters that were not [taken](Self::take).
     pub(crate) parameters: Vec<(String, String)>,
     /// The text after `#`, in a [`Dialect`] with fragments.
@@ -98,6 +100,7 @@ impl Url {
         self.hosts = Host::list(&decode("the host", hosts)?)?;
         self.written_hosts = self.hosts.clone();
         self.path = decode("the path", path)?;
+        self.extra_slashes = path.len() - path.trim_start_matches('/').len();
         for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             self.has_secret_parameter |= name.ends_with("password");

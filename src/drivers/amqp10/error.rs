@@ -1,0 +1,62 @@
+//! Maps the errors of the protocol to kinds.
+
+use fe2o3_amqp::connection::OpenError;
+use fe2o3_amqp::types::definitions::{self, AmqpError, ErrorCondition};
+
+use crate::drivers::common::tls;
+use crate::error::{BoxError, Error, ErrorKind};
+
+/// Maps an error while logging in.
+pub(super) fn not_opened(error: OpenError) -> Error {
+    let fail = |kind| Error::new(kind, "connect");
+    match error {
+        OpenError::SaslError { .. } => fail(ErrorKind::Unauthorized),
+        OpenError::ProtocolHeaderMismatch(_) => fail(ErrorKind::Unsupported).with_message(
+            "the server does not speak AMQP 1.0; use `amqps10://` for an encrypted port, or `amqp://` with the \
+             feature `rabbitmq`",
+        ),
+        OpenError::NotImplemented(_) => fail(ErrorKind::Unsupported)
+            .with_message("the broker does not offer this kind of login; check `auth_mechanism`"),
+        // With TLS 1.3, a refused client certificate shows at the first read.
+        OpenError::Io(error) => tls::explain(&error).unwrap_or_else(|| lost(error)),
+        error => lost(error),
+    }
+}
+
+/// Maps an error of the socket.
+pub(super) fn lost(error: impl Into<BoxError>) -> Error {
+    Error::new(ErrorKind::Disconnected, "connection").with_source(error)
+}
+
+/// Maps the reason for which the broker ends a session or a link.
+pub(super) fn ended(reason: Option<&definitions::Error>) -> Error {
+    let text = explain(reason);
+    match reason.map(|reason| &reason.condition) {
+        Some(ErrorCondition::AmqpError(AmqpError::UnauthorizedAccess)) => forbidden(&text),
+        Some(ErrorCondition::AmqpError(AmqpError::NotFound | AmqpError::ResourceDeleted)) => {
+            Error::new(ErrorKind::NotFound, "access").with_message(text)
+        }
+        Some(ErrorCondition::AmqpError(AmqpError::ResourceLimitExceeded | AmqpError::ResourceLocked)) => {
+            Error::new(ErrorKind::Refused, "access").with_message(text)
+        }
+        _ => lost(text),
+    }
+}
+
+/// Returns the error for a missing permission.
+pub(super) fn forbidden(text: &str) -> Error {
+    let text = format!("{text}; see the permissions in `windlass::amqp10`");
+    Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false)
+}
+
+pub(super) fn is_forbidden(error: &Error) -> bool {
+    error.kind() == ErrorKind::Refused && !error.is_transient()
+}
+
+/// Returns the text of the broker, without the name of the user.
+pub(super) fn explain(reason: Option<&definitions::Error>) -> String {
+    let Some(reason) = reason else { return "the broker gave no reason".to_owned() };
+    let text = reason.description.clone().unwrap_or_else(|| format!("{:?}", reason.condition));
+    let Some((start, rest)) = text.split_once("user '") else { return text };
+    format!("{start}this user{}", rest.rsplit_once('\'').map_or("", |(_, end)| end))
+}

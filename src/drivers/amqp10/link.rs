@@ -1,0 +1,303 @@
+//! The state of a link from a queue: its credit, and its unsettled deliveries.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::future::poll_fn;
+use std::mem::take;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant, SystemTime};
+
+use fe2o3_amqp::frames::amqp::FrameBody;
+use fe2o3_amqp::types::definitions::Role;
+use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, DistributionMode, Released};
+use fe2o3_amqp::types::performatives::{Disposition, Transfer};
+
+use super::address;
+use super::decode::decode;
+use super::description::stream_refused;
+use super::error::ended;
+use super::message::read;
+use super::wire::{Session, receiving};
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::common::pushed::Pushed;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::missing;
+use crate::source::{Cause, DeadLetter, Prefetch};
+
+/// The time limit for closing. It is long, because the reply follows all messages that are on their way.
+const CLOSE_LIMIT: Duration = Duration::from_secs(20);
+
+/// The limit for messages that the broker sends before they are fetched.
+const MAX_AHEAD: usize = 500;
+
+/// After this time without a fetch, surplus messages are requeued.
+const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+
+/// Identifies a delivery.
+#[derive(Clone)]
+pub(super) struct Token {
+    /// Identifies the link, because each link numbers its deliveries from the start again.
+    link: Weak<()>,
+    delivery: u32,
+    /// The broker's count of unsettled deliveries, or `None` if the message cannot be read.
+    pub(super) returned: Option<u32>,
+}
+
+impl Token {
+    pub(super) fn is_lost(&self) -> bool {
+        self.link.strong_count() == 0
+    }
+}
+
+/// A link from a queue, on its own connection.
+pub(super) struct Link {
+    alive: Arc<()>,
+    session: Session,
+    /// Messages that have arrived and were not fetched.
+    arrived: Pushed<Token>,
+    /// The numbers of the deliveries that were fetched and not settled.
+    fetched: HashSet<u32>,
+    /// The time of the last fetch.
+    fetched_at: Instant,
+    /// The numbers of the deliveries whose ack is not sent.
+    acked: Vec<u32>,
+    /// The first frames of a message that is not complete.
+    partial: Option<(u32, Vec<u8>)>,
+    delivery_count: u32,
+    pub(super) credit: u32,
+    /// The broker has confirmed the credit.
+    pub(super) confirmed: bool,
+    reads_dead_letters: bool,
+    /// The link closes as soon as its messages are settled.
+    pub(super) released: bool,
+    /// The task that waits for messages.
+    pub(super) waker: Waker,
+}
+
+impl Link {
+    /// Opens a link that gets no messages yet.
+    pub(super) async fn attach(mut session: Session, queue: &str, reads_dead_letters: bool) -> Result<Self> {
+        let attached = session.attach(receiving(0, address::queue(queue))).await;
+        let attached = attached.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => missing("receive", queue),
+            _ => error.with_context("queue", queue),
+        })?;
+        // This also works in a memory alarm, when the broker describes no queue.
+        if matches!(attached.source.and_then(|source| source.distribution_mode), Some(DistributionMode::Copy))
+        {
+            return Err(stream_refused(queue));
+        }
+        Ok(Self {
+            alive: Arc::default(),
+            session,
+            arrived: Pushed::new(),
+            fetched: HashSet::new(),
+            fetched_at: SystemClock.now(),
+            acked: Vec::new(),
+            partial: None,
+            delivery_count: attached.initial_delivery_count.unwrap_or(0),
+            credit: 0,
+            confirmed: true,
+            reads_dead_letters,
+            released: false,
+            waker: Waker::noop().clone(),
+        })
+    }
+
+    pub(super) fn has_arrivals(&self) -> bool {
+        !self.arrived.is_empty()
+    }
+
+    pub(super) fn is_settled(&self) -> bool {
+        self.fetched.is_empty()
+    }
+
+    pub(super) fn fetch(&mut self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        self.read_arrived()?;
+        self.fetched_at = SystemClock.now();
+        let messages = self.arrived.fetch(max, bytes);
+        self.fetched.extend(messages.iter().map(|(_, token)| token.delivery));
+        Ok(messages)
+    }
+
+    /// Lets the broker send messages until `count` are unsettled. If there is a surplus, returns the number of arrived
+    /// messages to keep.
+    pub(super) fn set_window(&mut self, count: usize, limits: Prefetch) -> Result<Option<usize>> {
+        self.arrived.set_limit(limits);
+        let wanted = count.saturating_sub(self.fetched.len()).min(MAX_AHEAD);
+        let coming = self.arrived.len() + self.credit as usize;
+        let is_slow = after(self.fetched_at, LONGEST_SURPLUS) <= SystemClock.now();
+        let falls = wanted < coming && (is_slow || count * 4 < self.fetched.len() + coming);
+        if self.arrived.has_overflow() {
+            // Further messages would overtake the ones that must return.
+            self.queue_credit(0)?;
+            return Ok(Some(wanted));
+        }
+        if falls || wanted > coming && coming <= wanted / 2 {
+            self.queue_credit(wanted.saturating_sub(self.arrived.len()))?;
+        }
+        Ok(falls.then_some(wanted))
+    }
+
+    /// Asks for a confirmation, which comes after the broker has processed all earlier frames.
+    pub(super) fn queue_echo(&mut self) -> Result<()> {
+        self.confirmed = false;
+        self.session.queue_flow(0, self.delivery_count, self.credit, true)
+    }
+
+    pub(super) fn queue_heartbeat(&mut self) -> Result<()> {
+        self.session.queue(FrameBody::Empty)
+    }
+
+    /// Sets the number of messages that may arrive.
+    fn queue_credit(&mut self, credit: usize) -> Result<()> {
+        let credit = u32::try_from(credit).unwrap_or(u32::MAX);
+        self.confirmed = credit >= self.credit;
+        self.credit = credit;
+        self.session.queue_flow(0, self.delivery_count, credit, !self.confirmed)
+    }
+
+    /// Reads frames until `is_done`.
+    pub(super) fn poll_until(
+        &mut self,
+        context: &mut Context<'_>,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Poll<Result<()>> {
+        while !is_done(self) {
+            let frame = ready!(self.session.poll_next(context))?;
+            self.handle(frame)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn handle(&mut self, frame: FrameBody) -> Result<()> {
+        match frame {
+            FrameBody::Transfer { performative, payload } => self.receive(&performative, &payload),
+            FrameBody::Flow(flow) if flow.link_credit == Some(self.credit) => self.confirmed = true,
+            // The broker takes back messages that were not settled within its `consumer_timeout`. It sends no others
+            // until this is confirmed.
+            FrameBody::Disposition(Disposition {
+                first,
+                last,
+                state: Some(DeliveryState::Released(_)),
+                ..
+            }) => {
+                let taken = first..=last.unwrap_or(first);
+                self.fetched.retain(|delivery| !taken.contains(delivery));
+                self.arrived.retain(|token| !taken.contains(&token.delivery));
+                // `Accepted` does not delete the message. After `Released`, an idle queue would not deliver it again.
+                self.queue_outcome(taken.collect(), Accepted {}.into())?;
+            }
+            FrameBody::Detach(detach) => return Err(ended(detach.error.as_ref())),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, transfer: &Transfer, payload: &[u8]) {
+        let (delivery, payload) = match self.partial.take() {
+            Some((delivery, mut partial)) => {
+                partial.extend_from_slice(payload);
+                (delivery, partial.into())
+            }
+            None => (transfer.delivery_id.unwrap_or_default(), Cow::Borrowed(payload)),
+        };
+        if transfer.more {
+            self.partial = Some((delivery, payload.into_owned()));
+            return;
+        }
+        self.delivery_count = self.delivery_count.wrapping_add(1);
+        self.credit = self.credit.saturating_sub(1);
+        let (message, returned) = match decode(&payload) {
+            Ok(message) => {
+                let (message, returned) = read(message, self.reads_dead_letters);
+                (message, Some(returned))
+            }
+            Err(error) => {
+                let cause = Cause::new("unreadable").with_detail(error);
+                let at = SystemTime::UNIX_EPOCH;
+                let letter = DeadLetter { cause, attempts: 1, queue: String::new(), at };
+                (DeadLetter::mark_pending(letter.write_to(&Message::new(""))), None)
+            }
+        };
+        self.arrived.push(message, Token { link: Arc::downgrade(&self.alive), delivery, returned });
+    }
+
+    /// Returns false if the delivery was settled or taken back, or belongs to an earlier link.
+    pub(super) fn holds(&self, token: &Token) -> bool {
+        token.link.as_ptr() == Arc::as_ptr(&self.alive) && self.fetched.contains(&token.delivery)
+    }
+
+    pub(super) fn ack(&mut self, token: &Token) -> Result<()> {
+        self.end(token).map(|()| self.acked.push(token.delivery))
+    }
+
+    /// Queues an outcome. The outer error ends the link, and the inner one is `Stale`.
+    pub(super) fn settle(&mut self, token: &Token, outcome: DeliveryState) -> Result<Result<()>> {
+        self.read_arrived()?; // notices a lost connection
+        match self.end(token) {
+            Ok(()) => self.queue_outcome(vec![token.delivery], outcome).map(Ok),
+            stale => Ok(stale),
+        }
+    }
+
+    /// Marks a delivery as settled. Returns `Stale` if it was settled before, or belongs to an earlier link.
+    fn end(&mut self, token: &Token) -> Result<()> {
+        let is_ours = token.link.as_ptr() == Arc::as_ptr(&self.alive) && self.fetched.remove(&token.delivery);
+        if is_ours { Ok(()) } else { Err(Error::new(ErrorKind::Stale, "settle")) }
+    }
+
+    /// Sends the queued frames, with one ack for many deliveries.
+    pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        let acked = take(&mut self.acked);
+        self.queue_outcome(acked, Accepted {}.into())?;
+        self.session.poll_flush(context)
+    }
+
+    /// Settles deliveries with the same outcome.
+    fn queue_outcome(&mut self, mut deliveries: Vec<u32>, outcome: DeliveryState) -> Result<()> {
+        deliveries.sort_unstable();
+        for range in deliveries.chunk_by(|one, next| one.wrapping_add(1) == *next) {
+            self.session.queue(FrameBody::Disposition(Disposition {
+                role: Role::Receiver,
+                first: range[0],
+                last: range.last().copied(),
+                settled: true,
+                state: Some(outcome.clone()),
+                batchable: false,
+            }))?;
+        }
+        Ok(())
+    }
+
+    /// Requeues the messages that were not fetched, except the first `keep` within the limit in bytes.
+    pub(super) fn queue_release(&mut self, keep: usize) -> Result<()> {
+        let surplus = self.arrived.truncate(keep).into_iter().map(|token| token.delivery).collect();
+        self.queue_outcome(surplus, Released {}.into())
+    }
+
+    /// Reads all frames that have arrived, and wakes the task that waits for messages.
+    pub(super) fn read_arrived(&mut self) -> Result<()> {
+        let (waker, known) = (self.waker.clone(), (self.arrived.len(), self.confirmed));
+        if let Poll::Ready(ended) = self.poll_until(&mut Context::from_waker(&waker), |_| false) {
+            return ended;
+        }
+        if (self.arrived.len(), self.confirmed) != known {
+            waker.wake();
+        }
+        Ok(())
+    }
+
+    /// Returns all unsettled messages to the queue. This does not count as an unsettled delivery.
+    pub(super) async fn close(mut self) -> Result<()> {
+        let closed = async {
+            poll_fn(|context| self.poll_flush(context)).await?;
+            self.session.detach(0).await
+        };
+        within(&SystemClock, CLOSE_LIMIT, closed)
+            .await
+            .ok_or_else(|| Error::new(ErrorKind::Timeout, "close"))?
+    }
+}

@@ -1,0 +1,189 @@
+//! Shares the link of a source between its calls and a background task.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+use super::connection::{LOG, Server, in_time, report_end};
+use super::description::Description;
+use super::link::Link;
+use super::management::Management;
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::common::dialer::Watch;
+use crate::drivers::common::reconnect;
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::source::SourceOptions;
+
+/// Acks wait for this time, so that one write sends many.
+const ACK_DELAY: Duration = Duration::from_millis(1);
+
+#[derive(PartialEq)]
+pub(super) enum Purpose {
+    Consume,
+    /// The connection lasts for one call, and reports no events.
+    Browse,
+}
+
+/// The parts of a source that outlast its connections.
+pub(super) struct Subscription {
+    pub(super) server: Arc<Server>,
+    pub(super) queue: String,
+    pub(super) options: SourceOptions,
+    pub(super) purpose: Purpose,
+    /// The tasks that close links in the background.
+    pub(super) closing: TaskTracker,
+}
+
+/// A link with its background task. Dropping it closes the link in order, so that no delivery counts as failed.
+pub(super) struct Receiver {
+    pub(super) slot: Arc<Slot>,
+    /// Empty if the broker has refused to describe the queue so far.
+    pub(super) description: OnceLock<Description>,
+    _writing: AbortOnDropHandle<()>,
+}
+
+impl reconnect::Link for Receiver {
+    fn is_usable(&self) -> bool {
+        self.slot.lock().is_some()
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.slot.close_if(|_| true);
+    }
+}
+
+impl Receiver {
+    pub(super) async fn open(subscription: Arc<Subscription>) -> Result<Self> {
+        let Subscription { server, queue, options, purpose, closing } = &*subscription;
+        let (session, host) = server.open().await.map_err(|error| error.with_context("queue", queue))?;
+        let heartbeat = session.heartbeat;
+        let link = in_time("receive", Link::attach(session, queue, options.dead_letters_of(queue) == *queue))
+            .await?;
+        let (mut description, mut watch) = (None, None);
+        if *purpose == Purpose::Consume {
+            // Asks after attaching, because the link ends if the queue is deleted and created again.
+            description = Management::new(server, "receive").try_describe(queue).await?;
+            description.iter().try_for_each(|found| found.check_type(options))?;
+            watch = Some(server.dialer.connected("consume", &host));
+        }
+        let slot = Arc::new(Slot {
+            link: Mutex::new(Some(link)),
+            queued: Notify::new(),
+            watch,
+            closing: closing.clone(),
+            runtime: Handle::current(),
+        });
+        let writing = AbortOnDropHandle::new(tokio::spawn(write_in_background(Arc::clone(&slot), heartbeat)));
+        Ok(Self { slot, description: description.map(OnceLock::from).unwrap_or_default(), _writing: writing })
+    }
+}
+
+/// A link, until it ends.
+pub(super) struct Slot {
+    link: Mutex<Option<Link>>,
+    /// Wakes the background task.
+    queued: Notify,
+    watch: Option<Watch>,
+    closing: TaskTracker,
+    runtime: Handle,
+}
+
+impl Slot {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Link>> {
+        self.link.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `work` on the link. After an error the link ends, and the broker delivers its messages again.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Link) -> Result<T>) -> Result<T> {
+        let mut slot = self.lock();
+        let Some(link) = &mut *slot else { return Err(Error::new(ErrorKind::Disconnected, "receive")) };
+        work(link).map_err(|error| {
+            *slot = None;
+            drop(slot); // before the function of the user runs
+            self.watch.iter().for_each(|watch| report_end(watch, &error));
+            error.with_transient(true) // a permission can return
+        })
+    }
+
+    /// Reads frames until `is_done`.
+    pub(super) async fn wait_until(&self, is_done: impl Fn(&Link) -> bool) -> Result<()> {
+        let done = poll_fn(|context| {
+            let is_done = self.with(|link| {
+                link.waker.clone_from(context.waker());
+                match link.poll_until(context, &is_done) {
+                    Poll::Ready(done) => done.map(|()| true),
+                    Poll::Pending => Ok(false),
+                }
+            });
+            if matches!(is_done, Ok(false)) { Poll::Pending } else { Poll::Ready(is_done.map(drop)) }
+        });
+        done.await
+    }
+
+    /// Sets if the link closes as soon as its messages are settled.
+    pub(super) fn set_released(&self, released: bool) {
+        if let Some(link) = &mut *self.lock() {
+            link.released = released;
+            if released {
+                self.flush_soon();
+            }
+        }
+    }
+
+    /// Sends the queued frames. If the socket is full, the background task sends the rest.
+    pub(super) fn flush(&self) -> Result<()> {
+        self.with(|link| match link.poll_flush(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(sent) => sent,
+            Poll::Pending => {
+                self.flush_soon();
+                Ok(())
+            }
+        })
+    }
+
+    pub(super) fn flush_soon(&self) {
+        self.queued.notify_one();
+    }
+
+    /// Closes the link in the background.
+    fn close_if(&self, is_unused: impl FnOnce(&mut Link) -> bool) {
+        // The lock is held until the task is tracked, so that closing the source finds the link or the task.
+        let mut slot = self.lock();
+        let Some(link) = slot.take_if(is_unused) else { return };
+        let close = async {
+            if let Err(error) = link.close().await {
+                tracing::debug!(target: LOG, error = %Chain(&error), "a link did not close in order");
+            }
+        };
+        self.closing.spawn_on(close, &self.runtime);
+    }
+}
+
+/// Sends settlements in groups, keeps an idle connection open, and notices a lost one.
+async fn write_in_background(slot: Arc<Slot>, heartbeat: Duration) {
+    let mut idle_at = after(SystemClock.now(), heartbeat);
+    loop {
+        let left = idle_at.saturating_duration_since(SystemClock.now());
+        if within(&SystemClock, left, slot.queued.notified()).await.is_some() {
+            SystemClock.sleep(ACK_DELAY).await;
+        }
+        // A notification does not always send a frame, so it does not postpone the heartbeat.
+        if idle_at <= SystemClock.now() {
+            idle_at = after(SystemClock.now(), heartbeat);
+            if slot.with(Link::queue_heartbeat).is_err() {
+                return;
+            }
+        }
+        if slot.with(Link::read_arrived).is_err() || slot.flush().is_err() {
+            return;
+        }
+        slot.close_if(|link| link.released && link.is_settled());
+    }
+}

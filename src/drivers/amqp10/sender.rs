@@ -1,0 +1,184 @@
+//! Sends messages on one connection, and passes each outcome to its caller.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use fe2o3_amqp::frames::amqp::FrameBody;
+use fe2o3_amqp::types::messaging::DeliveryState;
+use fe2o3_amqp::types::performatives::{Disposition, Flow};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::connection::{Server, in_time, report_end};
+use super::error::{ended, is_forbidden, lost};
+use super::wire::{Session, sending};
+use crate::clock::{SystemClock, within};
+use crate::drivers::common::dialer::Watch;
+use crate::drivers::common::reconnect;
+use crate::drivers::common::window::Place;
+use crate::error::{Error, ErrorKind, Result};
+
+/// The limit for messages that wait for one connection, or for their outcome.
+pub(super) const MAX_UNCONFIRMED: u32 = 512;
+
+/// A message on its way to the broker.
+pub(super) struct Outgoing {
+    pub(super) address: String,
+    /// The bytes that are not sent yet.
+    pub(super) payload: Bytes,
+    pub(super) outcome: oneshot::Sender<Result<DeliveryState>>,
+    pub(super) _place: Arc<Place>,
+}
+
+impl Outgoing {
+    fn end(self, outcome: Result<DeliveryState>) {
+        let _ = self.outcome.send(outcome); // the caller may have stopped waiting
+    }
+}
+
+/// A link on which each message names its address. A task writes the frames, so no caller can interrupt a message.
+pub(super) struct Sender {
+    messages: mpsc::Sender<Outgoing>,
+    max_size: u64,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl reconnect::Link for Sender {
+    fn is_usable(&self) -> bool {
+        !self.messages.is_closed()
+    }
+}
+
+impl Sender {
+    pub(super) async fn open(server: Arc<Server>) -> Result<Self> {
+        let (mut session, host) = server.open().await?;
+        let attached = in_time("publish", session.attach(sending(0, None))).await?;
+        let (messages, waiting) = mpsc::channel(MAX_UNCONFIRMED as usize);
+        let transfers = Transfers {
+            session,
+            waiting,
+            partial: None,
+            unconfirmed: VecDeque::new(),
+            next_delivery: 0,
+            credit_end: 0,
+            is_permitted: false,
+        };
+        let task = tokio::spawn(transfers.run(server.dialer.connected("publish", &host)));
+        let max_size = attached.max_message_size.filter(|size| *size > 0).unwrap_or(u64::MAX);
+        Ok(Self { messages, max_size, _task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Returns the permit to send a message of this size.
+    pub(super) async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
+        if size as u64 > self.max_size {
+            let text = format!("the message has {size} bytes, and `max_message_size` is {}", self.max_size);
+            return Err(Error::new(ErrorKind::Refused, "publish").with_message(text).with_transient(false));
+        }
+        self.messages
+            .clone()
+            .reserve_owned()
+            .await
+            .map_err(|_| Error::new(ErrorKind::Disconnected, "publish"))
+    }
+}
+
+/// The state of the task. A message moves from `waiting` over `partial` to `unconfirmed`.
+struct Transfers {
+    session: Session,
+    waiting: mpsc::Receiver<Outgoing>,
+    partial: Option<Outgoing>,
+    unconfirmed: VecDeque<(u32, Outgoing)>,
+    next_delivery: u32,
+    /// The number of the first delivery for which there is no credit.
+    credit_end: u32,
+    /// True after the first outcome. Until then, one message is sent alone. The broker ends the session at a forbidden
+    /// message, and does not say which one it was.
+    is_permitted: bool,
+}
+
+impl Transfers {
+    async fn run(mut self, watch: Watch) {
+        let Err(error) = self.exchange_frames().await;
+        self.waiting.close();
+        report_end(&watch, &error);
+        let is_known = is_forbidden(&error) && self.unconfirmed.len() == 1;
+        let forbidden = self.unconfirmed.front().filter(|_| is_known).map(|(_, sent)| sent.address.clone());
+        for (_, sent) in self.unconfirmed {
+            sent.end(Err(if is_known { error.clone() } else { lost(error.clone()) }));
+        }
+        let fail = |unsent: Outgoing| {
+            let is_transient = forbidden.as_ref() != Some(&unsent.address);
+            unsent.end(Err(error.clone().with_transient(is_transient)));
+        };
+        self.partial.into_iter().for_each(fail);
+        while let Some(unsent) = self.waiting.recv().await {
+            fail(unsent);
+        }
+    }
+
+    async fn exchange_frames(&mut self) -> Result<Infallible> {
+        loop {
+            match within(&SystemClock, self.session.heartbeat, poll_fn(|context| self.poll(context))).await {
+                Some(ended) => return ended,
+                None => self.session.queue(FrameBody::Empty)?,
+            }
+        }
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<Infallible>> {
+        while let Poll::Ready(frame) = self.session.poll_next(context) {
+            self.handle(frame?)?;
+        }
+        while self.session.accepts_transfers()
+            && let Some(mut message) = self.partial.take().or_else(|| self.next_message(context))
+        {
+            self.session.queue_transfer(self.next_delivery, false, &mut message.payload)?;
+            if message.payload.is_empty() {
+                self.unconfirmed.push_back((self.next_delivery, message));
+                self.next_delivery = self.next_delivery.wrapping_add(1);
+            } else {
+                self.partial = Some(message);
+            }
+        }
+        std::task::ready!(self.session.poll_flush(context))?;
+        Poll::Pending
+    }
+
+    /// Returns the next message whose caller still waits, if one may be sent.
+    fn next_message(&mut self, context: &mut Context<'_>) -> Option<Outgoing> {
+        let has_credit = self.credit_end.wrapping_sub(self.next_delivery).cast_signed() > 0;
+        let may_send = has_credit && (self.is_permitted || self.unconfirmed.is_empty());
+        while may_send && let Poll::Ready(Some(message)) = self.waiting.poll_recv(context) {
+            if !message.outcome.is_closed() {
+                return Some(message);
+            }
+        }
+        None
+    }
+
+    fn handle(&mut self, frame: FrameBody) -> Result<()> {
+        match frame {
+            FrameBody::Flow(Flow { delivery_count, link_credit: Some(credit), .. }) => {
+                self.credit_end = delivery_count.unwrap_or(0).wrapping_add(credit);
+            }
+            FrameBody::Disposition(Disposition { first, last, state: Some(state), .. }) => {
+                self.is_permitted = true;
+                // The numbers wrap around.
+                let count_before = |end: u32| {
+                    self.unconfirmed.partition_point(|(number, _)| number.wrapping_sub(end).cast_signed() < 0)
+                };
+                let (start, end) = (count_before(first), count_before(last.unwrap_or(first).wrapping_add(1)));
+                self.unconfirmed
+                    .drain(start..end.max(start))
+                    .for_each(|(_, sent)| sent.end(Ok(state.clone())));
+            }
+            FrameBody::Detach(detach) => return Err(ended(detach.error.as_ref())),
+            _ => {}
+        }
+        Ok(())
+    }
+}
