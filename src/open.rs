@@ -102,7 +102,7 @@ impl Connector {
             #[cfg(feature = "postgres")]
             "postgres" => crate::drivers::postgres::Postgres::from_url(&self.settings.url)?.connect().await,
             #[cfg(feature = "redis")]
-            "redis" => crate::drivers::redis::Redis::new(self.settings.url).connect().await,
+            "redis" => self.run(Dialect::STANDARD, crate::drivers::redis::connect).await,
             #[cfg(feature = "sqs")]
             "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,
             feature => {

@@ -1,4 +1,4 @@
-//! Redis Streams, on one server or in a cluster. Needs Redis 6.2 or later.
+//! Redis Streams, on one server, behind Sentinels or in a cluster. Needs Redis 6.2 or later, or Valkey.
 //!
 //! ```no_run
 //! # async fn connect() -> windlass::Result<()> {
@@ -7,21 +7,124 @@
 //! # }
 //! ```
 //!
-//! `rediss://` encrypts the connection. [`Redis`] has more options.
-//!
 //! Retries, requeued messages and dead letters are moved in one atomic step. A requeued message goes to the end of its
 //! queue. If a process dies, its unsettled messages are delivered again when their lease ends.
 //!
-//! # Durability
+//! # Connecting
+//!
+//! | URL | connects to |
+//! |---|---|
+//! | `redis://user:password@host:6379/0`, or `valkey://` | a server, or its whole cluster |
+//! | `redis://host-1,host-2` | the first of these servers that is a primary |
+//! | `redis+sentinel://user:password@sentinel-1,sentinel-2:26379/service/0` | the primary that the Sentinels name |
+//! | `rediss://`, `valkeys://`, `rediss+sentinel://` | the same, encrypted |
+//! | `redis://%2Frun%2Fredis.sock` | a Unix socket |
+//!
+//! The [settings](crate::connection::Settings) of all brokers apply to each server and Sentinel. With Sentinels, the
+//! setting `database` replaces the whole path, such as `service/0`. Publishing may take 5 s by default.
+//!
+//! | parameter | meaning |
+//! |---|---|
+//! | `db`, `database` | the database, if the path has none |
+//! | `username` or `user`, `password` or `pass` | the login, if there is none before the host |
+//! | `sentinel_username`, `sentinel_password` | the login of the Sentinels; default: that of the servers, if they ask for one |
+//! | `ssl=true`, `ssl_cert_reqs=required` | `tls=true` |
+//! | `ssl_ca_certs`, `ssl_certfile`, `ssl_keyfile` | `tls_ca_file`, `tls_certificate_file`, `tls_key_file` |
+//! | `ssl_check_hostname=false` | `tls_verify=ca`, if there is a file with authorities |
+//! | `ssl_cert_reqs=none`, `skip_verify=true`, `#insecure` | `tls_verify=none`, if the connection is encrypted |
+//!
+//! Parameters that tune other clients are ignored, such as `protocol` and `socket_timeout`. Unknown ones cause a warning.
+//!
+//! # Existing streams
+//!
+//! Any stream is a queue. A source joins the consumer group `windlass`, or the one in its options:
+//!
+//! ```no_run
+//! # async fn open(broker: windlass::Broker) -> windlass::Result<()> {
+//! use windlass::source::{Body, SourceOptions};
+//!
+//! let options = SourceOptions::default().with_group("billing").with_body(Body::Field("payload".into()));
+//! let source = broker.source_with("orders", &options).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A missing group is created, and starts with the oldest entry. To skip the past, run `XGROUP CREATE orders billing $`
+//! first. An existing group continues at its position. Entries that its other clients leave pending for longer than the
+//! lease are taken over, so choose a lease above their longest work.
+//!
+//! Other groups see each entry once. Retries, requeued and redriven messages reach only the windlass sources of their
+//! group. `stats` and `browse` describe one group, and change nothing.
+//!
+//! ## Deleting entries
+//!
+//! | stream | an acked entry |
+//! |---|---|
+//! | created by `create_queue`, with one group | is deleted at once, and retries are added to the stream itself |
+//! | created by `create_queue`, with several groups | is trimmed by a running source, once all groups have acked all entries up to it |
+//! | created by another program | stays; that program trims the stream |
+//!
+//! `SET {orders}.trim no` keeps the entries of any stream, for readers with `XREAD` or groups that join later. `yes` lets
+//! windlass delete them. Without this key, a stream that has the group `windlass` counts as created by `create_queue`.
+//! So do not create that group by hand. If only other groups read such a queue, open their sources, and then run
+//! `XGROUP DESTROY orders windlass`.
+//!
+//! Trimming by another program also deletes unread entries. A message in flight is still retried or dead-lettered, from
+//! the copy in its process.
+//!
+//! ## Fields
+//!
+//! | [`Body`](crate::source::Body) | entry | body |
+//! |---|---|---|
+//! | `Standard` | `XADD orders * body lamp tenant acme` | `lamp` |
+//! | `Field("payload")` | `XADD orders * payload lamp tenant acme` | `lamp` |
+//! | `AllFields` | `XADD orders * item lamp n 7` | `{"item":"lamp","n":"7"}` |
+//!
+//! The other fields are headers, and with `AllFields` all are. They are text, or bytes if they are not UTF-8. An entry
+//! without the field has an empty body, and the first one causes a warning. If such messages were dead-lettered, set the
+//! option and redrive them. `publish` always writes the standard fields, which a source with `Field` reads, too.
+//!
+//! ## Dead letters
+//!
+//! The group `windlass` uses the queue `orders.dlq`, and the group `billing` uses `orders.dlq@billing`. Both are created
+//! with their group. The option `dead_letter_queue` names any existing stream instead. If groups share it, they list
+//! and purge each other's dead letters, and a redrive returns each to its own group.
+//!
+//! # Permissions
+//!
+//! | task | access rules for the queue `orders` |
+//! |---|---|
+//! | all tasks | `~orders ~{orders}.*` |
+//! | publish | `+xadd` |
+//! | delay a message with `publish_after` | `+eval +exists +time +zadd` |
+//! | consume | `+eval +time +exists +get +set +del +xack +xadd +xclaim +xdel +xgroup\|create +xinfo +xpending +xrange +xread +xreadgroup +xtrim +zadd +zrangebyscore +zrem` |
+//! | inspect: count, browse, list dead letters | `+eval +time +exists +get +xinfo +xlen +xpending +xrange +zcard +zcount +zrangebyscore` |
+//! | redrive and purge dead letters | those to consume and to inspect |
+//! | create and delete queues | `+eval +exists +get +set +unlink +xgroup\|create +xinfo` |
+//! | cluster, in addition | `+asking +cluster\|nodes +eval +get +set` |
+//!
+//! A chosen dead-letter queue needs the same rules for its keys. A database other than 0 needs `+select`. A user of a
+//! Sentinel needs `+sentinel|get-master-addr-by-name`. The stream of another program needs no `+xtrim`.
+//!
+//! Opening a source fails with the names of the missing rules. It only logs them if the queue has one group, and
+//! receiving and acking work without them.
+//!
+//! # Limits
 //!
 //! - Set `appendonly yes`. By default, Redis only saves its data every few minutes, and a crash loses all later
 //!   changes. The setting `appendfsync` decides how much a power failure can cost.
 //! - Set `maxmemory-policy noeviction`. With a policy that starts with `allkeys`, Redis may delete whole queues.
+//!   Connecting logs a warning for both settings, if the user has `+info`.
 //! - A failover can lose the latest messages, whatever the settings are, because replicas are always a little behind.
+//! - If the server loses its data, sources resume when the stream exists again. Unless a running source was its only
+//!   group, a stream that `XADD` creates then counts as another program's.
+//! - In a cluster, a name can have braces only around a hash tag. The other keys of `{shop}:orders` start with that name.
+//!   A dead letter for a queue in another slot is copied and then acked, so a crash can leave a duplicate.
+//! - If acked entries stay, `stats` counts up to 100 unread ones, and then reports the `lag` of the group. If the server
+//!   does not know it, `stats` counts up to 100,000.
+//! - A requeued entry keeps at most 3,500 fields. Of several fields with one name, only the last is read.
 //!
-//! Connecting logs a warning if one of the first two settings is missing.
-//!
-//! # Other programs
+//! # Stored format
 //!
 //! Any Redis client can publish to a queue. Only the field `body` is required:
 //!
@@ -29,66 +132,77 @@
 //! XADD orders * body '{"item": "lamp"}' id order-7 properties '{"headers": {"tenant": "acme"}}'
 //! ```
 //!
-//! Without the field `id`, a message gets the id of this stream entry, and keeps it when it is retried.
-//! [`json`](crate::engine::json) describes `properties`.
+//! Without the field `id`, or with its body in other fields, a message gets the id of this stream entry. It keeps the id
+//! when it is retried. [`json`](crate::engine::json) describes `properties`.
 //!
 //! | key | holds |
 //! |---|---|
 //! | `orders` | the stream of the queue `orders` |
 //! | `{orders}.delayed` | its messages that wait for a delay |
-//! | `{orders}.dlq` | the stream of its dead-letter queue |
+//! | `{orders}.dlq`, `{orders}.dlq@billing` | the streams of its dead-letter queues |
+//! | `{orders}.retries@billing`, `{orders}.delayed@billing` | the ready and the delayed retries of a group, if others read the stream |
+//! | `{orders}.trim` | `yes` if windlass deletes acked entries, or `no` |
 //!
-//! Never trim these streams, because that deletes unsettled messages, too. In access rules, allow the keys `orders` and
-//! `{orders}.*`. In a cluster, the name of a queue must not contain braces.
+//! Never trim the streams with braces. If `{orders}.dlq` does not exist, the name `orders.dlq` also finds a stream with
+//! exactly that key.
 
+mod backend;
 mod connection;
 mod driver;
+mod errors;
+mod keys;
+mod message;
+mod options;
+mod publisher;
 mod queue;
+mod scripts;
+mod servers;
+mod session;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use redis::{InfoDict, TlsCertificates, cmd};
+use self::options::{DEFAULT_LEASE, Options};
+use crate::broker::Broker;
+use crate::connection::{Settings, Tls};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::tls::Trust;
+use crate::drivers::common::url::{Dialect, split_scheme};
+use crate::error::Result;
 
-use self::connection::{Client, Connection, classify};
-use self::driver::RedisDriver;
-use self::queue::Queue;
-use crate::broker::{Backend, Broker, QueueStats};
-use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::engine::Engine;
-use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::queue::dead_letter_queue;
-use crate::source::MessageSource;
+const LOG: &str = "windlass::redis";
 
-/// The options of a connection to Redis.
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    backend::connect(Options::new(endpoint, Trust::FileAndSystem)?).await
+}
+
+/// The options of a connection to Redis. [`Connector`](crate::Connector) has those that all brokers share.
 #[must_use]
 pub struct Redis {
     url: String,
-    lease: Duration,
+    lease: Option<Duration>,
     ca_file: Option<PathBuf>,
 }
 
 impl Redis {
     /// Uses the server at `redis://[user:password@]host[:port][/database]`. `rediss://` encrypts the connection.
     ///
-    /// In a cluster, one of its servers is enough.
+    /// In a cluster, one of its servers is enough. Takes all URLs of the [module](self), and
+    /// `unix:///run/redis.sock?db=0&user=name&pass=password`.
     pub fn new(url: impl Into<String>) -> Self {
-        Self { url: url.into(), lease: Duration::from_secs(30), ca_file: None }
+        Self { url: url.into(), lease: None, ca_file: None }
     }
 
     /// Sets the time after which an unsettled message is delivered again. Default: 30 s. At least 1 s.
     ///
     /// A consumer renews the lease while its handler runs. Consumers of one queue can have different leases.
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.lease = lease;
+        self.lease = Some(lease);
         self
     }
 
-    /// Trusts the certificate authorities in this PEM file, instead of those of the system. Needs a `rediss://` URL.
+    /// Trusts the certificate authorities in this PEM file, instead of those of the system. Encrypts the connection.
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(file.into());
         self
@@ -102,41 +216,20 @@ impl Redis {
     /// `Invalid` for a wrong option and `Unauthorized` for a wrong login, at once. `Disconnected` or `Timeout` after
     /// 30 s, or `Disconnected` at once if the connection cannot be encrypted.
     pub async fn connect(self) -> Result<Broker> {
-        let invalid = |text: String| Error::new(ErrorKind::Invalid, "connect").with_message(text);
-        if self.lease < Duration::from_secs(1) {
-            return Err(invalid(format!("the lease is {:?}; use at least 1 s", self.lease)));
-        }
-        let read = |file: &PathBuf| {
-            let text = |error| format!("cannot read the certificates in `{}`: {error}", file.display());
-            std::fs::read(file).map_err(|error| invalid(text(error)))
+        let url = match self.url.split_once('?') {
+            // The parameters of a socket are encoded like a form.
+            Some((start, query)) if split_scheme(start).0.ends_with("unix") => {
+                format!("{start}?{}", query.replace('+', "%20"))
+            }
+            _ => self.url,
         };
-        let root_cert = self.ca_file.as_ref().map(read).transpose()?;
-        let certificates = root_cert.map(|file| TlsCertificates { client_tls: None, root_cert: Some(file) });
-        if self.url.starts_with("rediss:") {
-            // The client encrypts with the provider of the process. An error means that there is one already.
-            let _ = rustls::crypto::ring::default_provider().install_default();
-        }
-        let failed = |error| classify("connect", error);
-        let mut client = Client::server(&self.url, certificates.clone()).map_err(failed)?;
-        let look = || async {
-            let info = Connection::new(client.clone()).run::<InfoDict>(&cmd("INFO")).await;
-            info.map_err(failed)
-        };
-        let info = crate::drivers::common::connect::connect(look).await?;
-        let setting = |name| info.get::<String>(name).unwrap_or_default();
-        if setting("aof_enabled") == "0" {
-            tracing::warn!(target: "windlass::redis", "Redis can lose messages when it restarts; set `appendonly yes`");
-        }
-        if setting("maxmemory_policy").starts_with("allkeys") {
-            tracing::warn!(target: "windlass::redis", "Redis may delete queues to free memory; set `maxmemory-policy noeviction`");
-        }
-        if setting("cluster_enabled") == "1" {
-            // The server in the URL can fail later. The others still know the cluster.
-            let nodes = Connection::new(client.clone()).run::<String>(cmd("CLUSTER").arg("NODES")).await;
-            client = Client::cluster(&self.url, &nodes.unwrap_or_default(), certificates).map_err(failed)?;
-        }
-        let connection = Arc::new(Connection::new(client.clone()));
-        Ok(Broker::new(RedisBackend { client, connection, lease: self.lease.min(LONGEST_WAIT) }))
+        let trust = if self.ca_file.is_some() { Trust::FileOnly } else { Trust::FileAndSystem };
+        let tls = self.ca_file.map(|file| Tls { ca_file: Some(file), ..Tls::default() });
+        let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) }, Dialect::STANDARD)?;
+        endpoint.lease = self.lease.or(endpoint.lease);
+        let clarity = endpoint.url.clarity;
+        let connecting = async { backend::connect(Options::new(endpoint, trust)?).await };
+        Box::pin(connecting).await.map_err(|error| clarity.conceal(error))
     }
 }
 
@@ -144,76 +237,8 @@ impl Redis {
 impl fmt::Debug for Redis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Redis")
-            .field("lease", &self.lease)
+            .field("lease", &self.lease.unwrap_or(DEFAULT_LEASE))
             .field("ca_file", &self.ca_file)
             .finish_non_exhaustive()
-    }
-}
-
-struct RedisBackend {
-    client: Client,
-    connection: Arc<Connection>,
-    lease: Duration,
-}
-
-impl RedisBackend {
-    fn queue(&self, name: &str) -> Queue {
-        Queue::new(Arc::clone(&self.connection), name)
-    }
-}
-
-impl Backend for RedisBackend {
-    fn system(&self) -> &'static str {
-        "redis"
-    }
-
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            // Large messages of publishers must not delay the consumer.
-            let queue = Queue::new(Arc::new(Connection::new(self.client.clone())), queue);
-            queue.group("open", &self.connection).await?;
-            let driver = RedisDriver::new(queue, Connection::new(self.client.clone()), self.lease);
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
-    }
-
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.queue(queue).publish(&message, delay).await })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            self.queue(&dead_letter_queue(queue)).create().await?;
-            self.queue(queue).create().await
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.queue(queue).delete().await })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move { self.queue(queue).stats().await })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move {
-            let queue = self.queue(queue);
-            queue.sweep("browse", self.lease).await?;
-            queue.browse(limit).await
-        })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.connection.close() })
     }
 }

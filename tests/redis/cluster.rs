@@ -9,11 +9,12 @@ use windlass::codec::Raw;
 use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, QueueConsumer};
 
-use crate::support::{Direction, Ports, Proxy, bounded, until};
-use crate::{plain, run, start, url};
+use crate::permissions::rules;
+use crate::support::{Direction, Ports, Proxy, Server, bounded, until};
+use crate::{ack_next, fail_in_each_way, group, plain, run, start, url};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retries_and_dead_letters_work_in_a_cluster() {
+/// Starts three servers that share the slots.
+async fn cluster() -> (Ports, Vec<Server>) {
     let ports = Ports::claim().unwrap();
     let buses = [ports.plain, ports.tls, ports.management].map(|port| port.to_string());
     let start = |bus| async move { start(&["--cluster-enabled", "yes", "--cluster-port", bus]).await };
@@ -32,7 +33,12 @@ async fn retries_and_dead_letters_work_in_a_cluster() {
         })
         .await;
     }
+    (ports, servers)
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retries_and_dead_letters_work_in_a_cluster() {
+    let (_ports, servers) = cluster().await;
     let broker = windlass::open(&url(&servers[0])).await.unwrap();
     let (acked, mut consumers) = (Arc::new(AtomicU32::new(0)), Vec::new());
     let queues: Vec<_> = (0..6).map(|number| format!("orders-{number}")).collect();
@@ -127,4 +133,87 @@ async fn a_cluster_is_reached_without_the_server_in_the_url() {
     broker.publish("orders", "a").await.unwrap_err();
     other.thaw();
     until("publishing works again", async || broker.publish("orders", "b").await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn groups_and_dead_letter_queues_of_any_name_work_in_a_cluster_with_the_documented_rules() {
+    let (_ports, servers) = cluster().await;
+    let rules = ["consume", "publish", "inspect", "cluster"].map(rules).join(" ");
+    for server in &servers {
+        let redis = plain(server).await;
+        run::<()>(&redis, &format!("ACL SETUSER worker on >secret ~* {rules}")).await;
+        run::<()>(&redis, "ACL SETUSER default >unknown").await;
+    }
+    let broker =
+        windlass::open(&format!("redis://worker:secret@127.0.0.1:{}", servers[0].port())).await.unwrap();
+    broker.create_queue("failed").await.unwrap();
+    for queue in ["orders", "events", "{shop}:orders"] {
+        broker.create_queue(queue).await.unwrap();
+        broker.publish(queue, "lamp").await.unwrap();
+        for options in
+            [group("billing"), group("shipping").with_dead_letter_queue("failed"), group("windlass")]
+        {
+            assert_eq!(fail_in_each_way(&broker, queue, &options).await.body(), "lamp");
+        }
+    }
+    let error = broker.create_queue("a}b").await.unwrap_err();
+    assert!(error.to_string().contains("braces"), "{error}");
+}
+
+#[tokio::test]
+async fn a_queue_is_followed_to_another_server() {
+    let (_ports, servers) = cluster().await;
+    let broker = windlass::open(&url(&servers[2])).await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    broker.publish("orders", "before").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+
+    let (old, new) = (plain(&servers[0]).await, plain(&servers[1]).await);
+    let slot: u16 = run(&old, "CLUSTER KEYSLOT orders").await;
+    let (old_id, new_id): (String, String) =
+        (run(&old, "CLUSTER MYID").await, run(&new, "CLUSTER MYID").await);
+    run::<()>(&new, &format!("CLUSTER SETSLOT {slot} IMPORTING {old_id}")).await;
+    run::<()>(&old, &format!("CLUSTER SETSLOT {slot} MIGRATING {new_id}")).await;
+    for key in run::<Vec<String>>(&old, "KEYS *").await {
+        run::<()>(&old, &format!("MIGRATE 127.0.0.1 {} {key} 0 60000", servers[1].port())).await;
+    }
+    let finish = async {
+        let has_arrived = async || run::<String>(&new, "INFO errorstats").await.contains("TRYAGAIN");
+        until("the new server is asked", has_arrived).await;
+        for redis in [&new, &old] {
+            run::<()>(redis, &format!("CLUSTER SETSLOT {slot} NODE {new_id}")).await;
+        }
+    };
+    tokio::join!(broker.publish("orders", "during"), finish).0.unwrap();
+    for body in ["before", "during"] {
+        assert_eq!(ack_next(&source).await.body(), body);
+    }
+}
+
+#[tokio::test]
+async fn a_source_follows_a_failover_in_a_cluster() {
+    let ports = Ports::claim().unwrap();
+    let buses = [ports.plain, ports.tls].map(|port| port.to_string());
+    let start = async |bus| {
+        start(&["--cluster-enabled", "yes", "--repl-diskless-sync-delay", "0", "--cluster-port", bus]).await
+    };
+    let (primary, replica) = (start(&buses[0]).await, start(&buses[1]).await);
+    let (old, new) = (plain(&primary).await, plain(&replica).await);
+    run::<()>(&old, "CLUSTER ADDSLOTSRANGE 0 16383").await;
+    run::<()>(&new, &format!("CLUSTER MEET 127.0.0.1 {} {}", primary.port(), buses[0])).await;
+    for redis in [&old, &new] {
+        let is_ready = async || run::<String>(redis, "CLUSTER INFO").await.contains("cluster_state:ok");
+        until("the cluster is ready", is_ready).await;
+    }
+    let broker = windlass::open(&url(&replica)).await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    broker.publish("orders", "lamp").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    run::<()>(&new, &format!("CLUSTER REPLICATE {}", run::<String>(&old, "CLUSTER MYID").await)).await;
+    until("the replica is ready", async || run::<String>(&new, "INFO").await.contains("link_status:up"))
+        .await;
+
+    primary.kill();
+    run::<()>(&new, "CLUSTER FAILOVER TAKEOVER").await;
+    until("the message arrives", async || source.receive().await.is_ok()).await;
 }

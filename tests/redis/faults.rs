@@ -8,11 +8,12 @@ use futures::poll;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use windlass::clock::{Clock, SystemClock, within};
+use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 use windlass::{Error, ErrorKind};
 
-use crate::support::{Proxy, bounded, receive, until};
-use crate::{plain, run, start, with_queue};
+use crate::support::{Proxy, bounded, receive, until, until_some};
+use crate::{ack_next, after, counts, group, plain, run, start, url, with_queue};
 
 #[tokio::test]
 async fn a_late_retry_does_not_create_a_deleted_queue() {
@@ -157,10 +158,11 @@ async fn a_consumer_connects_again_when_its_server_becomes_a_replica() {
 async fn a_consumer_that_may_not_ack_does_not_multiply_messages() {
     let (server, broker) = with_queue().await;
     let redis = plain(&server).await;
-    run::<()>(&redis, "ACL SETUSER worker on >secret ~* +@all -xack").await;
+    run::<()>(&redis, "ACL SETUSER worker on >secret ~* +@all").await;
     broker.publish("orders", "a").await.unwrap();
     let worker = windlass::open(&format!("redis://worker:secret@127.0.0.1:{}", server.port())).await.unwrap();
     let source = worker.source("orders").await.unwrap();
+    run::<()>(&redis, "ACL SETUSER worker -xack").await;
     let error = bounded("receive", source.receive()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
     assert_eq!(run::<u32>(&redis, "XLEN orders").await, 1);
@@ -222,4 +224,70 @@ async fn an_ack_waits_until_enough_replicas_are_connected() {
     assert!(within(&SystemClock, Duration::from_millis(100), &mut acked).await.is_none());
     run::<()>(&redis, "CONFIG SET min-replicas-to-write 0").await;
     bounded("the ack", acked).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_settlement_that_the_server_keeps_refusing_is_reported_as_refused() {
+    let (server, broker) = with_queue().await;
+    let source = broker.source("orders").await.unwrap();
+    broker.publish("orders", "a").await.unwrap();
+    let delivery = receive(&source).await;
+    run::<()>(&plain(&server).await, "CONFIG SET min-replicas-to-write 1").await;
+    assert_eq!(source.ack(delivery.receipt).await.unwrap_err().kind(), ErrorKind::Refused);
+}
+
+#[tokio::test]
+async fn consuming_resumes_when_another_program_fills_a_server_that_restarted_empty() {
+    for (name, creates_group, kept) in [("windlass", false, 0), ("billing", false, 1), ("billing", true, 1)] {
+        let server = start(&["--appendonly", "no"]).await;
+        let broker = windlass::open(&url(&server)).await.unwrap();
+        broker.create_queue("orders").await.unwrap();
+        let source = broker.source_with("orders", &group(name)).await.unwrap();
+        server.kill();
+        server.restart().await;
+        let redis = plain(&server).await;
+        if creates_group {
+            run::<()>(&redis, "XGROUP CREATE orders billing 0 MKSTREAM").await;
+        }
+        run::<()>(&redis, "XADD orders * body lamp").await;
+        let delivery = until_some("the entry arrives", async || source.receive().await.ok()).await;
+        source.nack(delivery.receipt, Nack::dead_letter("test")).await.unwrap();
+        assert_eq!(DeadLetters::new(&broker, "orders").options(group(name)).count().await.unwrap(), 1);
+        // If the stream had other groups, they may return later.
+        assert_eq!(run::<u32>(&redis, "XLEN orders").await, kept);
+    }
+}
+
+#[tokio::test]
+async fn a_message_that_is_trimmed_in_flight_is_settled_from_its_copy() {
+    for (is_own, renewals) in [(true, 0), (true, 2), (false, 0), (false, 2)] {
+        let (_server, redis, broker) = after(&[]).await;
+        if is_own {
+            broker.create_queue("orders").await.unwrap();
+        }
+        for id in 1..=4 {
+            run::<()>(&redis, &format!("XADD orders {id} body lamp tenant acme")).await;
+        }
+        let (source, mut held) = (broker.source("orders").await.unwrap(), Vec::new());
+        for _ in 0..4 {
+            held.push(receive(&source).await.receipt);
+        }
+        run::<()>(&redis, "XTRIM orders MAXLEN 0").await;
+        for receipt in held.iter().cycle().take(4 * renewals) {
+            source.extend(receipt).await.unwrap();
+        }
+        for nack in [Nack::requeue_now("test"), Nack::retry("test"), Nack::dead_letter("test")] {
+            source.nack(held.remove(0), nack).await.unwrap();
+        }
+        source.ack(held.remove(0)).await.unwrap();
+
+        let letter = broker.browse("orders.dlq", 1).await.unwrap().remove(0);
+        let found = [ack_next(&source).await, ack_next(&source).await, letter];
+        for (message, (id, attempt)) in found.iter().zip([("1-0", 1), ("2-0", 2), ("3-0", 1)]) {
+            assert_eq!((message.id(), message.attempt(), message.unsettled_deliveries()), (id, attempt, 0));
+            assert_eq!(message.body(), "lamp");
+            assert_eq!(message.headers().get("tenant"), Some(&"acme".into()));
+        }
+        assert_eq!(counts(&broker, &group("windlass")).await, (0, 0, 0));
+    }
 }

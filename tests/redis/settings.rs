@@ -1,14 +1,15 @@
-//! Logins, TLS, and warnings about the settings of a server.
+//! URLs, logins, and warnings about the settings of a server.
 
 use std::path::Path;
 use std::time::Duration;
 
-use windlass::ErrorKind;
+use windlass::connection::{Credentials, Settings};
 use windlass::error::Chain;
 use windlass::redis::Redis;
+use windlass::{Connector, ErrorKind};
 
-use crate::support::{Authority, Logs, Ports, log_to, receive};
-use crate::{plain, run, start, url};
+use crate::support::{Logs, Ports, log_to, until};
+use crate::{after, assert_works, plain, run, start, url};
 
 #[tokio::test]
 async fn a_wrong_password_is_an_error_that_hides_it() {
@@ -40,8 +41,8 @@ async fn connecting_fails_at_once_if_waiting_cannot_help() {
     let server = start(&[]).await;
     let error = windlass::open(&format!("{}/99", url(&server))).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{}", Chain(&error));
-    run::<()>(&plain(&server).await, "ACL SETUSER somebody on >secret ~* +@all -info").await;
-    let refused = windlass::open(&format!("redis://somebody:secret@127.0.0.1:{}", server.port())).await;
+    run::<()>(&plain(&server).await, "ACL SETUSER somebody on >secret ~* +@all -select").await;
+    let refused = windlass::open(&format!("redis://somebody:secret@127.0.0.1:{}/1", server.port())).await;
     let error = refused.unwrap_err();
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, false), "{}", Chain(&error));
 }
@@ -55,35 +56,6 @@ async fn invalid_options_are_named() {
     let error = Redis::new("redis://user:secret@host:port").connect().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert!(!format!("{} {error:?}", Chain(&error)).contains("secret"));
-}
-
-#[tokio::test]
-async fn a_connection_is_encrypted() {
-    let ports = Ports::claim().unwrap();
-    let authority = Authority::new("windlass");
-    let identity = authority.server(&["localhost"]);
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let write = |name: &str, text: String| {
-        let file = folder.join(format!("redis-{}-{name}.pem", ports.tls));
-        std::fs::write(&file, text).unwrap();
-        file.to_str().unwrap().to_owned()
-    };
-    let ca_file = write("ca", authority.certificate());
-    let (certificate, key) = (write("certificate", identity.certificate), write("key", identity.key));
-    let options = ["--tls-port", &ports.tls.to_string(), "--tls-auth-clients", "no"];
-    let files = ["--tls-ca-cert-file", &ca_file, "--tls-cert-file", &certificate, "--tls-key-file", &key];
-    let _server = start(&[&options[..], &files].concat()).await;
-
-    let url = format!("rediss://localhost:{}", ports.tls);
-    let broker = Redis::new(&url).ca_file(&ca_file).connect().await.unwrap();
-    broker.create_queue("orders").await.unwrap();
-    broker.publish("orders", "lamp").await.unwrap();
-    let source = broker.source("orders").await.unwrap();
-    let delivery = receive(&source).await;
-    assert_eq!(delivery.message.body(), "lamp");
-    let error = windlass::open(&url).await.unwrap_err();
-    assert!(Chain(&error).to_string().contains("certificate"), "{}", Chain(&error));
-    assert!(!error.is_transient());
 }
 
 #[tokio::test]
@@ -102,5 +74,80 @@ async fn a_server_that_may_lose_messages_causes_one_warning() {
         broker.create_queue("orders").await.unwrap();
         broker.source("orders").await.unwrap().close().await.unwrap();
         assert_eq!(logs.text().matches("WARN").count(), expected, "{options:?}");
+    }
+}
+
+#[tokio::test]
+async fn urls_of_hosts_and_other_clients_reach_their_database() {
+    let (server, redis, _) = after(&["ACL SETUSER worker on >secret ~* +@all", "SELECT 2"]).await;
+    for (url, warnings) in [
+        (" REDIS://HOST/2\n", 0),
+        ("valkey://HOST/2/", 0),
+        ("redis://:unneeded@HOST/2", 0),
+        ("redis://HOST?db=2&protocol=resp3&username=worker&password=secret", 0),
+        ("redis://HOST/2?family=0&socket_timeout=5&ssl=False&ssl_cert_reqs=none#insecure", 0),
+        ("redis://HOST/2?colour=red", 1),
+    ] {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let broker = windlass::open(&url.replace("HOST", &format!("127.0.0.1:{}", server.port()))).await;
+        broker.unwrap().create_queue("orders").await.unwrap();
+        assert_eq!(run::<u32>(&redis, "DEL orders").await, 1, "{url}");
+        assert_eq!(logs.text().matches("WARN").count(), warnings, "{url}");
+    }
+}
+
+#[tokio::test]
+async fn a_unix_socket_works() {
+    let ports = Ports::claim().unwrap();
+    let socket = std::env::temp_dir().join(format!("windlass-{}.sock", ports.plain));
+    let socket = socket.to_str().unwrap();
+    let _server = start(&["--unixsocket", socket, "--requirepass", "a b"]).await;
+    for url in [
+        format!("unix://{socket}?pass=a+b&db=1"),
+        format!("redis+unix:{socket}?user=default&pass=a%20b"),
+        format!("redis://:a%20b@{}", socket.replace('/', "%2F")),
+    ] {
+        assert_works(&Redis::new(url).connect().await.unwrap(), "orders").await;
+    }
+}
+
+#[tokio::test]
+async fn a_server_without_resp3_and_commands_for_administration_works() {
+    let removed = ["HELLO", "INFO", "CLIENT", "CONFIG", "SCRIPT"].map(|name| ["--rename-command", name, ""]);
+    let server = start(&[removed.as_flattened(), &["--requirepass", "secret"]].concat()).await;
+    let broker = windlass::open(&format!("redis://:secret@127.0.0.1:{}", server.port())).await.unwrap();
+    assert_works(&broker, "orders").await;
+}
+
+#[tokio::test]
+async fn the_primary_is_found_among_several_hosts() {
+    let primary = start(&[]).await;
+    let replica = start(&["--replicaof", "127.0.0.1", &primary.port().to_string()]).await;
+    let broker = windlass::open(&format!("{},127.0.0.1:{}", url(&replica), primary.port())).await.unwrap();
+    assert_works(&broker, "orders").await;
+}
+
+#[tokio::test]
+async fn a_changed_password_is_used_after_a_lost_connection() {
+    for has_function in [false, true] {
+        let (server, redis, _) =
+            after(&["ACL SETUSER worker on >first ~* +@all", "XADD orders * body a"]).await;
+        let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("redis-{}-password", server.port()));
+        std::fs::write(&file, "first").unwrap();
+        let mut settings = Settings::new(format!("redis://worker@127.0.0.1:{}", server.port()));
+        settings.password_file = (!has_function).then(|| file.clone());
+        let mut connector = Connector::new(settings);
+        if has_function {
+            let file = file.clone();
+            let read = move || Credentials::new(std::fs::read_to_string(&file).unwrap());
+            connector = connector.credentials(move || std::future::ready(Ok(read())));
+        }
+        let source = connector.connect().await.unwrap().source("orders").await.unwrap();
+        std::fs::write(&file, "second").unwrap();
+        run::<()>(&redis, "ACL SETUSER worker resetpass >second").await;
+        run::<()>(&redis, "ACL SETUSER default >unknown").await;
+        assert!(run::<u32>(&redis, "CLIENT KILL USER worker").await > 0);
+        until("the message arrives", async || source.receive().await.is_ok()).await;
     }
 }

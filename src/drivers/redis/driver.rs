@@ -1,21 +1,25 @@
+//! Fetches and settles the messages of one group.
+
 use std::future::pending;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
-use redis::cmd;
-use rmp::decode::{read_array_len, read_str_len};
+use futures::future::join_all;
+use redis::cluster_routing::Slot;
+use redis::{Cmd, cmd};
 
 use super::connection::Connection;
-use super::queue::{Entry, Queue, milliseconds};
-use crate::engine::{Action, Driver, json};
+use super::errors::Reply;
+use super::keys::dead_letters_of;
+use super::message::{self, Entry, GROUP_HEADER};
+use super::queue::{Queue, milliseconds};
+use super::{LOG, scripts};
+use crate::engine::{Action, Driver};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{dead_letter_queue, missing};
+use crate::queue::missing;
 use crate::source::Capabilities;
-
-const ACK: &str = include_str!("ack.lua");
-const FETCH: &str = concat!(include_str!("queue.lua"), include_str!("sweep.lua"), include_str!("fetch.lua"));
-const SETTLE: &str = concat!(include_str!("queue.lua"), include_str!("settle.lua"));
 
 /// The longest wait of the server for a message, in milliseconds. Then the engine polls anyway.
 const LONGEST_BLOCK: u32 = 100;
@@ -23,81 +27,224 @@ const LONGEST_BLOCK: u32 = 100;
 /// The number of deliveries that one script settles. The server does nothing else meanwhile.
 const BATCH: usize = 1_000;
 
-/// Fetches and settles the messages of one queue.
-///
-/// Each delivery of a message is a new entry of the stream. An action on an earlier entry finds nothing, and changes
-/// nothing.
+/// One delivery. The next delivery of its message is a new entry, so a late action finds nothing pending.
+#[derive(Clone)]
+pub(super) struct Token {
+    entry: String,
+    /// True if the entry is among the retries of the group, and not in the stream of the queue.
+    is_retry: bool,
+    /// Replaces the entry if the stream is trimmed.
+    message: Message,
+}
+
+type Step = (Token, Action);
+
 pub(super) struct RedisDriver {
     queue: Queue,
-    /// A connection that waits for a message answers nothing else.
-    waiting: Connection,
-    lease: Duration,
-    /// The name of the consumer is its lease in milliseconds. So all consumers know the lease of each delivery.
-    consumer: String,
+    /// The same queue on another connection. A connection that waits for a message answers nothing else.
+    waiting: Queue,
+    /// The dead-letter queue, if the options name one.
+    chosen: Option<Queue>,
+    /// True if this was the only group of an own queue at the last fetch.
+    is_exclusive: AtomicBool,
+    /// Changes with each fetch, so that neither retries nor new entries hold up the others.
+    starts_with_retries: AtomicBool,
+    missing_body: Once,
 }
 
 impl RedisDriver {
-    pub(super) fn new(queue: Queue, waiting: Connection, lease: Duration) -> Self {
-        Self { queue, waiting, lease, consumer: milliseconds(lease).to_string() }
-    }
-
-    async fn ack(&self, batch: &[(String, Action)]) -> Result<Vec<Result<()>>> {
-        let mut script = self.queue.script(ACK);
-        script.arg(batch.iter().map(|(id, _)| id).collect::<Vec<_>>());
-        let deleted: Vec<i8> = self.queue.run("settle", &script).await?;
-        Ok((0..batch.len()).map(|index| self.result(deleted.get(index).copied().unwrap_or(1))).collect())
-    }
-
-    async fn act(&self, batch: &[(String, Action)]) -> Result<Vec<Result<()>>> {
-        let mut script = self.queue.script(SETTLE);
-        script.arg(&self.consumer);
-        for (id, action) in batch {
-            let (name, delay, message) = match action {
-                Action::Remove => ("remove", 0, None),
-                Action::Requeue => ("requeue", 0, None),
-                Action::Extend => ("extend", 0, None),
-                Action::Retry { message, delay } => ("retry", milliseconds(*delay), Some(message)),
-                Action::DeadLetter(message) => ("dead-letter", 0, Some(message)),
-            };
-            script.arg(name).arg(id).arg(delay);
-            match message {
-                Some(message) => script
-                    .arg(&message.body()[..])
-                    .arg(json::write(message)?.unwrap_or_else(|| "{}".into()))
-                    .arg(if name == "retry" { message.attempt() } else { 1 }),
-                None => script.arg("").arg("").arg(""),
-            };
+    /// Checks the permissions and the dead-letter queue, and joins the group.
+    pub(super) async fn open(
+        mut queue: Queue,
+        chosen: Option<Queue>,
+        waiting: Arc<Connection>,
+        in_cluster: bool,
+    ) -> Result<Self> {
+        queue.check_permissions().await?;
+        if let Some(chosen) = &chosen {
+            chosen.check_writable().await?;
+            if !in_cluster || Slot::for_key(&chosen.stream.key) == Slot::for_key(&queue.stream.key) {
+                queue.dead_letters.clone_from(&chosen.stream.key);
+            }
         }
-        let results: Vec<i8> = self.queue.run("settle", &script).await?;
-        Ok(results.into_iter().map(|result| self.result(result)).collect())
+        let driver = Self {
+            waiting: Queue { connection: waiting, ..queue.clone() },
+            queue,
+            chosen,
+            is_exclusive: AtomicBool::new(false),
+            starts_with_retries: AtomicBool::new(false),
+            missing_body: Once::new(),
+        };
+        driver.join("open").await?;
+        Ok(driver)
     }
 
-    fn result(&self, result: i8) -> Result<()> {
-        match result {
-            1 => Ok(()),
-            0 => Err(Error::new(ErrorKind::Stale, "settle").with_context("queue", &self.queue.name)),
-            _ => Err(missing("dead-letter", &dead_letter_queue(&self.queue.name))),
+    /// Creates the group and its dead-letter queue, also after the server has lost its data.
+    async fn join(&self, operation: &'static str) -> Result<()> {
+        let was_exclusive = self.is_exclusive.load(Ordering::Relaxed);
+        let is_exclusive = self.queue.join(operation, was_exclusive, self.chosen.is_none()).await?;
+        self.is_exclusive.store(is_exclusive, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn read(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        let mut fetch = self.queue.script(&scripts::FETCH);
+        fetch.arg(max).arg(bytes).arg(self.starts_with_retries.fetch_not(Ordering::Relaxed));
+        let (is_exclusive, new, retries): (bool, Vec<Bytes>, Vec<Bytes>) =
+            self.queue.run("receive", &fetch).await?;
+        self.is_exclusive.store(is_exclusive, Ordering::Relaxed);
+        let mut messages = Vec::new();
+        for (index, part) in retries.iter().chain(&new).enumerate() {
+            let entries = message::unpack(part).ok_or_else(|| {
+                let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
+                self.queue.explain(Error::new(ErrorKind::Other, "receive").with_message(text))
+            })?;
+            messages.extend(entries.into_iter().map(|entry| self.deliver(entry, index < retries.len())));
+        }
+        Ok(messages)
+    }
+
+    fn deliver(&self, (entry, fields): Entry, is_retry: bool) -> (Message, Token) {
+        let Queue { name, body, .. } = &self.queue;
+        if message::lacks_body(&fields, body) {
+            self.missing_body.call_once(|| {
+                let fields: Vec<_> = fields.iter().take(20).map(|(name, _)| message::text(name)).collect();
+                tracing::warn!(
+                    target: LOG, queue = name, ?fields,
+                    "an entry has no body; set `SourceOptions::body` to `Body::Field` with one of its fields, or to \
+                     `Body::AllFields`"
+                );
+            });
+        }
+        let message = message::read(&entry, fields, body, name);
+        (message.clone(), Token { entry, is_retry, message })
+    }
+
+    /// Settles in one script. Repeats the actions whose entry or dead-letter queue is gone.
+    async fn settle_together(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
+        let are_acks =
+            steps.iter().all(|(token, action)| matches!(action, Action::Remove) && !token.is_retry);
+        let mut results = if are_acks { self.ack(steps).await? } else { self.act(steps, false).await? };
+        let has = |result: &Result<()>, kind| result.as_ref().is_err_and(|error| error.kind() == kind);
+        let is_open = |index: &usize| {
+            has(&results[*index], ErrorKind::Stale) || has(&results[*index], ErrorKind::NotFound)
+        };
+        let open: Vec<_> = (0..results.len().min(steps.len())).filter(is_open).collect();
+        if open.is_empty() {
+            return Ok(results);
+        }
+        if results.iter().any(|result| has(result, ErrorKind::NotFound)) {
+            self.join("settle").await?;
+        }
+        let again: Vec<_> = open.iter().map(|index| steps[*index]).collect();
+        let repeated = self.act(&again, true).await.unwrap_or_else(|error| vec![Err(error); again.len()]);
+        for (index, result) in open.into_iter().zip(repeated) {
+            results[index] = result;
+        }
+        Ok(results)
+    }
+
+    async fn ack(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
+        let mut script = self.queue.short_script(&scripts::ACK, &[]);
+        for (token, _) in steps {
+            script.arg(&token.entry);
+        }
+        let acked: Vec<bool> = self.queue.run("settle", &script).await?;
+        let result = |index: usize| if acked.get(index) == Some(&false) { Err(self.stale()) } else { Ok(()) };
+        Ok((0..steps.len()).map(result).collect())
+    }
+
+    async fn act(&self, steps: &[&Step], with_copies: bool) -> Result<Vec<Result<()>>> {
+        let mut script = self.queue.script(&scripts::SETTLE);
+        for step in steps {
+            self.write(&mut script, step, with_copies)?;
+        }
+        let results: Vec<String> = self.queue.run("settle", &script).await?;
+        let results = results.iter().map(|result| match result.as_str() {
+            "1" => Ok(()),
+            "0" => Err(self.stale()),
+            "-1" => Err(self.missing_dead_letter_queue()),
+            reply => Err(self.queue.explain(Reply::new(reply).into_error("settle"))),
+        });
+        Ok(results.collect())
+    }
+
+    /// Adds the arguments of one action for `settle.lua`.
+    fn write(&self, script: &mut Cmd, (token, action): &Step, with_copy: bool) -> Result<()> {
+        let Token { entry, is_retry, message: held } = token;
+        let copy = |lost| {
+            message::pack(entry, held, held.attempt(), held.unsettled_deliveries().saturating_add(lost))
+        };
+        let (name, delay, changes) = match action {
+            Action::Remove => ("remove", 0, Vec::new()),
+            Action::Extend => ("extend", 0, Vec::new()),
+            Action::Requeue => ("requeue", 0, if with_copy { copy(0)? } else { Vec::new() }),
+            Action::Retry { message, delay } => {
+                ("retry", milliseconds(*delay), message::pack(entry, message, message.attempt(), 0)?)
+            }
+            Action::DeadLetter(letter) => {
+                ("dead-letter", 0, message::pack(entry, &self.label(letter), 1, 0)?)
+            }
+        };
+        script.arg(name).arg(is_retry).arg(entry).arg(delay).arg(changes);
+        script.arg(if with_copy { copy(1)? } else { Vec::new() });
+        Ok(())
+    }
+
+    /// Adds the group to a dead letter whose queue other groups may share.
+    fn label(&self, letter: &Message) -> Message {
+        match self.chosen.as_ref().is_some_and(|chosen| chosen.name != self.queue.name) {
+            true => letter.clone().with_header(GROUP_HEADER, self.queue.group.as_str()),
+            false => letter.clone(),
         }
     }
-}
 
-/// Reads one part of the reply to [`FETCH`]. Copies each value, so that a small message does not keep large ones in memory.
-fn unpack(mut part: &[u8]) -> Option<Vec<Entry>> {
-    fn text(part: &mut &[u8]) -> Option<Vec<u8>> {
-        let length = read_str_len(part).ok()? as usize;
-        part.split_off(..length).map(<[u8]>::to_vec)
+    /// Returns the dead letter and its queue, if that is in another slot of the cluster.
+    fn distant<'a>(&'a self, (token, action): &'a Step) -> Option<(&'a Token, &'a Message, &'a Queue)> {
+        let Action::DeadLetter(letter) = action else { return None };
+        Some((
+            token,
+            letter,
+            self.chosen.as_ref().filter(|chosen| chosen.stream.key != self.queue.dead_letters)?,
+        ))
     }
-    let entry = |part: &mut &[u8]| {
-        read_array_len(part).ok()?;
-        let id = String::from_utf8(text(part)?).ok()?;
-        let fields = (0..read_array_len(part).ok()? / 2).map(|_| Some((text(part)?, text(part)?.into())));
-        Some((id, fields.collect::<Option<_>>()?))
-    };
-    (0..read_array_len(&mut part).ok()?).map(|_| entry(&mut part)).collect()
+
+    /// Moves a dead letter in separate steps. The first one checks that the delivery has not ended.
+    async fn move_distant(&self, token: &Token, letter: &Message, target: &Queue) -> Result<()> {
+        self.settle_one(token, Action::Extend).await?;
+        let mut add = cmd("XADD");
+        add.arg(&target.stream.key).arg("NOMKSTREAM").arg("*").arg(message::copy(&self.label(letter), 1, 0)?);
+        let entry: Option<String> = target.run("dead-letter", &add).await?;
+        entry.ok_or_else(|| self.missing_dead_letter_queue())?;
+        self.settle_one(token, Action::Remove).await
+    }
+
+    async fn settle_one(&self, token: &Token, action: Action) -> Result<()> {
+        self.settle_together(&[&(token.clone(), action)]).await?.into_iter().collect()
+    }
+
+    fn stale(&self) -> Error {
+        self.queue.explain(Error::new(ErrorKind::Stale, "settle"))
+    }
+
+    fn missing_dead_letter_queue(&self) -> Error {
+        let default = dead_letters_of(&self.queue.name, &self.queue.group);
+        missing("dead-letter", self.chosen.as_ref().map_or(&default, |chosen| &chosen.name))
+    }
+
+    /// Waits until the stream has an unread entry, or the server ends the wait.
+    async fn arrival(&self) -> Result<()> {
+        let Queue { name, group, stream, .. } = &self.waiting;
+        let state = self.waiting.groups("wait").await?.into_iter().find(|state| state.name == *group);
+        let mut read = cmd("XREAD");
+        read.arg("COUNT").arg(1).arg("BLOCK").arg(LONGEST_BLOCK).arg("STREAMS").arg(&stream.key);
+        read.arg(state.ok_or_else(|| missing("wait", name))?.last_delivered_id);
+        self.waiting.run("wait", &read).await
+    }
 }
 
 impl Driver for RedisDriver {
-    type Token = String;
+    type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.queue.name
@@ -108,50 +255,53 @@ impl Driver for RedisDriver {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.lease))
+        Capabilities::new().with_lease(Some(self.queue.lease))
     }
 
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, String)>> {
+    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
         self.fetch_within(max, usize::MAX).await
     }
 
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, String)>> {
-        let mut script = self.queue.script(FETCH);
-        let parts: Vec<Bytes> =
-            self.queue.run("receive", script.arg(&self.consumer).arg(max).arg(bytes)).await?;
-        let entries: Option<Vec<_>> = parts.iter().map(|part| unpack(part)).collect();
-        let entries = entries.ok_or_else(|| {
-            let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
-            Error::new(ErrorKind::Other, "receive").with_message(text).with_context("queue", &self.queue.name)
-        })?;
-        Ok(entries.into_iter().flatten().map(|entry| self.queue.message(entry)).collect())
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        match self.read(max, bytes).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.join("receive").await.map(|()| Vec::new())
+            }
+            fetched => fetched,
+        }
     }
 
-    async fn settle(&self, batch: &[(String, Action)]) -> Result<Vec<Result<()>>> {
-        let mut results = Vec::with_capacity(batch.len());
-        for part in batch.chunks(BATCH) {
-            let acks = part.iter().all(|(_, action)| matches!(action, Action::Remove));
-            results.extend(if acks { self.ack(part).await? } else { self.act(part).await? });
+    async fn settle(&self, batch: &[Step]) -> Result<Vec<Result<()>>> {
+        let (mut near, mut moves) = (Vec::with_capacity(batch.len()), Vec::new());
+        for step in batch {
+            match self.distant(step) {
+                Some((token, letter, target)) => moves.push(self.move_distant(token, letter, target)),
+                None => near.push(step),
+            }
         }
-        Ok(results)
+        let mut settled = Vec::with_capacity(near.len());
+        for part in near.chunks(BATCH) {
+            settled.extend(self.settle_together(part).await?);
+        }
+        let (mut settled, mut moved) = (settled.into_iter(), join_all(moves).await.into_iter());
+        let result = |step| if self.distant(step).is_some() { moved.next() } else { settled.next() };
+        Ok(batch.iter().map_while(result).collect())
+    }
+
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized | ErrorKind::Disconnected)
+            && error.is_transient()
     }
 
     async fn wait(&self) {
-        let arrival = async {
-            let last = self.queue.group("wait", &self.waiting).await?.last_delivered_id;
-            let mut read = cmd("XREAD");
-            read.arg("COUNT").arg(1).arg("BLOCK").arg(LONGEST_BLOCK);
-            read.arg("STREAMS").arg(self.queue.stream()).arg(last);
-            self.waiting.run::<()>(&read).await.map_err(|error| self.queue.error("wait", error))
-        };
         // Until this connection works again, the engine polls.
-        if arrival.await.is_err() {
+        if self.arrival().await.is_err() {
             pending().await
         }
     }
 
     async fn close(&self) -> Result<()> {
-        self.waiting.close();
+        self.waiting.connection.close();
         self.queue.connection.close();
         Ok(())
     }

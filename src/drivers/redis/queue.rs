@@ -1,190 +1,223 @@
+//! A queue as one group sees it: creates, joins, counts, browses and deletes it.
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use redis::streams::{StreamInfoGroup, StreamInfoGroupsReply};
-use redis::{Cmd, FromRedisValue, RedisError, cmd};
-use uuid::Uuid;
+use redis::{Cmd, FromRedisValue, cmd};
 
-use super::connection::{Connection, classify};
+use super::connection::Connection;
+use super::errors::{Reply, is_denial};
+use super::keys::{DEFAULT_GROUP, Stream};
+use super::message::{self, Entry};
+use super::{LOG, scripts};
 use crate::broker::QueueStats;
-use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{dead_letter_queue, missing};
+use crate::queue::missing;
+use crate::source::Body;
 
-/// The consumer group of all consumers of a queue.
-pub(super) const GROUP: &str = "windlass";
+/// The number of entries that one script counts or browses, and the limit for the pages of one count.
+const PAGE: usize = 100;
+const MAX_PAGES: usize = 1_000;
 
-const PUBLISH_ONCE: &str = include_str!("publish_once.lua");
-const PUBLISH_AFTER: &str = concat!(include_str!("queue.lua"), include_str!("publish_after.lua"));
-const SWEEP: &str = concat!(include_str!("queue.lua"), include_str!("sweep.lua"));
-const COUNT_DUE: &str =
-    concat!(include_str!("queue.lua"), "return redis.call('ZCOUNT', delayed, '-inf', now)");
+/// The access rules without which the only group of an own queue can still receive and ack.
+const DISPENSABLE: [&str; 8] =
+    ["+del", "+get", "+xclaim", "+xgroup|create", "+xread", "+xtrim", "+zadd", "+zrem"];
 
-/// An entry of a stream: its id, and the names and values of its fields.
-pub(super) type Entry = (String, Vec<(Vec<u8>, Bytes)>);
-
-/// A queue and its keys.
+#[derive(Clone)]
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
     pub(super) name: String,
-    /// The stream, the delayed messages, the stream of the dead-letter queue, and a key that exists for 1 s after each
-    /// search for expired leases. They have the same hash tag, because a script can use only one slot of a cluster.
-    keys: [String; 4],
+    pub(super) stream: Stream,
+    pub(super) group: String,
+    pub(super) body: Body,
+    pub(super) lease: Duration,
+    /// The key to which the scripts move dead letters.
+    pub(super) dead_letters: String,
 }
 
 impl Queue {
-    pub(super) fn new(connection: Arc<Connection>, name: &str) -> Self {
-        let tagged = |name: &str| match name.strip_suffix(".dlq") {
-            Some(origin) => format!("{{{origin}}}.dlq"),
-            None => format!("{{{name}}}"),
-        };
-        let (own, dead_letters) = (tagged(name), tagged(&dead_letter_queue(name)));
-        let stream = if own == dead_letters { own.clone() } else { name.to_owned() };
-        let keys = [stream, format!("{own}.delayed"), dead_letters, format!("{own}.expiring")];
-        Self { connection, name: name.to_owned(), keys }
-    }
-
-    pub(super) fn stream(&self) -> &str {
-        &self.keys[0]
-    }
-
-    /// Returns the command that runs a script with all keys. Its first argument is the consumer group.
+    /// Returns the command that runs a script, with the keys and the arguments of `queue.lua`.
     pub(super) fn script(&self, script: &str) -> Cmd {
+        let Self { stream, group, .. } = self;
+        let keys = [
+            stream.retries(group),
+            stream.delayed(),
+            stream.delayed_for(group),
+            stream.delayed_for(DEFAULT_GROUP),
+            stream.expiring(group),
+            self.dead_letters.clone(),
+            stream.dead_letters(DEFAULT_GROUP),
+        ];
+        let mut command = self.short_script(script, &keys);
+        command.arg(milliseconds(self.lease)).arg(self.body == Body::Standard);
+        command
+    }
+
+    /// Returns the command that runs a script, with the keys and the argument of `stream.lua`, and further keys.
+    pub(super) fn short_script(&self, script: &str, keys: &[String]) -> Cmd {
         let mut command = cmd("EVAL");
-        command.arg(script).arg(self.keys.len()).arg(&self.keys).arg(GROUP);
+        command.arg(script).arg(2 + keys.len()).arg(&self.stream.key).arg(self.stream.trim()).arg(keys);
+        command.arg(&self.group);
         command
     }
 
     pub(super) async fn run<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
-        self.connection.run(command).await.map_err(|error| self.error(operation, error))
+        self.connection.run(operation, &self.stream.key, command).await.map_err(|error| self.explain(error))
     }
 
-    pub(super) fn error(&self, operation: &'static str, error: RedisError) -> Error {
-        match classify(operation, error) {
-            error if error.kind() == ErrorKind::NotFound => missing(operation, &self.name),
-            // The connection has worked before, so even a refused login may work again.
-            error => error.with_context("queue", &self.name).with_transient(true),
-        }
-    }
-
-    /// Publishes a message. Does not create the queue.
-    pub(super) async fn publish(&self, message: &Message, delay: Duration) -> Result<()> {
-        let properties = json::write(message)?;
-        let mut fields = vec![&b"id"[..], message.id().as_bytes(), b"body", message.body()];
-        if let Some(properties) = &properties {
-            fields.extend([b"properties", properties.as_bytes()]);
-        }
-        let mut add = if !delay.is_zero() {
-            let mut add = self.script(PUBLISH_AFTER);
-            add.arg(Uuid::new_v4().to_string()).arg(milliseconds(delay));
-            add
-        } else if self.connection.repeats() {
-            let mut add = cmd("EVAL");
-            let result = format!("{}.{}", self.keys[1], Uuid::new_v4());
-            add.arg(PUBLISH_ONCE).arg(2).arg(self.stream()).arg(result);
-            add
-        } else {
-            let mut add = cmd("XADD");
-            add.arg(self.stream()).arg("NOMKSTREAM").arg("*");
-            add
+    /// Adds the queue to an error.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        let Stream { key, prefix, .. } = &self.stream;
+        let error = match error.kind() {
+            ErrorKind::NotFound if Reply::of(&error).is_some() => {
+                return missing(error.operation(), &self.name);
+            }
+            _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
+            _ => error,
         };
-        let _permit = self.connection.permit().await.map_err(|error| self.error("publish", error))?;
-        match self.connection.run::<Option<String>>(add.arg(fields)).await {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) => Err(Error::new(ErrorKind::Unroutable, "publish")),
-            Err(error) => {
-                let is_answered = error.code().is_some();
-                let error = self.error("publish", error);
-                Err(match error.kind() {
-                    // The command was sent.
-                    ErrorKind::Disconnected | ErrorKind::Timeout if !is_answered => {
-                        Error::new(ErrorKind::Unconfirmed, "publish").with_source(error)
-                    }
-                    _ => error,
-                })
+        // A login, a permission or a key can be repaired. Opening does not wait for that, and the engine holds the
+        // message of a forbidden settlement.
+        let may_pass = match error.kind() {
+            ErrorKind::Refused => !matches!(error.operation(), "open" | "settle" | "dead-letter"),
+            kind => kind == ErrorKind::Unauthorized,
+        };
+        let is_transient = may_pass || error.is_transient();
+        error.with_transient(is_transient).with_context("queue", &self.name)
+    }
+
+    pub(super) async fn groups(&self, operation: &'static str) -> Result<Vec<StreamInfoGroup>> {
+        let reply: StreamInfoGroupsReply =
+            self.run(operation, cmd("XINFO").arg("GROUPS").arg(&self.stream.key)).await?;
+        Ok(reply.groups)
+    }
+
+    /// Creates the queue and its dead-letter queue if they are missing.
+    pub(super) async fn create(&self) -> Result<()> {
+        let create = self.short_script(&scripts::CREATE, std::slice::from_ref(&self.dead_letters));
+        if self.run("create queue", &create).await? {
+            self.warn_of_growth();
+        }
+        Ok(())
+    }
+
+    fn warn_of_growth(&self) {
+        tracing::warn!(
+            target: LOG, queue = self.name, key = self.stream.trim(),
+            "another program has created this stream, so acked entries stay; trim it there, or set this key to `yes`"
+        );
+    }
+
+    /// Returns an error that names the access rules that a consumer lacks, or logs them if it can work without.
+    pub(super) async fn check_permissions(&self) -> Result<()> {
+        let failed: Vec<(String, String)> = self.run("open", &self.script(&scripts::PROBE)).await?;
+        let denied = failed.iter().filter(|(_, reply)| Reply::new(reply).is_denial());
+        let rules: Vec<_> = denied.map(|(rule, _)| rule.as_str()).collect();
+        if rules.is_empty() {
+            return Ok(());
+        }
+        let text = format!("the user lacks permissions; add `{}` to its access rules", rules.join(" "));
+        match self.run::<(bool, bool)>("open", &self.short_script(&scripts::OWNER, &[])).await {
+            Ok((false, _)) if rules == ["+xtrim"] => Ok(()),
+            Ok((_, true)) if rules.iter().all(|rule| DISPENSABLE.contains(rule)) => {
+                tracing::warn!(target: LOG, queue = self.name, "retries, leases or a second group can fail: {text}");
+                Ok(())
+            }
+            Err(error) if !is_denial(&error) => Err(error),
+            _ => {
+                Err(self
+                    .explain(Error::new(ErrorKind::Refused, "open").with_message(text).with_transient(false)))
             }
         }
     }
 
-    /// Creates the stream and its group if they are missing.
-    pub(super) async fn create(&self) -> Result<()> {
-        let mut create = cmd("XGROUP");
-        create.arg("CREATE").arg(self.stream()).arg(GROUP).arg(0).arg("MKSTREAM");
-        match self.connection.run(&create).await {
-            Err(error) if error.code() == Some("BUSYGROUP") => Ok(()),
-            created => created.map_err(|error| self.error("create queue", error)),
+    /// Returns an error unless the user can add entries to this queue.
+    pub(super) async fn check_writable(&self) -> Result<()> {
+        self.groups("open").await?;
+        // No entry can have this id, so the command fails after the check of the permission.
+        match self.run::<()>("open", cmd("XADD").arg(&self.stream.key).arg(&["0-0", "", ""])).await {
+            Err(error) if is_denial(&error) || Reply::of(&error).is_none() => Err(error),
+            _ => Ok(()),
         }
+    }
+
+    /// Creates the group if it is missing. Returns true if it is the only group of an own queue.
+    pub(super) async fn join(
+        &self,
+        operation: &'static str,
+        was_exclusive: bool,
+        with_dead_letters: bool,
+    ) -> Result<bool> {
+        let mut join = self.script(&scripts::JOIN);
+        let (is_exclusive, is_foreign, is_held_back, lacks_dead_letters): (bool, bool, bool, bool) =
+            self.run(operation, join.arg(was_exclusive).arg(with_dead_letters)).await?;
+        if is_foreign {
+            self.warn_of_growth();
+        }
+        if is_held_back && operation == "open" {
+            tracing::warn!(
+                target: LOG, queue = self.name,
+                "entries stay until the group `windlass` has read them; if it is unused, remove it with `XGROUP DESTROY`"
+            );
+        }
+        if lacks_dead_letters && operation == "open" {
+            tracing::warn!(target: LOG, queue = self.name, "the dead-letter queue is missing; create it with `create_queue`");
+        }
+        Ok(is_exclusive)
     }
 
     pub(super) async fn delete(&self) -> Result<()> {
-        let [stream, delayed, _, expiring] = &self.keys;
-        self.run("delete queue", cmd("UNLINK").arg(&[stream, delayed, expiring])).await
-    }
-
-    /// Moves messages back to the queue when their delay or their lease is over.
-    pub(super) async fn sweep(&self, operation: &'static str, lease: Duration) -> Result<()> {
-        self.run(operation, self.script(SWEEP).arg(milliseconds(lease))).await
+        let groups = match self.groups("delete queue").await {
+            Err(error) if error.kind() == ErrorKind::NotFound || is_denial(&error) => Vec::new(),
+            groups => groups?,
+        };
+        let (stream, mut unlink) = (&self.stream, cmd("UNLINK"));
+        unlink.arg(&stream.key).arg(stream.trim()).arg(stream.delayed());
+        for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
+            unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));
+        }
+        self.run("delete queue", &unlink).await
     }
 
     pub(super) async fn stats(&self) -> Result<QueueStats> {
-        let in_flight = self.group("stats", &self.connection).await?.pending as u64;
-        let entries: u64 = self.run("stats", cmd("XLEN").arg(self.stream())).await?;
-        // Without a consumer, nothing moves them back to the queue.
-        let due: u64 = self.run("stats", &self.script(COUNT_DUE)).await?;
-        let delayed: u64 = self.run("stats", cmd("ZCARD").arg(&self.keys[1])).await?;
-        Ok(QueueStats {
-            ready: entries.saturating_sub(in_flight) + due,
-            delayed: Some(delayed.saturating_sub(due)),
-            in_flight: Some(in_flight),
-        })
+        let (mut ready, delayed, in_flight, last, lag): (u64, u64, u64, Option<String>, Option<u64>) =
+            self.run("stats", &self.script(&scripts::STATS)).await?;
+        if let Some(last) = last {
+            ready += self.count_after(last, lag).await?;
+        }
+        Ok(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) })
     }
 
-    /// Returns the state of the consumer group. The entries after `last_delivered_id` are ready.
-    pub(super) async fn group(
-        &self,
-        operation: &'static str,
-        connection: &Connection,
-    ) -> Result<StreamInfoGroup> {
-        let groups = connection.run(cmd("XINFO").arg("GROUPS").arg(self.stream())).await;
-        let groups: StreamInfoGroupsReply = groups.map_err(|error| self.error(operation, error))?;
-        groups
-            .groups
-            .into_iter()
-            .find(|group| group.name == GROUP)
-            .ok_or_else(|| missing(operation, &self.name))
+    /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
+    async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<u64> {
+        let mut total = 0;
+        for _ in 0..MAX_PAGES {
+            let mut count = cmd("EVAL");
+            count.arg(&*scripts::COUNT).arg(1).arg(&self.stream.key).arg(&last).arg(PAGE);
+            let (found, end): (usize, String) = self.run("stats", &count).await?;
+            (total, last) = (total + found as u64, end);
+            match estimate {
+                _ if found < PAGE => break,
+                Some(estimate) => return Ok(estimate.max(total)),
+                None => {}
+            }
+        }
+        Ok(total)
     }
 
     pub(super) async fn browse(&self, limit: usize) -> Result<Vec<Message>> {
-        let last = self.group("browse", &self.connection).await?.last_delivered_id;
-        let mut range = cmd("XRANGE");
-        range.arg(self.stream()).arg(format!("({last}")).arg("+");
-        range.arg("COUNT").arg(limit.min(u32::MAX as usize));
-        let entries: Vec<Entry> = self.run("browse", &range).await?;
-        Ok(entries.into_iter().map(|entry| self.message(entry).0).collect())
-    }
-
-    /// Returns the message of an entry, and the id of the entry.
-    pub(super) fn message(&self, (entry, fields): Entry) -> (Message, String) {
-        let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
-        let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse().ok();
-        let (mut id, mut body, mut properties) = (None, Bytes::new(), None);
-        let (mut attempt, mut unsettled) = (None, None);
-        for (name, value) in fields {
-            match &name[..] {
-                b"id" => id = Some(text(&value)),
-                b"body" => body = value,
-                b"properties" => properties = Some(text(&value)),
-                b"attempt" => attempt = number(&value),
-                b"unsettled" => unsettled = number(&value),
-                _ => {}
-            }
+        let (last, last_retry, returning): (String, String, Vec<Entry>) =
+            self.run("browse", self.script(&scripts::BROWSE).arg(limit.min(10 * PAGE))).await?;
+        let mut entries: Vec<Entry> = Vec::new();
+        for (key, last) in [(self.stream.key.clone(), last), (self.stream.retries(&self.group), last_retry)] {
+            let (mut range, count) =
+                (cmd("XRANGE"), limit.saturating_sub(entries.len()).min(u32::MAX as usize));
+            range.arg(key).arg(format!("({last}")).arg("+").arg("COUNT").arg(count);
+            entries.extend(self.run::<Vec<Entry>>("browse", &range).await?);
         }
-        let message = Message::identified(id.unwrap_or_else(|| entry.clone()), body)
-            .with_attempt(attempt.unwrap_or(1))
-            .with_unsettled_deliveries(unsettled.unwrap_or(0));
-        (json::received(message, properties.as_deref(), &self.name), entry)
+        let entries = entries.into_iter().chain(returning).take(limit);
+        Ok(entries.map(|(id, fields)| message::read(&id, fields, &self.body, &self.name)).collect())
     }
 }
 

@@ -1,6 +1,6 @@
 -- Publishes a message, whose fields are in `ARGV`. Returns its entry, or nil if the queue does not exist.
 --
--- The client of a cluster may repeat a call for 5 s after a lost connection. So `KEYS[2]` keeps the result for 10 s.
+-- In a cluster, the call is repeated for 5 s after a lost connection. So `KEYS[2]` keeps the result for 10 s.
 local entry = redis.call('GET', KEYS[2])
 if not entry then
   entry = redis.call('XADD', KEYS[1], 'NOMKSTREAM', '*', unpack(ARGV))

@@ -1,0 +1,250 @@
+//! The methods of a broker on Redis.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, ready};
+use redis::{InfoDict, cmd};
+
+use super::LOG;
+use super::connection::{Connection, address};
+use super::driver::RedisDriver;
+use super::errors::{is_denial, optional};
+use super::keys::{DEFAULT_GROUP, Stream, dead_letters_of};
+use super::message::GROUP_HEADER;
+use super::options::{Options, SENTINEL_FORM};
+use super::publisher::Publisher;
+use super::queue::Queue;
+use super::servers::{Servers, greeting};
+use crate::broker::{Backend, Broker, QueueStats};
+use crate::clock::SystemClock;
+use crate::drivers::common::url::invalid;
+use crate::engine::Engine;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Message};
+use crate::source::{Body, MessageSource, SourceOptions};
+
+pub(super) async fn connect(options: Options) -> Result<Broker> {
+    let servers = Servers::new(options);
+    let connection = Connection::new(&servers, "publish");
+    let in_cluster = servers.dialer.start(|| inspect(&servers, &connection)).await?;
+    let publisher = Publisher::new(servers.options.endpoint.publish_timeout, in_cluster);
+    Ok(Broker::new(RedisBackend { servers, connection, publisher, in_cluster }))
+}
+
+/// Connects, and finds out what the server reveals. Returns true for a cluster.
+async fn inspect(servers: &Servers, connection: &Connection) -> Result<bool> {
+    let link = connection.first.get().await?;
+    let session = &link.session;
+    let info = optional(session.ask::<InfoDict>(&cmd("INFO")).await);
+    let info = info.inspect_err(|error| link.watch.lose(error.clone()))?;
+    let setting = |name: &str| info.as_ref().and_then(|info| info.get::<String>(name));
+    let mode = match setting("redis_mode") {
+        _ if setting("cluster_enabled").as_deref() == Some("1") => "cluster".into(),
+        Some(mode) => mode,
+        None => greeting(session, "mode").await?.unwrap_or_default(),
+    };
+    if mode == "sentinel" {
+        return Err(invalid(format!("the server is a Sentinel; {SENTINEL_FORM}")));
+    }
+    if mode == "cluster" {
+        let nodes: String = optional(session.ask(cmd("CLUSTER").arg("NODES")).await)?.unwrap_or_default();
+        // A line starts with an id and an address, such as `10.0.0.1:6379@16379`.
+        let hosts = nodes.lines().filter_map(|line| address(line.split([' ', '@']).nth(1)?, &session.host));
+        hosts.for_each(|host| servers.add(host));
+    }
+    info.iter().for_each(warn_of_risks);
+    Ok(mode == "cluster")
+}
+
+fn warn_of_risks(info: &InfoDict) {
+    let setting = |name| info.get::<String>(name).unwrap_or_default();
+    if setting("aof_enabled") == "0" {
+        tracing::warn!(target: LOG, "Redis can lose messages when it restarts; set `appendonly yes`");
+    }
+    if setting("maxmemory_policy").starts_with("allkeys") {
+        tracing::warn!(target: LOG, "Redis may delete queues to free memory; set `maxmemory-policy noeviction`");
+    }
+    let version = setting("redis_version");
+    if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
+        tracing::warn!(target: LOG, version, "this server lacks commands for streams; use Redis 6.2 or later");
+    }
+}
+
+struct RedisBackend {
+    servers: Arc<Servers>,
+    connection: Arc<Connection>,
+    publisher: Publisher,
+    in_cluster: bool,
+}
+
+impl RedisBackend {
+    fn queue(&self, name: &str, stream: Stream, options: &SourceOptions) -> Result<Queue> {
+        let group = group(options)?;
+        Ok(Queue {
+            connection: Arc::clone(&self.connection),
+            name: name.to_owned(),
+            dead_letters: stream.dead_letters(group),
+            stream,
+            group: group.to_owned(),
+            body: options.body.clone(),
+            lease: self.servers.options.lease,
+        })
+    }
+
+    /// Returns a queue at the place where windlass creates it.
+    fn own(&self, name: &str) -> Result<Queue> {
+        self.queue(name, Stream::of(name, self.in_cluster), &SourceOptions::default())
+    }
+
+    /// Returns a queue. If another program has created `orders.dlq`, its key has no braces.
+    async fn find(&self, name: &str, options: &SourceOptions) -> Result<Queue> {
+        let own = Stream::of(name, self.in_cluster);
+        let is_plain = own.key != name && !self.sees(&own.key).await? && self.sees(name).await?;
+        self.queue(name, if is_plain { Stream::at(name, self.in_cluster) } else { own }, options)
+    }
+
+    /// Sends to the queue that [`find`](Self::find) would return, and searches only if the usual key is missing.
+    async fn send_to<F: Future<Output = Result<()>>>(
+        &self,
+        name: &str,
+        options: &SourceOptions,
+        send: impl Fn(Queue) -> F,
+    ) -> Result<()> {
+        let own = Stream::of(name, self.in_cluster);
+        let has_braces = own.key != name;
+        let sent = send(self.queue(name, own, options)?).await;
+        let is_missing = |error: &Error| error.kind() == ErrorKind::Unroutable || is_denial(error);
+        if has_braces && sent.as_ref().is_err_and(is_missing) {
+            return send(self.find(name, options).await?).await;
+        }
+        sent
+    }
+
+    /// Returns true if a key exists, and the user may know that.
+    async fn sees(&self, key: &str) -> Result<bool> {
+        match Box::pin(self.connection.run("find queue", key, cmd("EXISTS").arg(key))).await {
+            Err(error) if is_denial(&error) => Ok(false),
+            exists => exists,
+        }
+    }
+}
+
+/// Returns the group of the options, or an error for an option of another broker.
+fn group(options: &SourceOptions) -> Result<&str> {
+    let body = if options.body == Body::Sns { Body::Standard } else { options.body.clone() };
+    options.refuse_beyond(&options.clone().with_native_dead_letters(false).with_body(body))?;
+    Ok(options.group.as_deref().unwrap_or(DEFAULT_GROUP))
+}
+
+impl Backend for RedisBackend {
+    fn system(&self) -> &'static str {
+        "redis"
+    }
+
+    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    }
+
+    fn source_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            // Large messages of publishers must not delay the consumer.
+            let connection = Connection::new(&self.servers, "consume");
+            let queue = Queue { connection: Arc::clone(&connection), ..self.find(queue, options).await? };
+            let chosen = match &options.dead_letter_queue {
+                Some(name) => Some(Queue { connection, ..self.find(name, options).await? }),
+                None => None,
+            };
+            let waiting = Connection::new(&self.servers, "wait");
+            let driver = RedisDriver::open(queue, chosen, waiting, self.in_cluster).await?;
+            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
+        })
+    }
+
+    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        self.publish_after(queue, message, Duration::ZERO)
+    }
+
+    fn publish_after<'a>(
+        &'a self,
+        queue: &'a str,
+        message: Message,
+        delay: Duration,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let message = &message;
+            let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
+            self.send_to(queue, &SourceOptions::default(), send).await
+        })
+    }
+
+    fn republish<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (mut options, mut headers) = (options.clone(), message.headers().clone());
+            // A dead letter returns to the group that has failed.
+            if options.dead_letters_of(queue) != queue
+                && let Some(HeaderValue::Text(group)) = headers.remove(GROUP_HEADER)
+            {
+                options.group = Some(group);
+            }
+            let message = &message.with_headers(headers);
+            let send = |queue| async move { self.publisher.republish(&queue, message).await };
+            self.send_to(queue, &options, send).await
+        })
+    }
+
+    fn dead_letter_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<String>> {
+        let default = group(options).map(|group| dead_letters_of(queue, group));
+        Box::pin(ready(default.map(|default| options.dead_letter_queue.clone().unwrap_or(default))))
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.own(queue)?.create().await })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.own(queue)?.delete().await })
+    }
+
+    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { self.stats_with(queue, &SourceOptions::default()).await })
+    }
+
+    fn stats_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { self.find(queue, options).await?.stats().await })
+    }
+
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+    }
+
+    fn browse_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move { self.find(queue, options).await?.browse(limit).await })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.connection.close() })
+    }
+}

@@ -1,0 +1,77 @@
+//! Names the keys of a queue. They have the same hash tag, because a script can use only one slot of a cluster.
+
+use crate::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
+
+/// The consumer group that `create_queue` creates.
+pub(super) const DEFAULT_GROUP: &str = "windlass";
+
+/// The stream of a queue.
+#[derive(Clone)]
+pub(super) struct Stream {
+    pub(super) key: String,
+    /// The start of all other keys of the queue.
+    pub(super) prefix: String,
+    /// True for a dead-letter queue that is stored beside its queue.
+    is_derived: bool,
+}
+
+impl Stream {
+    pub(super) fn of(queue: &str, in_cluster: bool) -> Self {
+        let Some(origin) = origin(queue) else { return Self::at(queue, in_cluster) };
+        let key = Self::at(origin, in_cluster).prefix + &queue[origin.len()..];
+        Self { prefix: key.clone(), key, is_derived: true }
+    }
+
+    /// Returns the stream with exactly this key.
+    pub(super) fn at(key: &str, in_cluster: bool) -> Self {
+        let has_tag = || key.split_once('{').is_some_and(|(_, rest)| rest.find('}') > Some(0));
+        let prefix = if in_cluster && has_tag() { key.to_owned() } else { format!("{{{key}}}") };
+        Self { key: key.to_owned(), prefix, is_derived: false }
+    }
+
+    /// Returns the key that says if windlass deletes acked entries.
+    pub(super) fn trim(&self) -> String {
+        format!("{}.trim", self.prefix)
+    }
+
+    /// Returns the sorted set with the delayed messages for all groups.
+    pub(super) fn delayed(&self) -> String {
+        format!("{}.delayed", self.prefix)
+    }
+
+    /// Returns the sorted set with the delayed retries of a group.
+    pub(super) fn delayed_for(&self, group: &str) -> String {
+        format!("{}.delayed@{group}", self.prefix)
+    }
+
+    /// Returns the stream with the messages that only this group receives again.
+    pub(super) fn retries(&self, group: &str) -> String {
+        format!("{}.retries@{group}", self.prefix)
+    }
+
+    /// Returns the key that exists for 1 s after each search for expired leases.
+    pub(super) fn expiring(&self, group: &str) -> String {
+        for_group(format!("{}.expiring", self.prefix), group)
+    }
+
+    pub(super) fn dead_letters(&self, group: &str) -> String {
+        match self.is_derived || is_dead_letter_queue(&self.key) {
+            true => self.key.clone(),
+            false => for_group(dead_letter_queue(&self.prefix), group),
+        }
+    }
+}
+
+/// Returns the default name of a group's dead-letter queue. For a dead-letter queue, this is the same name.
+pub(super) fn dead_letters_of(queue: &str, group: &str) -> String {
+    if origin(queue).is_some() { queue.to_owned() } else { for_group(dead_letter_queue(queue), group) }
+}
+
+fn for_group(name: String, group: &str) -> String {
+    if group == DEFAULT_GROUP { name } else { format!("{name}@{group}") }
+}
+
+/// Returns `orders` for `orders.dlq` and for `orders.dlq@billing`.
+fn origin(queue: &str) -> Option<&str> {
+    queue.match_indices('@').find_map(|(at, _)| origin_of(&queue[..at])).or_else(|| origin_of(queue))
+}

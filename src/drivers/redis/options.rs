@@ -1,0 +1,149 @@
+//! Reads the URL of Redis, with the parameters of other clients.
+
+use std::mem::take;
+use std::time::Duration;
+
+use super::LOG;
+use crate::clock::LONGEST_WAIT;
+use crate::connection::{Credentials, Tls, Verify};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::tls::Trust;
+use crate::drivers::common::url::{Address, Host, Url, invalid, wrong_value};
+use crate::error::Result;
+
+pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
+const FORM: &str = "write `redis://[user:password@]host[:port][/database]`";
+pub(super) const SENTINEL_FORM: &str =
+    "write `redis+sentinel://[user:password@]host[:port],…/service[/database]`";
+
+/// Parameters that only tune other clients.
+const IGNORED: &str = "client_name clientName conn_max_idle_time conn_max_lifetime decode_responses dial_timeout \
+                       encoding family health_check_interval max_connections max_idle_conns max_retries \
+                       min_idle_conns pool_size pool_timeout protocol read_timeout retry_on_timeout \
+                       socket_connect_timeout socket_keepalive socket_timeout timeout write_timeout";
+
+/// The checked settings of a broker.
+pub(super) struct Options {
+    pub(super) endpoint: Endpoint,
+    pub(super) trust: Trust,
+    /// The servers, or the Sentinels. A name that starts with a slash is a Unix socket.
+    pub(super) hosts: Vec<Address>,
+    pub(super) sentinel: Option<Sentinel>,
+    pub(super) database: u32,
+    pub(super) lease: Duration,
+}
+
+pub(super) struct Sentinel {
+    /// The name under which the Sentinels know the primary.
+    pub(super) service: String,
+    /// The login of the Sentinels. Has no password unless it differs from that of the servers.
+    pub(super) login: Credentials,
+}
+
+impl Options {
+    pub(super) fn new(mut endpoint: Endpoint, trust: Trust) -> Result<Self> {
+        let lease = endpoint.lease.unwrap_or(DEFAULT_LEASE).min(LONGEST_WAIT);
+        if lease < Duration::from_secs(1) {
+            return Err(invalid(format!("the lease is {lease:?}; use at least 1 s")));
+        }
+        take_tls(&mut endpoint)?;
+        let url = &mut endpoint.url;
+        let sentinel = match url.scheme.as_str() {
+            "redis" | "rediss" | "valkey" | "valkeys" => None,
+            "redis+sentinel" | "rediss+sentinel" => Some(take_sentinel(url)?),
+            "unix" | "redis+unix" | "valkey+unix" => {
+                url.hosts = vec![Host { name: format!("/{}", take(&mut url.path)), port: None }];
+                None
+            }
+            _ => return Err(invalid(format!("the scheme is unknown; {FORM}"))),
+        };
+        let port = if sentinel.is_some() { 26379 } else { 6379 };
+        let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(port)).collect();
+        if hosts.is_empty() {
+            return Err(invalid(format!("there is no host; {FORM}")));
+        }
+        if endpoint.tls.is_some() && hosts.iter().any(|host| host.name.starts_with('/')) {
+            return Err(invalid("a Unix socket cannot be encrypted; remove the settings for TLS"));
+        }
+        let database = take_database(url)?;
+        take_rest(url);
+        Ok(Self { endpoint, trust, hosts, sentinel, database, lease })
+    }
+}
+
+fn take_tls(endpoint: &mut Endpoint) -> Result<()> {
+    let url = &mut endpoint.url;
+    let mut tls = Tls {
+        ca_file: url.take("ssl_ca_certs").map(Into::into),
+        certificate_file: url.take("ssl_certfile").map(Into::into),
+        key_file: url.take("ssl_keyfile").map(Into::into),
+        ..Tls::default()
+    };
+    let checks =
+        url.take("ssl_cert_reqs").map(|value| match value.to_lowercase().trim_start_matches("cert_") {
+            "none" => Ok(false),
+            "optional" | "required" => Ok(true),
+            _ => Err(wrong_value("ssl_cert_reqs", "`required`, `optional` or `none`")),
+        });
+    let checks = checks.transpose()?;
+    let is_wanted = take_flag(url, "ssl")? == Some(true)
+        || matches!(url.scheme.as_str(), "rediss" | "valkeys" | "rediss+sentinel")
+        || checks == Some(true)
+        || tls != Tls::default();
+    let has_ca = tls.ca_file.is_some() || endpoint.tls.as_ref().is_some_and(|tls| tls.ca_file.is_some());
+    if take_flag(url, "ssl_check_hostname")? == Some(false) && has_ca {
+        tls.verify = Some(Verify::Ca);
+    }
+    let is_insecure = url.fragment.as_deref() == Some("insecure");
+    if take_flag(url, "skip_verify")? == Some(true) || checks == Some(false) || is_insecure {
+        tls.verify = Some(Verify::None);
+    }
+    if is_wanted || endpoint.tls.is_some() {
+        endpoint.encrypt(tls);
+    }
+    Ok(())
+}
+
+fn take_flag(url: &mut Url, name: &str) -> Result<Option<bool>> {
+    let read = |value: String| match value.to_lowercase().as_str() {
+        "true" | "yes" | "1" => Ok(true),
+        "false" | "no" | "0" => Ok(false),
+        _ => Err(wrong_value(name, "`true` or `false`")),
+    };
+    url.take(name).map(read).transpose()
+}
+
+/// Leaves only the database in the path.
+fn take_sentinel(url: &mut Url) -> Result<Sentinel> {
+    let path = take(&mut url.path);
+    let (service, database) = path.split_once('/').unwrap_or((&path, ""));
+    if service.is_empty() {
+        return Err(invalid(format!("the name of the service is missing; {SENTINEL_FORM}")));
+    }
+    url.path = database.into();
+    let login = Credentials { user: url.take("sentinel_username"), password: url.take("sentinel_password") };
+    Ok(Sentinel { service: service.into(), login })
+}
+
+fn take_database(url: &mut Url) -> Result<u32> {
+    let parameter = url.take_as("db", "a number")?.or(url.take_as("database", "a number")?);
+    match url.path.trim_matches('/') {
+        "" => Ok(parameter.unwrap_or(0)),
+        path => path.parse().map_err(|_| invalid(format!("the database is not a number; {FORM}"))),
+    }
+}
+
+/// Takes a login from the parameters, and logs a warning if an unknown one is left.
+fn take_rest(url: &mut Url) {
+    let pass = url.take("pass");
+    let has_pass = pass.is_some();
+    url.user = url.user.take().or(url.take("username")).or(url.take("user"));
+    url.password = url.password.take().or(url.take("password")).or(pass);
+    url.parameters.retain(|(name, _)| !IGNORED.split(' ').any(|ignored| ignored == name));
+    if let Err(error) = url.refuse_unknown("windlass::redis").map_err(|error| url.clarity.conceal(error)) {
+        // After a plain `&`, the rest of a password looks like a parameter.
+        let reason = error.message().filter(|_| !has_pass);
+        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter of the URL");
+    }
+}

@@ -1,0 +1,32 @@
+//! Joins the Lua scripts from their parts.
+
+use std::sync::LazyLock;
+
+macro_rules! scripts {
+    ($($name:ident = $($part:literal)+;)+) => {
+        $(pub(super) static $name: LazyLock<String> =
+            LazyLock::new(|| shorten(concat!($(include_str!(concat!("scripts/", $part, ".lua"))),+)));)+
+    };
+}
+
+scripts! {
+    ACK = "stream" "ack";
+    BROWSE = "stream" "now" "queue" "browse";
+    COUNT = "count";
+    CREATE = "stream" "create";
+    FETCH = "stream" "now" "queue" "sweep" "fetch";
+    JOIN = "stream" "queue" "join";
+    OWNER = "stream" "owner";
+    PROBE = "probe";
+    PUBLISH_AFTER = "now" "publish_after";
+    PUBLISH_ONCE = "publish_once";
+    REPUBLISH = "stream" "queue" "republish";
+    SETTLE = "stream" "now" "queue" "settle";
+    STATS = "stream" "now" "queue" "stats";
+}
+
+/// Removes comments and indentation, because each call sends the text, and the server hashes it.
+fn shorten(script: &str) -> String {
+    let lines = script.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("--"));
+    lines.collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,29 @@
+-- Creates the group on an existing stream. `ARGV[4]` is 1 if the stream was exclusive before it was lost. `ARGV[5]` is
+-- 1 if the dead-letter queue may be created.
+--
+-- Returns `is_exclusive`, and the reasons for a warning: the stream turns out to be another program's, an unused default
+-- group prevents trimming, and the dead-letter queue is missing.
+if not exists(stream) then return NO_STREAM end
+local was_known = trim
+if not groups[group] then
+  allow_writes()
+  if not trim and not next(groups) and ARGV[4] == '1' then
+    redis.call('SET', trim_key, 'yes')
+  elseif not trim then
+    record_owner()
+  end
+  redis.call('XGROUP', 'CREATE', stream, group, 0)
+  survey()
+elseif not trim and not is_exclusive then
+  allow_writes()
+  record_owner()
+end
+
+-- Without `trim`, `create_queue` has created the dead-letter queue, so it was deleted on purpose.
+local is_missing = ARGV[5] == '1' and not exists(dead_letters)
+if is_missing and trim then
+  allow_writes()
+  create(dead_letters, DEFAULT_GROUP)
+end
+local default = group ~= DEFAULT_GROUP and groups[DEFAULT_GROUP] or false
+return { is_exclusive, not was_known and not is_own, is_own and default and default.consumers == 0, is_missing and not trim }

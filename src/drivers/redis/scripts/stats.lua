@@ -1,0 +1,20 @@
+-- Returns the numbers of ready, delayed and in-flight messages of the group. If the unread entries of the stream must
+-- still be counted, also returns the last delivered entry, and the server's estimate of their number.
+if not exists(stream) then return NO_STREAM end
+local state = groups[group] or { pending = 0, last = '0-0' }
+local retried = (groups_of(retries)[group] or { pending = 0 }).pending
+local ready, waiting, in_flight = redis.call('XLEN', retries) - retried, 0, state.pending + retried
+
+-- Without a consumer, nothing moves due messages to the stream.
+for _, key in ipairs({ delayed, own_delayed }) do
+  local due = redis.call('ZCOUNT', key, '-inf', now)
+  ready, waiting = ready + due, waiting + redis.call('ZCARD', key) - due
+end
+
+local length = redis.call('XLEN', stream)
+if not redis.call('XRANGE', stream, '-', state.last, 'COUNT', 1)[1] then
+  return { ready + length, waiting, in_flight, false, false }
+elseif is_exclusive and not trim then
+  return { ready + math.max(0, length - state.pending), waiting, in_flight, false, false }
+end
+return { ready, waiting, in_flight, state.last, state.lag and state.lag > 0 and state.lag < length and state.lag or false }

@@ -1,0 +1,55 @@
+-- The start of a fetch. Requeues messages whose delay or lease is over, and trims the stream.
+if not groups[group] then return NO_STREAM end
+allow_writes()
+if not trim and not is_exclusive then record_owner() end
+
+for _, key in ipairs({ delayed, own_delayed }) do
+  local due = redis.call('ZRANGEBYSCORE', key, '-inf', now, 'LIMIT', 0, 100)
+  -- Fails before the first copy if the user may not remove the original.
+  if #due > 0 then redis.call('ZREM', key, '') end
+  for _, packed in ipairs(due) do
+    local message = cmsgpack.unpack(packed)[2]
+    if not message.attempt then
+      add(stream, message)
+    elseif key == own_delayed or group == DEFAULT_GROUP then
+      requeue(message)
+    else
+      -- A retry from the time when the default group was alone.
+      redis.call('ZADD', default_delayed, now, packed)
+    end
+    redis.call('ZREM', key, packed)
+  end
+end
+
+-- Returns a text with the order of the ids. Their parts are too large for the numbers of Lua.
+local function sortable(id)
+  return (string.gsub(id, '%d+', function(part) return string.rep('0', 20 - #part) .. part end))
+end
+
+-- Deletes the entries before the first one that a group has not acked.
+local function trim_acked()
+  local first
+  local function keep(entry)
+    if entry and (not first or sortable(entry[1]) < sortable(first)) then first = entry[1] end
+  end
+  for name, state in pairs(groups) do
+    keep(redis.call('XPENDING', stream, name, '-', '+', 1)[1])
+    keep(redis.call('XRANGE', stream, '(' .. state.last, '+', 'COUNT', 1)[1])
+  end
+  redis.call('XTRIM', stream, first and 'MINID' or 'MAXLEN', first or 0)
+end
+
+-- XPENDING walks through all unsettled deliveries. So one consumer calls it for its group, once a second.
+if redis.call('SET', expiring, 1, 'NX', 'PX', 1000) then
+  for _, key in ipairs(lanes()) do
+    local ids = expired(key, 100)
+    for _, id in ipairs(ids) do
+      local message = find(key, id, 1)
+      if message then requeue(message) end
+      remove(key, id)
+    end
+    -- There may be more, so the next fetch searches again.
+    if #ids >= 100 then redis.call('DEL', expiring) end
+  end
+  if trim == 'yes' then trim_acked() end
+end

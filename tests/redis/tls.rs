@@ -1,0 +1,103 @@
+//! Encrypted connections.
+
+use std::path::Path;
+
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+use windlass::redis::Redis;
+
+use crate::support::{Authority, Identity, Ports, Server, until};
+use crate::{assert_works, plain, run, start};
+
+/// A server with a second port for TLS.
+struct Encrypted {
+    server: Server,
+    ports: Ports,
+    ca_file: String,
+}
+
+fn write(ports: &Ports, name: &str, text: &str) -> String {
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("redis-{}-{name}.pem", ports.tls));
+    std::fs::write(&file, text).unwrap();
+    file.to_str().unwrap().to_owned()
+}
+
+async fn encrypted(authority: &str, identity: &Identity, options: &[&str]) -> Encrypted {
+    let ports = Ports::claim().unwrap();
+    let ca_file = write(&ports, "ca", authority);
+    let (certificate, key) =
+        (write(&ports, "certificate", &identity.certificate), write(&ports, "key", &identity.key));
+    let files = ["--tls-ca-cert-file", &ca_file, "--tls-cert-file", &certificate, "--tls-key-file", &key];
+    let server = start(&[options, &["--tls-port", &ports.tls.to_string()], &files].concat()).await;
+    Encrypted { server, ports, ca_file }
+}
+
+/// Returns a certificate as from `openssl req -x509`: an authority without a host name.
+fn self_signed() -> Identity {
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    Identity { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
+}
+
+#[tokio::test]
+async fn an_unknown_issuer_is_refused_unless_it_is_trusted_or_the_check_is_off() {
+    let authority = Authority::new("windlass");
+    let identity = authority.server(&["localhost"]);
+    let redis = encrypted(&authority.certificate(), &identity, &["--tls-auth-clients", "no"]).await;
+    let (port, ca_file) = (redis.ports.tls, &redis.ca_file);
+    let url = format!("rediss://localhost:{port}");
+    assert_works(&Redis::new(&url).ca_file(ca_file).connect().await.unwrap(), "orders").await;
+    for end in ["", "?ssl_cert_reqs=required", "?ssl=false", "?tls_verify=full#insecure"] {
+        let error = windlass::open(&format!("{url}{end}")).await.unwrap_err();
+        assert!(error.to_string().contains("tls_verify=none") && !error.is_transient(), "{error}");
+    }
+    for url in [
+        format!("{url}?tls_verify=none"),
+        format!("{url}/0?ssl_cert_reqs=CERT_NONE"),
+        format!("{url}/#insecure"),
+        format!("valkeys://127.0.0.1:{port}?tls_ca_file={ca_file}&tls_server_name=localhost"),
+        format!("redis://127.0.0.1:{port}?ssl_ca_certs={ca_file}&ssl_check_hostname=False"),
+        format!("redis://localhost:{port}?ssl=True&skip_verify=true"),
+    ] {
+        assert_works(&windlass::open(&url).await.expect(&url), "orders").await;
+    }
+}
+
+#[tokio::test]
+async fn a_pinned_certificate_works_and_a_missing_client_certificate_is_named() {
+    let (authority, identity) = (Authority::new("clients"), self_signed());
+    let redis = encrypted(&authority.certificate(), &identity, &[]).await;
+    let (ports, client) = (&redis.ports, authority.client("worker"));
+    let url = format!(
+        "rediss://localhost:{}?tls_ca_file={}",
+        ports.tls,
+        write(ports, "pin", &identity.certificate)
+    );
+    let error = windlass::open(&url).await.unwrap_err();
+    assert!(error.to_string().contains("tls_certificate_file"), "{error}");
+    let (certificate, key) =
+        (write(ports, "client", &client.certificate), write(ports, "client-key", &client.key));
+    let url = format!("{url}&ssl_certfile={certificate}&ssl_keyfile={key}");
+    assert_works(&windlass::open(&url).await.unwrap(), "orders").await;
+}
+
+#[tokio::test]
+async fn each_server_of_a_cluster_gets_the_same_certificates() {
+    let (identity, ports) = (self_signed(), Ports::claim().unwrap());
+    let start = async |bus: u16| {
+        let options =
+            ["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-port", &bus.to_string()];
+        encrypted(&identity.certificate, &identity, &options).await
+    };
+    let (named, other) = (start(ports.plain).await, start(ports.tls).await);
+    let redis = plain(&other.server).await;
+    run::<()>(&redis, "CLUSTER ADDSLOTSRANGE 0 16383").await;
+    run::<()>(&redis, &format!("CLUSTER MEET 127.0.0.1 {} {}", named.ports.tls, ports.plain)).await;
+    for redis in [redis, plain(&named.server).await] {
+        let is_ready = async || run::<String>(&redis, "CLUSTER INFO").await.contains("cluster_state:ok");
+        until("the cluster is ready", is_ready).await;
+    }
+    let (pin, key) = (&named.ca_file, write(&ports, "key", &identity.key));
+    let files = format!("tls_ca_file={pin}&tls_certificate_file={pin}&tls_key_file={key}");
+    let broker = windlass::open(&format!("rediss://localhost:{}?{files}", named.ports.tls)).await.unwrap();
+    assert_works(&broker, "orders").await;
+}
