@@ -100,7 +100,9 @@ impl Connector {
             #[cfg(feature = "amqp10")]
             "amqp10" => self.run(Dialect::STANDARD, crate::drivers::amqp10::connect).await,
             #[cfg(feature = "postgres")]
-            "postgres" => crate::drivers::postgres::Postgres::from_url(&self.settings.url)?.connect().await,
+            "postgres" => {
+                self.run(crate::drivers::postgres::DIALECT, crate::drivers::postgres::connect).await
+            }
             #[cfg(feature = "redis")]
             "redis" => self.run(Dialect::STANDARD, crate::drivers::redis::connect).await,
             #[cfg(feature = "sqs")]

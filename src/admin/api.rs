@@ -224,5 +224,5 @@ fn tls_config(admin: &Admin) -> Result<ClientConfig, BoxError> {
         )),
         None => None,
     };
-    Ok(tls::client_config(own, Trust::FileAndSystem, Verify::Full, identity)?)
+    Ok(tls::client_config(rustls::DEFAULT_VERSIONS, own, Trust::FileAndSystem, Verify::Full, identity)?)
 }

@@ -7,10 +7,73 @@
 //! # }
 //! ```
 //!
-//! [`Postgres`] has more options. Consumers poll every 100 ms. They do not use `NOTIFY`, because it makes commits wait
-//! for each other.
+//! # Connecting
 //!
-//! Behind PgBouncer, use the session mode, because each connection changes settings of its session.
+//! The URL has the [parameters of libpq](https://www.postgresql.org/docs/current/libpq-connect.html) and those of
+//! [`Settings`]. Missing parts come from the service file, then from variables such as `PGHOST` and `PGSSLMODE`. So
+//! `postgres://` is a complete URL. A host that starts with `/` is the folder of a Unix socket.
+//!
+//! Well-known parameters of Prisma, JDBC, pgx, sqlx, Rails and Supabase are translated or ignored, such as `ssl=true`,
+//! `pgbouncer` and `schema`. An unknown parameter is an error.
+//!
+//! Several hosts are tried in random order, or from left to right with `load_balance_hosts=disable`. The first one that
+//! allows writes is used. Each has 2 s (`connect_timeout`) to accept the connection, and at least 8 s for the login.
+//!
+//! Each connect reads the password again: from a [credentials function](crate::Connector::credentials), from
+//! `password_file`, or from `passfile` (default: `~/.pgpass`).
+//!
+//! | `sslmode` | encrypted | check of the certificate |
+//! |---|---|---|
+//! | `disable` | no | |
+//! | `allow` | if the server demands it | as for `prefer` |
+//! | `prefer`, the default | if the server allows it | none, or with `sslrootcert` as for `verify-full` |
+//! | `no-verify`, or `require` with `tls_verify=none` | yes | none |
+//! | `verify-ca` | yes | an authority in `sslrootcert` |
+//! | `require`, `verify-full` | yes | the host name, and an authority of the system or in `sslrootcert` |
+//!
+//! Unlike in libpq, `require` checks the certificate. If `sslrootcert` has the certificate of the server itself, that
+//! certificate is accepted for any host name. `sslcert` and `sslkey` set a client certificate. The default files are in
+//! `~/.postgresql`.
+//!
+//! ## PgBouncer
+//!
+//! The session mode and the transaction mode need no option. Each call is one transaction and one round trip, and leaves
+//! no settings, prepared statements or locks in the session. The statement mode is refused. If you set
+//! `application_name`, PgBouncer also shows it for later clients that have no name.
+//!
+//! Concurrent calls are pipelined, so a busy broker or source can occupy one connection of the pool. With a pooler that
+//! cannot pipeline transactions, such as older versions of Supavisor, use the session mode.
+//!
+//! # Existing queues
+//!
+//! [`create_queue`](crate::Broker::create_queue) runs [`SCHEMA`] if the tables are missing. You can run it in a
+//! migration instead, also while services run. The changelog says when a new version changes it. A queue is a row:
+//!
+//! ```sql
+//! INSERT INTO windlass.queues VALUES ('orders'), ('orders.dlq');
+//! ```
+//!
+//! [`SourceOptions`](crate::source::SourceOptions) can name any existing queue for dead letters. A missing
+//! `<queue>.dlq` is created when it is needed. Without the permission for that, the source does not open.
+//!
+//! # Permissions
+//!
+//! These are the least grants. The role `support` lists, redrives and purges dead letters.
+//!
+//! ```sql
+//! GRANT USAGE ON SCHEMA windlass TO publisher, consumer, support;
+//! GRANT INSERT ON windlass.messages TO publisher, support;
+//! GRANT SELECT, UPDATE, DELETE ON windlass.messages TO consumer, support;
+//! GRANT SELECT ON windlass.queues TO consumer, support;
+//! ```
+//!
+//! A source names a missing grant when it opens. Other calls need `USAGE` and these grants:
+//!
+//! | call | `windlass.queues` | `windlass.messages` |
+//! |---|---|---|
+//! | `stats`, `browse` | `SELECT` | `SELECT` |
+//! | `create_queue` | `INSERT`, or `SELECT` if both queues exist | |
+//! | `delete_queue` | `SELECT, DELETE` | `SELECT, UPDATE, DELETE` |
 //!
 //! # Exactly once
 //!
@@ -55,75 +118,54 @@
 //! The body has the type `bytea`. Convert columns and parameters of type `text`, and literals with backslashes, with
 //! `convert_to(text, 'UTF8')`.
 //!
-//! # Schema
+//! # Limits
 //!
-//! [`create_queue`](crate::Broker::create_queue) runs [`SCHEMA`] if the tables are missing. You can run it in a
-//! migration instead. The changelog says when a new version changes it. A service then needs only these permissions:
+//! - Consumers poll every 100 ms. They do not use `NOTIFY`, because it makes commits wait for each other.
+//! - Consumers do not wait for standbys, so a failover can deliver the latest messages again.
+//! - Publishing may take 8 s (`publish_timeout_ms`), counting 60 s, and each other statement 8 s.
+//! - Kerberos, OAuth, encrypted keys, `sslcrl`, `sslcrldir`, `sslcertmode=require` and `requirepeer` are refused.
+//!   `require_auth` works only for SCRAM with `channel_binding=require`.
+//! - `~/.postgresql/root.crt` is not used if a revocation list `root.crl` is beside it.
+//! - A certificate from an authority must have X.509 version 3, and its host as a subject alternative name. For an
+//!   older certificate, set `sslrootcert` to the certificate itself.
 //!
-//! ```sql
-//! GRANT USAGE ON SCHEMA windlass TO service;
-//! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA windlass TO service;
-//! ```
+//! # Stored format
+//!
+//! All messages are in the table `windlass.messages`. [`SCHEMA`] describes its columns. A retry or a dead letter updates
+//! the row, and an ack deletes it.
 
+mod backend;
+mod cancel;
 mod connection;
 mod driver;
+mod error;
+mod message;
+mod options;
+mod queues;
+mod server;
+mod session;
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
-
-use futures::future::BoxFuture;
-use percent_encoding::percent_decode_str;
-use tokio_postgres::config::{LoadBalanceHosts, TargetSessionAttrs};
-use tokio_postgres::types::Type;
 
 pub use tokio_postgres::Config;
 
-use self::connection::Connection;
-use self::driver::{PostgresDriver, Token, properties, read};
-use crate::broker::{Backend, Broker, QueueStats};
-use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::engine::Engine;
+use self::message::Token;
+use self::options::Options;
+use crate::broker::Broker;
+use crate::connection::Settings;
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::url::{Clarity, Dialect, invalid, split_scheme};
 use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
-use crate::message::Message;
-use crate::queue::{dead_letter_queue, missing};
-use crate::source::MessageSource;
 
 /// The SQL script that creates the schema `windlass` with its tables and functions. It can run again.
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");
 
-const PUBLISH: &str = "SELECT windlass.publish($1, $2, $3, $4, $5)";
-
-const CREATE: &str = "INSERT INTO windlass.queues SELECT unnest($1::text[]) ON CONFLICT DO NOTHING";
-
-/// Deletes up to 10,000 messages, so that no statement takes long.
-const PURGE: &str = "
-WITH batch AS MATERIALIZED (
-    SELECT number FROM windlass.messages WHERE queue = $1 LIMIT 10000 FOR UPDATE SKIP LOCKED
-)
-DELETE FROM windlass.messages AS message USING batch WHERE message.number = batch.number RETURNING 1";
-
-/// Waits for open transactions that have locked messages, and fails after 5 s.
-const DELETE: &str = "DELETE FROM windlass.queues WHERE name = $1";
-
-/// The time limit for [`STATS`].
-const COUNT_LIMIT: Duration = Duration::from_secs(60);
-
-const STATS: &str = "
-SELECT
-    count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
-    count(*) FILTER (WHERE due_at > now()) AS delayed,
-    count(*) FILTER (WHERE leased_until > now()) AS in_flight
-FROM windlass.queues LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name";
-
-const BROWSE: &str = "
-SELECT number, delivery, attempt, unsettled, id, body, properties::text
-FROM windlass.queues LEFT JOIN (
-    SELECT * FROM windlass.messages
-    WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT $2
-) AS message ON true WHERE name = $1 ORDER BY due_at, number";
+/// As in libpq, only `@` ends the login.
+pub(crate) const DIALECT: Dialect = Dialect { plain_in_login: "#/?", has_fragments: false };
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `SELECT windlass.ack($1)`.
 ///
@@ -139,73 +181,60 @@ pub fn claim(context: &Context) -> Result<String> {
     })
 }
 
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    Postgres { endpoint: AssertUnwindSafe(endpoint), config: None }.connect().await
+}
+
 /// The options of a connection to PostgreSQL.
 ///
 /// The broker opens one connection for each source, one for counting messages, and one for everything else.
 #[must_use]
 pub struct Postgres {
-    config: Config,
-    ca_file: Option<PathBuf>,
-    lease: Duration,
+    /// Has no functions of the user if it comes from a public constructor.
+    endpoint: AssertUnwindSafe<Endpoint>,
+    config: Option<Config>,
 }
 
 impl Postgres {
-    /// Uses this configuration.
+    /// Uses this configuration. Of the environment, only the variables that start with `PGSSL` apply.
     ///
-    /// By default, the connection is encrypted if the server supports it. The certificate of the server is always
-    /// checked. If it is self-signed, set [`ca_file`](Self::ca_file), or turn off encryption with `sslmode=disable`.
+    /// By default, the connection is encrypted if the server supports it. The certificate of the server is checked with
+    /// `SslMode::Require`, or with a [`ca_file`](Self::ca_file).
     ///
     /// With several hosts, tries them in random order, and uses the first one that allows writes.
-    pub fn new(mut config: Config) -> Self {
-        if config.get_application_name().is_none() {
-            config.application_name("windlass");
-        }
-        if config.get_connect_timeout().is_none() {
-            config.connect_timeout(Duration::from_secs(2));
-        }
-        if config.get_target_session_attrs() == TargetSessionAttrs::Any {
-            config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-        }
-        // A host that accepts connections and then hangs uses up the time of one try.
-        config.load_balance_hosts(LoadBalanceHosts::Random);
-        Self { config, ca_file: None, lease: Duration::from_secs(30) }
+    pub fn new(config: Config) -> Self {
+        let endpoint = Endpoint { url: options::url_of(&config), ..Endpoint::default() };
+        Self { endpoint: AssertUnwindSafe(endpoint), config: Some(config) }
     }
 
     /// Reads a URL such as `postgres://user:password@host-1,host-2:5433/database?sslmode=require`.
     ///
-    /// Special characters are percent-encoded. The parameters are those of [`Config`], and `sslrootcert` for
-    /// [`ca_file`](Self::ca_file). `sslmode` is `disable`, `prefer`, `require` or `verify-full`. The last two mean the
-    /// same.
+    /// Special characters are percent-encoded. The [module](self#connecting) describes the parameters. A text such as
+    /// `host=localhost user=me` is read as a [`Config`].
     ///
     /// # Errors
     ///
     /// `Invalid` if the URL cannot be read. The error does not contain the password.
     pub fn from_url(url: &str) -> Result<Self> {
-        let (start, parameters) = url.split_once('?').unwrap_or((url, ""));
-        let mut ca_file = None;
-        let parameters = parameters.split('&').filter_map(|parameter| match parameter.split_once('=') {
-            Some(("sslrootcert", file)) => {
-                ca_file = Some(percent_decode_str(file).decode_utf8_lossy().into_owned());
-                None
-            }
-            Some(("sslmode", "verify-full")) => Some("sslmode=require"),
-            _ => Some(parameter),
-        });
-        let url = format!("{start}?{}", parameters.collect::<Vec<_>>().join("&"));
-        let config = url.parse().map_err(|error: tokio_postgres::Error| {
-            let invalid = Error::new(ErrorKind::Invalid, "read URL");
-            // The error could quote a part of the password.
-            match url.matches('@').count() {
-                0 | 1 => invalid.with_source(error),
-                _ => invalid.with_message("write `%40` for each `@` in the user and in the password"),
-            }
-        })?;
-        Ok(Self { ca_file: ca_file.map(PathBuf::from), ..Self::new(config) })
+        if !matches!(&*split_scheme(url).0, "postgres" | "postgresql") {
+            // The error of the parser could quote the password.
+            let config = url.parse().ok().filter(|config| *config != Config::new());
+            return config
+                .map(Self::new)
+                .ok_or_else(|| invalid("write `postgres://user:password@host/database`"));
+        }
+        let endpoint = AssertUnwindSafe(Endpoint::new(Settings::new(url), DIALECT)?);
+        let postgres = Self { endpoint, config: None };
+        postgres.options().map(|_| postgres)
     }
 
     /// Trusts the certificate authorities in this PEM file, besides those of the system.
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.ca_file = Some(file.into());
+        let file = file.into();
+        match &mut self.endpoint.tls {
+            Some(tls) => tls.ca_file = Some(file),
+            None => self.endpoint.url.parameters.push(("sslrootcert".into(), file.display().to_string())),
+        }
         self
     }
 
@@ -213,7 +242,7 @@ impl Postgres {
     ///
     /// Consumers renew the leases of messages that take longer.
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.lease = lease;
+        self.endpoint.lease = Some(lease);
         self
     }
 
@@ -225,164 +254,27 @@ impl Postgres {
     /// `Invalid` for a wrong option, `Unauthorized` for a wrong login, and `NotFound` for a missing database, at once.
     /// `Disconnected` after 30 s, or at once if the connection cannot be encrypted.
     pub async fn connect(self) -> Result<Broker> {
-        if self.lease < Duration::from_secs(1) {
-            let text = "the lease is shorter than 1 s; use at least 1 s";
-            return Err(Error::new(ErrorKind::Invalid, "connect").with_message(text));
-        }
-        let connection = Connection::new(self.config, self.ca_file.as_deref())?;
-        crate::drivers::common::connect::connect(|| connection.open()).await?;
-        let counting = connection.another().with_limit(COUNT_LIMIT);
-        let lease = self.lease.min(LONGEST_WAIT);
-        Ok(Broker::new(PostgresBackend { connection, counting, lease }))
+        let connected = Box::pin(backend::connect(self.options()?)).await;
+        connected.map_err(|error| self.endpoint.url.clarity.conceal(error))
+    }
+
+    fn options(&self) -> Result<Options> {
+        let variable = |name: &str| {
+            let value =
+                std::env::var_os(name).filter(|_| self.config.is_none() || name.starts_with("PGSSL"))?;
+            Some(value.to_string_lossy().into_owned())
+        };
+        let options =
+            Options::read(self.endpoint.clone(), &self.config.clone().unwrap_or_default(), &variable);
+        options.map_err(|error| self.endpoint.url.clarity.conceal(error))
     }
 }
 
 /// Hides the user and the password.
 impl fmt::Debug for Postgres {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Postgres").field("hosts", &self.config.get_hosts()).finish_non_exhaustive()
-    }
-}
-
-struct PostgresBackend {
-    /// For everything but the sources and `counting`.
-    connection: Connection,
-    /// For `stats`, which takes long if the queue has millions of messages.
-    counting: Connection,
-    lease: Duration,
-}
-
-impl PostgresBackend {
-    /// Returns up to `limit` messages that wait. With a limit of 0, only checks that the queue exists.
-    async fn look(&self, operation: &'static str, queue: &str, limit: usize) -> Result<Vec<Message>> {
-        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let parameters = [(&queue as _, Type::TEXT), (&limit as _, Type::INT8)];
-        // The first queue creates the schema.
-        let rows = self.connection.query(operation, BROWSE, &parameters).await.map_err(|error| {
-            if error.kind() == ErrorKind::NotFound { missing(operation, queue) } else { error }
-        })?;
-        let messages = read(operation, &rows, queue)?;
-        Ok(messages.into_iter().map(|(message, _)| message).collect())
-    }
-}
-
-impl Backend for PostgresBackend {
-    fn system(&self) -> &'static str {
-        "postgresql"
-    }
-
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            self.look("open", queue, 0).await?;
-            let driver = PostgresDriver {
-                connection: self.connection.another(),
-                queue: queue.to_owned(),
-                lease: self.lease,
-            };
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
-    }
-
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let properties = properties(&message)?;
-            let delay = delay.min(LONGEST_WAIT).as_secs_f64();
-            let parameters = [
-                (&queue as _, Type::TEXT),
-                (&&**message.body() as _, Type::BYTEA),
-                (&message.id() as _, Type::TEXT),
-                (&properties as _, Type::TEXT),
-                (&delay as _, Type::FLOAT8),
-            ];
-            let published = self.connection.query("publish", PUBLISH, &parameters).await;
-            published.map(drop).map_err(|error| match error.kind() {
-                // The message was not sent.
-                _ if error.operation() == "connect" => error,
-                ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
-                ErrorKind::Disconnected | ErrorKind::Timeout => {
-                    Error::new(ErrorKind::Unconfirmed, "publish").with_source(error)
-                }
-                _ => error,
-            })
-        })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let queues = [queue.to_owned(), dead_letter_queue(queue)];
-            let parameters = [(&&queues[..] as _, Type::TEXT_ARRAY)];
-            let create = || self.connection.query("create queue", CREATE, &parameters);
-            match create().await {
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    let created = self.connection.execute("create queue", SCHEMA).await;
-                    created.map_err(|error| match error.kind() {
-                        ErrorKind::Refused => error.with_message(
-                            "the schema `windlass` is missing, and this user may not create it; run \
-                             `postgres::SCHEMA` as the owner of the database",
-                        ),
-                        _ => error,
-                    })?;
-                    create().await.map(drop)
-                }
-                created => created.map(drop),
-            }
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let delete = |statement| {
-                let parameters = [(&queue as _, Type::TEXT)];
-                async move { self.connection.query("delete queue", statement, &parameters).await }
-            };
-            while delete(PURGE).await?.len() == 10_000 {}
-            delete(DELETE).await.map(drop)
-        })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            let rows = self.counting.query("stats", STATS, &[(&queue as _, Type::TEXT)]).await?;
-            let row = rows.first().ok_or_else(|| missing("stats", queue))?;
-            let count = |column| row.get::<_, i64>(column).unsigned_abs();
-            let (delayed, in_flight) = (Some(count("delayed")), Some(count("in_flight")));
-            Ok(QueueStats { ready: count("ready"), delayed, in_flight })
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(self.look("browse", queue, limit))
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.connection.close().await;
-            self.counting.close().await;
-        })
-    }
-}
-
-#[test]
-fn urls_are_read_and_errors_hide_the_password() {
-    let postgres =
-        Postgres::from_url("postgres://u:p%40@h:1/d?sslmode=verify-full&sslrootcert=/a%20b").unwrap();
-    assert_eq!(postgres.ca_file, Some("/a b".into()));
-    assert_eq!(postgres.config.get_password(), Some(&b"p@"[..]));
-    assert_eq!(postgres.config.get_ssl_mode(), tokio_postgres::config::SslMode::Require);
-    assert!(!format!("{postgres:?}").contains("p@"));
-    for url in
-        ["postgres://u:secret@h:port/d", "postgres://u:secret@h?a=b", "postgres://u:a@secret?secret=b@h"]
-    {
-        let error = crate::error::Chain(&Postgres::from_url(url).unwrap_err()).to_string();
-        assert!(!error.contains("secret"), "{error}");
+        let url = &self.endpoint.url;
+        let hosts = url.hosts.iter().map(|host| &host.name).filter(|_| url.clarity == Clarity::Clear);
+        f.debug_struct("Postgres").field("hosts", &hosts.collect::<Vec<_>>()).finish_non_exhaustive()
     }
 }

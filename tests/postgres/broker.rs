@@ -3,12 +3,14 @@
 use std::net::{Ipv4Addr, TcpStream};
 
 use futures::future::join_all;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpSocket;
 use windlass::ErrorKind;
 
 use crate::support::broker_cases::broker_tests;
-use crate::support::{Server, bounded, receive, until};
+use crate::support::{Direction, Proxy, Server, bounded, receive, until};
 use crate::{connect, set_up, shared_server, start_server, url};
+
+const IN_ORDER: &str = "load_balance_hosts=disable";
 
 broker_tests! {
     async { windlass::open(&url(shared_server().await)).await.unwrap() };
@@ -39,18 +41,21 @@ async fn a_silent_host_and_a_standby_are_skipped() {
     connect(&url(&standby)).await.batch_execute(read_only).await.unwrap();
     let (standby, primary) = (standby.port(), shared_server().await.port());
     let hosts = format!("{silent},127.0.0.1:{standby},127.0.0.1:{primary}");
-    let broker = windlass::open(&format!("postgres://postgres@{hosts}/postgres")).await.unwrap();
+    let broker = windlass::open(&format!("postgres://postgres@{hosts}/postgres?{IN_ORDER}")).await.unwrap();
     broker.publish(&queue, "a").await.unwrap();
 }
 
 #[tokio::test]
 async fn a_host_that_hangs_is_skipped() {
     let queue = set_up("hanging").await.2;
-    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    // The order is random, and each try can meet the hanging host first.
-    let primary = format!(",127.0.0.1:{}", shared_server().await.port()).repeat(20);
-    let hosts = format!("{}{primary}", hanging.local_addr().unwrap());
-    let broker = windlass::open(&format!("postgres://postgres@{hosts}/postgres")).await.unwrap();
+    let primary = shared_server().await.port();
+    let hanging = Proxy::start(primary);
+    hanging.swallow(Direction::ToBroker, true);
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{primary}", hanging.port());
+    let broker = windlass::open(&format!("postgres://postgres@{hosts}/postgres?{IN_ORDER}")).await.unwrap();
+    assert_eq!(hanging.counts().accepted, 1);
+    broker.stats(&queue).await.unwrap();
+    assert_eq!(hanging.counts().accepted, 1, "the next connection starts with the host that works");
     broker.publish(&queue, "a").await.unwrap();
 }
 

@@ -1,14 +1,18 @@
-//! Tests of the driver for PostgreSQL. `POSTGRES_SERVER` has the command of a server.
+//! Tests of the driver for PostgreSQL. `POSTGRES_SERVER` and `PGBOUNCER_SERVER` have the commands of the servers.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod broker;
 mod conformance;
+mod connecting;
+mod existing;
 mod ledger;
 mod messages;
 mod mixed;
+mod pgbouncer;
 mod processes;
 mod schema;
+mod secured;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
@@ -18,7 +22,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::sync::OnceCell;
 use tokio_postgres::{Client, NoTls};
-use windlass::Broker;
+use windlass::postgres::SCHEMA;
+use windlass::{Broker, Error, ErrorKind, Result};
 
 use support::{Server, until_some};
 
@@ -56,4 +61,29 @@ async fn set_up(name: &str) -> (Broker, Client, String) {
     let broker = windlass::open(&url).await.unwrap();
     broker.create_queue(&queue).await.unwrap();
     (broker, connect(&url).await, queue)
+}
+
+/// Creates a database and a role without permissions. Returns the URLs of the role and of the owner.
+async fn new_database(name: &str) -> (String, String) {
+    let server = shared_server().await;
+    let client = connect(&url(server)).await;
+    client.batch_execute(&format!("CREATE ROLE {name} LOGIN")).await.unwrap();
+    client.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
+    let url = |user| format!("postgres://{user}@127.0.0.1:{}/{name}", server.port());
+    (url(name), url("postgres"))
+}
+
+/// Creates the schema and the queue `orders`, as a migration does.
+async fn migrate(url: &str) -> Client {
+    let client = connect(url).await;
+    client.batch_execute(SCHEMA).await.unwrap();
+    client.batch_execute("INSERT INTO windlass.queues VALUES ('orders'), ('orders.dlq')").await.unwrap();
+    client
+}
+
+#[track_caller]
+fn assert_fails<T>(result: Result<T>, kind: ErrorKind, text: &str) -> Error {
+    let Err(error) = result else { panic!("no error with `{text}`") };
+    assert!(error.kind() == kind && format!("{error:?}").contains(text), "expected `{text}`: {error:?}");
+    error
 }

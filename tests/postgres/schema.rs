@@ -1,25 +1,14 @@
-//! The schema, its permissions, and encrypted connections.
+//! The schema, and the roles that use it.
 
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio_postgres::Client;
 use windlass::clock::{SystemClock, within};
 use windlass::postgres::SCHEMA;
 use windlass::{Broker, ErrorKind};
 
-use crate::support::{Authority, bounded, receive, until_some};
-use crate::{connect, shared_server, start_server, url};
-
-/// Creates a database and a role without permissions. Returns the URLs of the role and of the owner.
-async fn new_database(name: &str) -> (String, String) {
-    let server = shared_server().await;
-    let client = connect(&url(server)).await;
-    client.batch_execute(&format!("CREATE ROLE {name} LOGIN")).await.unwrap();
-    client.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
-    let url = |user| format!("postgres://{user}@127.0.0.1:{}/{name}", server.port());
-    (url(name), url("postgres"))
-}
+use crate::support::{bounded, receive, until};
+use crate::{connect, migrate, new_database};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_services_can_create_the_schema_at_once() {
@@ -60,68 +49,34 @@ async fn a_service_needs_no_permission_to_create_tables() {
     broker.delete_queue("orders").await.unwrap();
 }
 
-/// Writes a file to the folder of the server, which is the only one to read it.
-async fn write_file(client: &Client, name: &str, text: &str) {
-    let copy = format!(
-        "COPY (SELECT unnest(string_to_array('{text}', E'\\n'))) TO PROGRAM 'umask 077; cat >{name}'"
-    );
-    client.batch_execute(&copy).await.unwrap();
+#[tokio::test]
+async fn running_the_schema_again_blocks_nobody() {
+    let (_, url) = new_database("again").await;
+    let (publishing, migrating) = (migrate(&url).await, connect(&url).await);
+    publishing.batch_execute("BEGIN; SELECT windlass.publish('orders', 'a')").await.unwrap();
+    // Both transactions stay open.
+    migrating.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = '2 s'; {SCHEMA}")).await.unwrap();
+    let broker = windlass::open(&url).await.unwrap();
+    broker.create_queue("other").await.unwrap();
+    broker.publish("orders", "b").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    publishing.batch_execute("SELECT 'windlass.messages_due'::regclass").await.unwrap();
 }
 
+/// The sessions of a pooler are old, and remember that the schema was missing.
 #[tokio::test]
-async fn connections_are_encrypted_and_logins_are_checked() {
-    let server = start_server().await;
-    let client = connect(&url(&server)).await;
-    let authority = Authority::new("windlass tests");
-    let identity = authority.server(&["localhost"]);
-    write_file(&client, "server.crt", &identity.certificate).await;
-    write_file(&client, "server.key", &identity.key).await;
-    let rules = "host all postgres all trust\nhostssl all orders all scram-sha-256";
-    write_file(&client, "pg_hba.conf", rules).await;
-    client.batch_execute("CREATE ROLE orders LOGIN SUPERUSER PASSWORD 'secret'").await.unwrap();
-    client.batch_execute("ALTER SYSTEM SET ssl = on").await.unwrap();
-    client.batch_execute("SELECT pg_reload_conf()").await.unwrap();
-
-    let ca_file = std::env::temp_dir().join(format!("windlass-ca-{}.pem", server.port()));
-    std::fs::write(&ca_file, authority.certificate()).unwrap();
-    let (port, ca) = (server.port(), format!("sslrootcert={}", ca_file.display()));
-    let good = format!("postgres://orders:secret@localhost:{port}/postgres?sslmode=verify-full&{ca}");
-    let broker =
-        until_some("the server has its certificate", async || windlass::open(&good).await.ok()).await;
-    broker.create_queue("orders").await.unwrap();
-    let encrypted =
-        "SELECT FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE ssl AND usename = 'orders'";
-    assert_eq!(client.query(encrypted, &[]).await.unwrap().len(), 1);
-
-    let refused = async |url: String, kind, text: &str| {
-        let error = windlass::open(&url).await.unwrap_err();
-        let all = windlass::error::Chain(&error).to_string();
-        assert!(error.kind() == kind && all.contains(text), "{all}");
-        assert!(!all.contains("wrong") && !all.contains("orders"), "{all}");
-        // Otherwise connecting would take 30 s.
-        assert!(!error.is_transient(), "{all}");
+async fn an_old_session_sees_the_schema_that_another_one_has_just_created() {
+    let (_, url) = new_database("cached").await;
+    let (first, old, watching) = (connect(&url).await, connect(&url).await, connect(&url).await);
+    old.batch_execute("CREATE SCHEMA other; SELECT to_regnamespace('windlass')").await.unwrap();
+    first.batch_execute(&format!("BEGIN; {SCHEMA}")).await.unwrap();
+    let commit = async {
+        let waits = "SELECT FROM pg_stat_activity WHERE datname = 'cached' AND wait_event = 'advisory'";
+        until("the script waits", async || !watching.query(waits, &[]).await.unwrap().is_empty()).await;
+        first.batch_execute("COMMIT").await
     };
-    refused(good.replace(&ca, ""), ErrorKind::Disconnected, "`sslrootcert`").await;
-    refused(good.replace("localhost", "127.0.0.1"), ErrorKind::Disconnected, "not valid for name").await;
-    refused(good.replace("verify-full", "disable"), ErrorKind::Unauthorized, "pg_hba.conf").await;
-    refused(good.replace(":secret", ""), ErrorKind::Other, "password missing").await;
-    refused(good.replace("secret", "wrong"), ErrorKind::Unauthorized, "refused the password").await;
-    refused(good.replace(&ca, "sslrootcert=/missing"), ErrorKind::Invalid, "/missing").await;
-
-    // A source waits until a replaced password works again.
-    let source = broker.source("orders").await.unwrap();
-    client.batch_execute("ALTER ROLE orders PASSWORD 'other'").await.unwrap();
-    let cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'orders'";
-    client.batch_execute(cut).await.unwrap();
-    let error = until_some("the password is refused", async || match source.receive().await {
-        Err(error) if error.kind() == ErrorKind::Unauthorized => Some(error),
-        _ => None,
-    });
-    assert!(error.await.is_transient());
-    client.batch_execute("SELECT windlass.publish('orders', 'a')").await.unwrap();
-    client.batch_execute("ALTER ROLE orders PASSWORD 'secret'").await.unwrap();
-    let _ = until_some("the message arrives", async || source.receive().await.ok()).await;
-    std::fs::remove_file(ca_file).unwrap();
+    tokio::try_join!(old.batch_execute(SCHEMA), commit).unwrap();
 }
 
 #[tokio::test]

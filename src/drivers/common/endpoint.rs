@@ -42,6 +42,7 @@ impl Endpoint {
                 of_url.set(name, &value).map_err(|error| error.with_context("parameter", name))?;
             }
         }
+        url.parameters.retain(|(name, _)| !is_overridden(name, &settings));
         override_hosts(&mut url.hosts, settings.host.as_deref(), settings.port)?;
         let password_file =
             settings.password_file.or(of_url.password_file.filter(|_| settings.password.is_none()));
@@ -86,6 +87,18 @@ impl Endpoint {
             Error::new(ErrorKind::Timeout, "connect").with_message("the credentials function took over 10 s")
         })??;
         Ok(Credentials { user: login.user.or(user), ..login })
+    }
+}
+
+/// Returns true if a setting replaces this parameter. Some URLs have their address and their login in parameters.
+fn is_overridden(parameter: &str, settings: &Settings) -> bool {
+    match parameter {
+        "host" | "hostaddr" => settings.host.is_some(),
+        "port" => settings.port.is_some(),
+        "database" | "dbname" => settings.database.is_some(),
+        "user" | "username" => settings.user.is_some(),
+        "password" => settings.password.is_some(),
+        _ => false,
     }
 }
 

@@ -22,6 +22,8 @@ static SYSTEM: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots
 });
 
+type Versions = [&'static rustls::SupportedProtocolVersion];
+
 /// The authorities to trust if there is a `ca_file`.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Trust {
@@ -39,13 +41,18 @@ pub(crate) struct Encryption {
 impl Encryption {
     /// Reads the files. Call it for each connect, because certificates are replaced.
     pub(crate) fn load(tls: &Tls, trust: Trust) -> Result<Self> {
+        Self::load_for(rustls::DEFAULT_VERSIONS, tls, trust)
+    }
+
+    /// Reads the files, and allows only these versions of TLS.
+    pub(crate) fn load_for(versions: &Versions, tls: &Tls, trust: Trust) -> Result<Self> {
         let own = tls.ca_file.as_deref().map(certificates).transpose()?.unwrap_or_default();
         let identity = match (&tls.certificate_file, &tls.key_file) {
             (None, None) => None,
             (Some(certificate), Some(file)) => Some((certificates(certificate)?, key(file)?)),
             _ => return Err(invalid("set both the certificate file and the key file, or none of them")),
         };
-        let config = client_config(own, trust, tls.verify.unwrap_or_default(), identity)?;
+        let config = client_config(versions, own, trust, tls.verify.unwrap_or_default(), identity)?;
         Ok(Self { config: Arc::new(config), server_name: tls.server_name.clone() })
     }
 
@@ -63,6 +70,7 @@ impl Encryption {
 
 /// Returns the settings of a client that trusts its `own` certificates.
 pub(crate) fn client_config(
+    versions: &Versions,
     own: Vec<CertificateDer<'static>>,
     trust: Trust,
     verify: Verify,
@@ -81,8 +89,7 @@ pub(crate) fn client_config(
     let verifier =
         Verifier { roots, pinned: own, verify, algorithms: provider.signature_verification_algorithms };
     let unusable = |error| invalid("the certificates cannot be used").with_source(error);
-    let config =
-        ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
+    let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(versions);
     let config = config.map_err(unusable)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     match identity {
         Some((chain, key)) => config.with_client_auth_cert(chain, key).map_err(unusable),

@@ -166,6 +166,8 @@ impl Host {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let wrong = || invalid("the host is invalid; write `name` or `name:port`, with a port up to 65535");
         let (name, port) = match text.rsplit_once(':') {
+            // The path of a socket can have colons, as on Cloud SQL.
+            Some((name, port)) if name.starts_with('/') && port.parse::<u16>().is_ok() => (name, port),
             // An IPv6 address needs brackets before a port.
             Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port),
             _ => (text, ""),

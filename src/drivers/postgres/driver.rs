@@ -1,20 +1,21 @@
+//! Fetches and settles the messages of one source.
+
 use std::collections::hash_map::{Entry, HashMap};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connection::{Connection, classify};
+use super::connection::Connection;
+use super::message::{Token, properties, read};
+use super::queues;
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::engine::{Action, Driver, json};
+use crate::engine::{Action, Driver};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{dead_letter_queue, missing};
-use crate::source::Capabilities;
+use crate::queue::missing;
+use crate::source::{Capabilities, SourceOptions};
 
 /// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
 /// without a number if it is empty.
@@ -56,8 +57,6 @@ WITH settled AS MATERIALIZED (
     FOR UPDATE OF message SKIP LOCKED
 ), removed AS (
     DELETE FROM windlass.messages AS message USING free WHERE message.number = free.number AND remove
-), dead_letter_queue AS (
-    INSERT INTO windlass.queues SELECT DISTINCT queue FROM free WHERE queue IS NOT NULL ON CONFLICT DO NOTHING
 ), changed AS (
     UPDATE windlass.messages AS message SET
         leased_until = coalesce(now() + make_interval(secs => lease), '-infinity'),
@@ -88,24 +87,8 @@ const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Durat
 pub(super) struct PostgresDriver {
     pub(super) connection: Connection,
     pub(super) queue: String,
+    pub(super) options: SourceOptions,
     pub(super) lease: Duration,
-}
-
-#[derive(Clone)]
-pub(super) struct Token {
-    number: i64,
-    delivery: i32,
-    attempt: u32,
-    /// True if the handler may ack the message in its own transaction. The driver must then never delete it.
-    claimed: Arc<AtomicBool>,
-}
-
-impl Token {
-    /// Returns the argument for `windlass.ack`.
-    pub(super) fn claim(&self) -> String {
-        self.claimed.store(true, Ordering::Relaxed);
-        format!("{}.{}", self.number, self.delivery)
-    }
 }
 
 /// The state of a delivery after a settlement.
@@ -118,34 +101,6 @@ enum State {
     Stale,
     /// Another transaction has locked the message.
     Locked,
-}
-
-/// Reads the messages of [`FETCH`], or of a statement with the same columns.
-pub(super) fn read(operation: &'static str, rows: &[Row], queue: &str) -> Result<Vec<(Message, Token)>> {
-    if rows.is_empty() {
-        return Err(missing(operation, queue));
-    }
-    let read = |row: &Row| {
-        let Some(number) = row.try_get("number")? else { return Ok(None) };
-        let count = |column| row.try_get(column).map(|count: i32| u32::try_from(count).unwrap_or_default());
-        let message = Message::identified(row.try_get("id")?, row.try_get::<_, Vec<u8>>("body")?.into())
-            .with_attempt(count("attempt")?)
-            .with_unsettled_deliveries(count("unsettled")?);
-        let message = json::received(message, row.try_get("properties")?, queue);
-        let (delivery, attempt) = (row.try_get("delivery")?, message.attempt());
-        Ok(Some((message, Token { number, delivery, attempt, claimed: Arc::default() })))
-    };
-    let messages = rows.iter().filter_map(|row| read(row).transpose());
-    messages.collect::<Result<_, _>>().map_err(|error| classify(operation, error))
-}
-
-/// Returns the properties of a message in ASCII, because the encoding of the database may lack other characters.
-pub(super) fn properties(message: &Message) -> Result<Option<String>> {
-    let escape = |c: char| match c {
-        '\0'..='\x7f' => c.to_string(),
-        _ => c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect(),
-    };
-    Ok(json::write(message)?.map(|json| json.chars().map(escape).collect()))
 }
 
 impl PostgresDriver {
@@ -168,7 +123,7 @@ impl PostgresDriver {
             Action::DeadLetter(message) => json!({
                 "delay": 0,
                 "attempt": 1,
-                "queue": dead_letter_queue(&self.queue),
+                "queue": self.options.dead_letters_of(&self.queue),
                 "properties": properties(message)?,
             }),
         };
@@ -199,6 +154,47 @@ impl PostgresDriver {
         };
         Ok(batch.iter().map(|(token, ..)| state(token)).collect())
     }
+
+    /// Carries out all actions. Waits a moment for messages that are locked.
+    async fn settle_all(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let batch: Vec<_> = batch.iter().map(|(token, action)| (token, action, token.is_claimed())).collect();
+        let mut states = self.try_settle(&batch).await?;
+        for pause in LOCKED {
+            let waits =
+                |index: &usize| states[*index] == State::Locked && !matches!(batch[*index].1, Action::Extend);
+            let locked: Vec<_> = (0..batch.len()).filter(waits).collect();
+            if locked.is_empty() {
+                break;
+            }
+            SystemClock.sleep(Duration::from_millis(pause)).await;
+            let again: Vec<_> = locked.iter().map(|index| batch[*index]).collect();
+            for (index, state) in locked.into_iter().zip(self.try_settle(&again).await?) {
+                states[index] = state;
+            }
+        }
+        let settled = states.into_iter().zip(batch);
+        Ok(settled.map(|(state, (_, action, claimed))| result(state, action, claimed)).collect())
+    }
+
+    /// Creates the default dead-letter queue again. If that fails, or the user chose the queue, only dead letters fail.
+    async fn settle_without_dead_letter_queue(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let queue = self.options.dead_letters_of(&self.queue);
+        let mut error = missing("dead-letter", &queue);
+        if self.options.dead_letter_queue.is_none() {
+            match queues::insert(&self.connection, &[&queue]).await {
+                Ok(()) => return self.settle_all(batch).await,
+                Err(cause) => error = error.with_source(cause),
+            }
+        }
+        let others: Vec<_> = batch.iter().filter(|item| !is_dead_letter(item)).cloned().collect();
+        let mut others = self.settle_all(&others).await?.into_iter();
+        let result = |item| if is_dead_letter(item) { Some(Err(error.clone())) } else { others.next() };
+        Ok(batch.iter().filter_map(result).collect())
+    }
+}
+
+fn is_dead_letter((_, action): &(Token, Action)) -> bool {
+    matches!(action, Action::DeadLetter(_))
 }
 
 /// Converts the state of a delivery to the result of its action.
@@ -246,7 +242,7 @@ impl Driver for PostgresDriver {
             (&bytes as _, Type::INT8),
         ];
         let rows = self.connection.query("receive", FETCH, &parameters).await;
-        // All errors are transient here. Even a refused password may work again after it was changed.
+        // All errors are transient here. The source had its permissions when it opened, so they may return.
         let rows = rows.map_err(|error| error.with_transient(true))?;
         let messages = read("receive", &rows, &self.queue)?;
         Ok(messages
@@ -256,24 +252,17 @@ impl Driver for PostgresDriver {
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        let claimed = |token: &Token| token.claimed.load(Ordering::Relaxed);
-        let batch: Vec<_> = batch.iter().map(|(token, action)| (token, action, claimed(token))).collect();
-        let mut states = self.try_settle(&batch).await?;
-        for pause in LOCKED {
-            let waits =
-                |index: &usize| states[*index] == State::Locked && !matches!(batch[*index].1, Action::Extend);
-            let locked: Vec<_> = (0..batch.len()).filter(waits).collect();
-            if locked.is_empty() {
-                break;
+        match self.settle_all(batch).await {
+            Err(error) if queues::is_missing(&error) && batch.iter().any(is_dead_letter) => {
+                Box::pin(self.settle_without_dead_letter_queue(batch)).await
             }
-            SystemClock.sleep(Duration::from_millis(pause)).await;
-            let again: Vec<_> = locked.iter().map(|index| batch[*index]).collect();
-            for (index, state) in locked.into_iter().zip(self.try_settle(&again).await?) {
-                states[index] = state;
-            }
+            settled => settled,
         }
-        let settled = states.into_iter().zip(batch);
-        Ok(settled.map(|(state, (_, action, claimed))| result(state, action, claimed)).collect())
+    }
+
+    /// Repeats after a deadlock or a failover, and while the server is full or a password is being replaced.
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        error.is_transient() && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized)
     }
 
     async fn close(&self) -> Result<()> {

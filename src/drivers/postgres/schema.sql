@@ -1,6 +1,9 @@
 -- The queues of windlass. This script can run again, and several services can run it at once.
 SELECT pg_advisory_xact_lock(hashtext('windlass'));
 
+-- Refreshes the caches of this session, in case another one has created the schema meanwhile.
+SELECT FROM pg_catalog.pg_namespace LIMIT 0;
+
 CREATE SCHEMA IF NOT EXISTS windlass;
 
 CREATE TABLE IF NOT EXISTS windlass.queues (name text PRIMARY KEY);
@@ -24,7 +27,14 @@ CREATE TABLE IF NOT EXISTS windlass.messages (
     -- Leaves room to update each row in its page, so that a delivery changes no index.
 ) WITH (fillfactor = 50);
 
-CREATE INDEX IF NOT EXISTS messages_due ON windlass.messages (queue, due_at, number);
+-- Without this condition, `CREATE INDEX` would lock the table even if the index exists.
+DO $$
+BEGIN
+    IF to_regclass('windlass.messages_due') IS NULL THEN
+        CREATE INDEX IF NOT EXISTS messages_due ON windlass.messages (queue, due_at, number);
+    END IF;
+END
+$$;
 
 -- Publishes a message in the transaction of the caller.
 CREATE OR REPLACE FUNCTION windlass.publish(

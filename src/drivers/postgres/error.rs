@@ -1,0 +1,173 @@
+//! Maps the errors of PostgreSQL, of PgBouncer and of the client to their kinds.
+
+use std::error::Error as _;
+use std::io;
+
+use tokio_postgres::error::{DbError, Severity, SqlState};
+
+use crate::drivers::common::tls;
+use crate::error::{Error, ErrorKind};
+
+const PASSWORD: &str = "the server refused the password";
+const NO_DATABASE: &str = "the database does not exist; create it, or correct its name in the URL";
+
+/// The errors of PgBouncer, by a part of their text, because they have the same code. All others are lost connections.
+const OF_POOLER: [(&[&str], ErrorKind, &str); 8] = [
+    (&["password authentication failed", "SASL authentication failed"], ErrorKind::Unauthorized, PASSWORD),
+    (
+        &["authentication", "no such user", "login rejected", "role \"", "pg_hba.conf", "empty password"],
+        ErrorKind::Unauthorized,
+        "the pooler refused this user; see its `auth_file` and its log",
+    ),
+    (&["SSL required"], ErrorKind::Unauthorized, "the pooler demands encryption; set `sslmode=require`"),
+    (&["no such database", "\" does not exist"], ErrorKind::NotFound, NO_DATABASE),
+    (
+        &["no more connections", "connections exceeded"],
+        ErrorKind::Refused,
+        "the pooler has too many clients; raise `max_client_conn`, or the limit of the user or the database",
+    ),
+    (&["startup parameter"], ErrorKind::Invalid, "the pooler refuses `options`; remove it, and `PGOPTIONS`"),
+    (&["statement pooling"], ErrorKind::Unsupported, "set `pool_mode` of the pooler to `transaction`"),
+    (&["PQexec disallowed"], ErrorKind::Unsupported, "turn off `disable_pqexec` in the pooler"),
+];
+
+/// Returns the kind of an SQLSTATE, and true if it makes sense to try again.
+fn kind_of(code: &SqlState) -> (ErrorKind, bool) {
+    match (code.code(), code.code().get(..2).unwrap_or_default()) {
+        // Missing: the database, the schema, a table, a function, and the queue of a message.
+        ("3D000" | "3F000" | "42P01" | "42883" | "23503", _) => (ErrorKind::NotFound, true),
+        ("57014", _) => (ErrorKind::Timeout, true),
+        (_, "08" | "57") => (ErrorKind::Disconnected, true),
+        // The server does not know the outcome.
+        ("40003", _) => (ErrorKind::Other, true),
+        // A standby, a conflict of transactions, a lack of resources, and a lock.
+        ("25006", _) | (_, "40" | "53" | "55" | "72") => (ErrorKind::Refused, true),
+        // A permission, a constraint, and a trigger.
+        ("42501", _) | (_, "09" | "23" | "27" | "44" | "P0") => (ErrorKind::Refused, false),
+        (_, "28") => (ErrorKind::Unauthorized, false),
+        // A value, a setting or a column that does not fit, and a fixed limit.
+        (_, "22" | "42" | "54") => (ErrorKind::Invalid, false),
+        (_, "0A") => (ErrorKind::Unsupported, false),
+        _ => (ErrorKind::Other, true),
+    }
+}
+
+/// Returns the grants on tables that an operation needs.
+fn grants(operation: &str) -> &'static str {
+    match operation {
+        "publish" => "`GRANT INSERT ON windlass.messages`",
+        "create queue" => "`GRANT INSERT ON windlass.queues` (only `SELECT` if the queues exist)",
+        "delete queue" => {
+            "`GRANT SELECT, DELETE ON windlass.queues` and `GRANT SELECT, UPDATE, DELETE ON windlass.messages`"
+        }
+        "stats" | "browse" => "`GRANT SELECT ON windlass.queues` and `GRANT SELECT ON windlass.messages`",
+        _ => "`GRANT SELECT ON windlass.queues` and `GRANT SELECT, UPDATE, DELETE ON windlass.messages`",
+    }
+}
+
+fn of_pooler(refusal: &DbError) -> Option<(ErrorKind, &'static str)> {
+    let known =
+        OF_POOLER.into_iter().find(|(parts, ..)| parts.iter().any(|part| refusal.message().contains(part)));
+    known.filter(|_| *refusal.code() == SqlState::PROTOCOL_VIOLATION).map(|(_, kind, text)| (kind, text))
+}
+
+fn is_disconnect(error: &tokio_postgres::Error) -> bool {
+    let Some(refusal) = error.as_db_error() else {
+        return error.is_closed() || error.source().is_some_and(|cause| cause.is::<io::Error>());
+    };
+    // PgBouncer sends only the severity that a server would translate.
+    matches!(refusal.parsed_severity(), Some(Severity::Fatal | Severity::Panic))
+        || refusal.severity() == "FATAL"
+        || kind_of(refusal.code()).0 == ErrorKind::Disconnected
+}
+
+/// Returns true if the connection is lost, or its server has become a standby.
+pub(super) fn ends_session(error: &tokio_postgres::Error) -> bool {
+    is_disconnect(error) || error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)
+}
+
+/// Returns true if a login may have failed because of its encryption, or the lack of it.
+pub(super) fn refuses_transport(error: &tokio_postgres::Error) -> bool {
+    error.as_db_error().is_some_and(|refusal| {
+        *refusal.code() == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
+            || refusal.message() == "SSL required"
+    })
+}
+
+/// Maps the error of an open connection. Only `Disconnected`, `Timeout` and `Other` leave the outcome unknown.
+pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) -> Error {
+    let (kind, transient) = match error.code() {
+        _ if is_disconnect(&error) => (ErrorKind::Disconnected, true),
+        Some(code) => kind_of(code),
+        None => (ErrorKind::Other, false),
+    };
+    let classified = Error::new(kind, operation).with_transient(transient);
+    let Some(refusal) = error.as_db_error() else { return classified.with_source(error) };
+    // A pooler passes on the errors of its logins, which name the user.
+    let text = explain_login(refusal).unwrap_or(refusal.message());
+    classified.with_message(match refusal.code().code() {
+        "42501" => format!("{text}; this needs `GRANT USAGE ON SCHEMA windlass` and {}", grants(operation)),
+        _ => text.to_owned(),
+    })
+}
+
+/// Returns a text with the fix and without the user, for the usual errors of a login.
+fn explain_login(refusal: &DbError) -> Option<&'static str> {
+    Some(match refusal.code().code() {
+        "28P01" => PASSWORD,
+        "28000" if refusal.message().contains("certificate") => {
+            "the server refuses this user without a valid client certificate; set `sslcert` and `sslkey`"
+        }
+        "28000" => "the server refuses this user from this host; see `pg_hba.conf`",
+        "3D000" => NO_DATABASE,
+        "53300" => "the server has too many connections; raise `max_connections`",
+        _ => of_pooler(refusal)?.1,
+    })
+}
+
+/// Maps the error of a connect.
+pub(super) fn classify_login(error: tokio_postgres::Error, user: &str) -> Error {
+    let Some(refusal) = error.as_db_error() else { return of_client(error) };
+    let of_pooler = of_pooler(refusal).map(|(kind, _)| (kind, kind.is_transient()));
+    let (kind, transient) = of_pooler.unwrap_or_else(|| kind_of(refusal.code()));
+    let mut text = explain_login(refusal).map_or_else(|| without(user, refusal.message()), Into::into);
+    if *refusal.code() == SqlState::INSUFFICIENT_PRIVILEGE {
+        text +=
+            "; this needs `GRANT CONNECT` on the database, and the permission for each setting in `options`";
+    }
+    Error::new(kind, "connect").with_transient(transient).with_message(text)
+}
+
+/// Maps the error of a connect that the client has ended. The client has only texts for its reasons.
+fn of_client(error: tokio_postgres::Error) -> Error {
+    if is_disconnect(&error) {
+        return tls::explain(&error).unwrap_or_else(|| classify("connect", error));
+    }
+    let (kind, fix) = match &*error.source().map(ToString::to_string).unwrap_or_default() {
+        "password missing" => (ErrorKind::Unauthorized, "add it to the URL, or set `PGPASSWORD`"),
+        "server does not support TLS" => (
+            ErrorKind::Disconnected,
+            "turn on `ssl` in the server, or set `sslmode=disable` and no `tls` setting",
+        ),
+        "server did not use channel binding" => {
+            (ErrorKind::Unauthorized, "log in with SCRAM over TLS, or set `channel_binding=prefer`")
+        }
+        "unsupported authentication method" | "unsupported SASL mechanism" => {
+            (ErrorKind::Unsupported, "allow a password or a client certificate in `pg_hba.conf`")
+        }
+        _ => return classify("connect", error),
+    };
+    Error::new(kind, "connect").with_transient(false).with_message(fix).with_source(error)
+}
+
+/// Replaces the user in a text, if it is quoted or a word by itself.
+fn without(user: &str, text: &str) -> String {
+    let text = text.replace(&format!("\"{user}\""), "<user>");
+    let is_user = |word: &str| word.trim_matches(|c: char| c != '_' && !c.is_alphanumeric()) == user;
+    text.split(' ').map(|word| if is_user(word) { "<user>" } else { word }).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn an_unknown_text_loses_the_user() {
+    assert_eq!(without("a", r#"role "a" and 'a' and a"#), "role <user> and <user> and <user>");
+}

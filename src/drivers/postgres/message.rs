@@ -1,0 +1,62 @@
+//! Converts between messages and rows.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio_postgres::Row;
+
+use super::error::classify;
+use crate::engine::json;
+use crate::error::Result;
+use crate::message::Message;
+use crate::queue::missing;
+
+/// Identifies one delivery of a row.
+#[derive(Clone)]
+pub(super) struct Token {
+    pub(super) number: i64,
+    pub(super) delivery: i32,
+    pub(super) attempt: u32,
+    /// True if the handler may ack the message in its own transaction. The driver must then never delete it.
+    claimed: Arc<AtomicBool>,
+}
+
+impl Token {
+    pub(super) fn is_claimed(&self) -> bool {
+        self.claimed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the argument for `windlass.ack`.
+    pub(super) fn claim(&self) -> String {
+        self.claimed.store(true, Ordering::Relaxed);
+        format!("{}.{}", self.number, self.delivery)
+    }
+}
+
+/// Reads the messages of a queue. An empty queue has one row without a number, and a missing queue has none.
+pub(super) fn read(operation: &'static str, rows: &[Row], queue: &str) -> Result<Vec<(Message, Token)>> {
+    if rows.is_empty() {
+        return Err(missing(operation, queue));
+    }
+    let read = |row: &Row| {
+        let Some(number) = row.try_get("number")? else { return Ok(None) };
+        let count = |column| row.try_get(column).map(|count: i32| u32::try_from(count).unwrap_or_default());
+        let message = Message::identified(row.try_get("id")?, row.try_get::<_, Vec<u8>>("body")?.into())
+            .with_attempt(count("attempt")?)
+            .with_unsettled_deliveries(count("unsettled")?);
+        let message = json::received(message, row.try_get("properties")?, queue);
+        let (delivery, attempt) = (row.try_get("delivery")?, message.attempt());
+        Ok(Some((message, Token { number, delivery, attempt, claimed: Arc::default() })))
+    };
+    let messages = rows.iter().filter_map(|row| read(row).transpose());
+    messages.collect::<Result<_, _>>().map_err(|error| classify(operation, error))
+}
+
+/// Returns the properties of a message in ASCII, because the encoding of the database may lack other characters.
+pub(super) fn properties(message: &Message) -> Result<Option<String>> {
+    let escape = |c: char| match c {
+        '\0'..='\x7f' => c.to_string(),
+        _ => c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect(),
+    };
+    Ok(json::write(message)?.map(|json| json.chars().map(escape).collect()))
+}

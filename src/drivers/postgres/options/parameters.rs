@@ -1,0 +1,189 @@
+//! Collects the parameters of libpq from the URL, the service file and the environment, in this order of precedence.
+
+use std::collections::HashMap;
+use std::mem::take;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use super::{files, foreign};
+use crate::drivers::common::url::{Url, invalid};
+use crate::error::{Error, Result};
+
+/// Returns the value of an environment variable.
+pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The parameters that have an effect, each with its environment variable, if it has one.
+const KNOWN: [(&str, &str); 42] = [
+    ("application_name", "PGAPPNAME"),
+    ("channel_binding", "PGCHANNELBINDING"),
+    ("connect_timeout", "PGCONNECT_TIMEOUT"),
+    ("dbname", "PGDATABASE"),
+    ("fallback_application_name", ""),
+    ("gssencmode", "PGGSSENCMODE"),
+    ("host", "PGHOST"),
+    ("hostaddr", "PGHOSTADDR"),
+    ("keepalives", ""),
+    ("keepalives_count", ""),
+    ("keepalives_idle", ""),
+    ("keepalives_interval", ""),
+    ("load_balance_hosts", "PGLOADBALANCEHOSTS"),
+    ("min_protocol_version", "PGMINPROTOCOLVERSION"),
+    ("oauth_issuer", ""),
+    ("options", "PGOPTIONS"),
+    ("passfile", "PGPASSFILE"),
+    ("password", "PGPASSWORD"),
+    ("port", "PGPORT"),
+    ("replication", ""),
+    ("require_auth", "PGREQUIREAUTH"),
+    ("requirepeer", "PGREQUIREPEER"),
+    ("requiressl", "PGREQUIRESSL"),
+    ("scram_client_key", ""),
+    ("service", "PGSERVICE"),
+    ("servicefile", "PGSERVICEFILE"),
+    ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION"),
+    ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION"),
+    ("sslaccept", ""),
+    ("sslcert", "PGSSLCERT"),
+    ("sslcertmode", "PGSSLCERTMODE"),
+    ("sslcrl", "PGSSLCRL"),
+    ("sslcrldir", "PGSSLCRLDIR"),
+    ("sslidentity", ""),
+    ("sslkey", "PGSSLKEY"),
+    ("sslmode", "PGSSLMODE"),
+    ("sslnegotiation", "PGSSLNEGOTIATION"),
+    ("sslrootcert", "PGSSLROOTCERT"),
+    ("sslsni", "PGSSLSNI"),
+    ("target_session_attrs", "PGTARGETSESSIONATTRS"),
+    ("tcp_user_timeout", ""),
+    ("user", "PGUSER"),
+];
+
+/// The values of the parameters. An empty value selects the default, and hides values of lower precedence.
+pub(super) struct Parameters {
+    /// Each value has the name of its variable, if it comes from one.
+    values: HashMap<&'static str, (String, Option<&'static str>)>,
+    home: Option<PathBuf>,
+}
+
+impl Parameters {
+    pub(super) fn collect(mut url: Url, variables: Variables<'_>) -> Result<Self> {
+        let home = variables(if cfg!(windows) { "APPDATA" } else { "HOME" }).filter(|home| !home.is_empty());
+        let mut all = Self { values: HashMap::new(), home: home.map(PathBuf::from) };
+        all.add_query(&mut url)?;
+        all.add_address(url);
+        all.add_service(variables)?;
+        for (name, variable) in KNOWN.into_iter().filter(|(_, variable)| !variable.is_empty()) {
+            if let Some(value) = variables(variable) {
+                all.values.entry(name).or_insert((value, Some(variable)));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Sets a parameter, unless it has a value.
+    fn add(&mut self, name: &'static str, value: String) {
+        self.values.entry(name).or_insert((value, None));
+    }
+
+    fn add_query(&mut self, url: &mut Url) -> Result<()> {
+        for (name, value) in take(&mut url.parameters) {
+            if let Some((name, value)) = foreign::translate(&name, &value) {
+                self.add(name, value.to_owned());
+            } else if let Some(name) = known(&name) {
+                // Several clients repeat these parameters for a list.
+                let start = self.get(name).filter(|_| matches!(name, "host" | "hostaddr" | "port"));
+                let value = start.map(|start| format!("{start},{value}")).unwrap_or(value);
+                self.values.insert(name, (value, None));
+            } else if !foreign::is_ignored(&name, &value) {
+                url.parameters.push((name, value));
+            }
+        }
+        url.refuse_unknown("windlass::postgres")
+    }
+
+    fn add_address(&mut self, url: Url) {
+        let hosts = url.hosts.into_iter();
+        let (names, ports): (Vec<_>, Vec<_>) =
+            hosts.map(|host| (host.name, host.port.map(|port| port.to_string()).unwrap_or_default())).unzip();
+        let parts = [
+            ("host", names.join(",")),
+            ("port", ports.join(",")),
+            ("dbname", url.path),
+            ("user", url.user.unwrap_or_default()),
+            ("password", url.password.unwrap_or_default()),
+        ];
+        for (name, value) in parts.into_iter().filter(|(_, value)| !value.is_empty()) {
+            self.add(name, value);
+        }
+    }
+
+    fn add_service(&mut self, variables: Variables<'_>) -> Result<()> {
+        let get = |name, variable| {
+            let of_url = self.values.get(name).map(|(value, _)| value.clone());
+            of_url.or_else(|| variables(variable)).filter(|value| !value.is_empty())
+        };
+        let Some(service) = get("service", "PGSERVICE") else { return Ok(()) };
+        let own = get("servicefile", "PGSERVICEFILE").map(PathBuf::from);
+        let own = own.or_else(|| self.at_home(".pg_service.conf").filter(|file| file.exists()));
+        let folder = variables("PGSYSCONFDIR").unwrap_or_else(|| "/etc/postgresql-common".into());
+        let shared = Some(PathBuf::from(folder).join("pg_service.conf")).filter(|file| file.exists());
+        for (line, text) in files::service(&service, own.into_iter().chain(shared))? {
+            let (name, value) = text.split_once('=').unwrap_or_default();
+            match known(name.trim()) {
+                Some(name) => self.add(name, value.trim().to_owned()),
+                None if foreign::is_ignored(name.trim(), value) => {}
+                None => {
+                    let fix = "write `name=value` with a parameter of libpq";
+                    return Err(invalid(format!("line {line} of the service file is invalid; {fix}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(|(value, _)| value.as_str()).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the items of a value with commas.
+    pub(super) fn list(&self, name: &str) -> Vec<&str> {
+        self.get(name).into_iter().flat_map(|list| list.split(',')).map(str::trim).collect()
+    }
+
+    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
+        let number = self.get(name).map(|value| value.trim().parse()).transpose();
+        number.map_err(|_| self.refuse(name, "must be a whole number"))
+    }
+
+    /// Returns the meaning of a value that must be one of `choices`.
+    pub(super) fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
+        let Some(value) = self.get(name) else { return Ok(None) };
+        let found = choices.iter().find(|(word, _)| foreign::is_same(word, value));
+        found.map(|(_, meaning)| Some(*meaning)).ok_or_else(|| {
+            let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
+            self.refuse(name, &format!("must be one of {}", words.join(", ")))
+        })
+    }
+
+    /// Returns the default place of a file, from its path in a home folder on Unix.
+    pub(super) fn at_home(&self, path: &str) -> Option<PathBuf> {
+        let home = self.home.as_ref()?;
+        Some(match path {
+            _ if !cfg!(windows) => home.join(path),
+            ".pgpass" => home.join("postgresql/pgpass.conf"),
+            _ => home.join("postgresql").join(path.trim_start_matches(".postgresql/")),
+        })
+    }
+
+    /// Returns an error that names the parameter, or the variable that has set it.
+    pub(super) fn refuse(&self, name: &str, text: &str) -> Error {
+        match self.values.get(name) {
+            Some((_, Some(variable))) => invalid(text).with_context("variable", *variable),
+            _ => invalid(text).with_context("parameter", name),
+        }
+    }
+}
+
+fn known(name: &str) -> Option<&'static str> {
+    KNOWN.into_iter().map(|(known, _)| known).find(|known| foreign::is_same(known, name))
+}

@@ -1,0 +1,152 @@
+//! Runs transactions on one open connection.
+//!
+//! Behind a pooler, each transaction can run in another session of the server, which other clients use afterwards. So
+//! each transaction brings its own settings, and they end with it.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::join3;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_postgres::Client;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::cancel::cancel;
+use super::error::{classify, ends_session};
+use super::server::{LoggedIn, NamedTls, Server};
+use crate::drivers::common::dialer::Watch;
+use crate::drivers::common::reconnect::Link;
+use crate::drivers::common::url::Address;
+use crate::error::{Error, Result};
+
+/// The number of statements that run at once. The others wait without a time limit, so that a burst does not exceed it.
+pub(super) const MAX_STATEMENTS: u32 = 32;
+
+/// The server must end a slow statement this long before the client gives up. Otherwise it could lease messages to a
+/// client that no longer waits for them.
+const MARGIN: Duration = Duration::from_secs(3);
+
+/// The settings of a transaction.
+pub(super) struct Profile {
+    begin: String,
+    /// The time limit of the client.
+    pub(super) limit: Duration,
+}
+
+impl Profile {
+    /// With a higher isolation level, consumers would fail because of each other. The second time limit frees the locks
+    /// if the network fails just before the commit.
+    pub(super) fn new(limit: Duration) -> Self {
+        let timeout = limit.saturating_sub(MARGIN).max(limit / 2).as_millis().clamp(1, i32::MAX as u128);
+        let begin = format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {timeout}; \
+             SET LOCAL idle_in_transaction_session_timeout = 10000"
+        );
+        Self { begin, limit }
+    }
+
+    /// Makes the planner use the indexes. Without statistics, it would sort the whole queue instead.
+    pub(super) fn with_indexes(mut self) -> Self {
+        self.begin += "; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off";
+        self
+    }
+
+    /// Commits without waiting for standbys. Otherwise, while a standby is lost, each fetch would lease messages and
+    /// then time out, until they have too many deliveries. The price: a failover can deliver the latest messages again.
+    pub(super) fn without_standbys(mut self) -> Self {
+        self.begin += "; SELECT set_config('synchronous_commit', 'local', true) \
+                       WHERE current_setting('synchronous_commit') <> 'off'";
+        self
+    }
+}
+
+/// An open connection. Dropping it closes the socket.
+pub(super) struct Session {
+    /// Creates the requests for [`transact`](Self::transact).
+    pub(super) client: Client,
+    host: Address,
+    tls: NamedTls,
+    watch: Watch,
+    task: AbortOnDropHandle<()>,
+    /// Has a permit for each statement that may run now. Closed when the connection is lost.
+    permits: Arc<Semaphore>,
+    /// Keeps the requests of one transaction together.
+    sending: Mutex<()>,
+}
+
+impl Session {
+    pub(super) async fn open(server: Arc<Server>, purpose: &'static str) -> Result<Self> {
+        let (LoggedIn { client, traffic, tls }, host) = server.connect().await?;
+        let watch = server.dialer.connected(purpose, &host);
+        let observer = watch.clone();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            if let Err(error) = traffic.await {
+                observer.lose(classify(purpose, error));
+            }
+        }));
+        let permits = Arc::new(Semaphore::new(MAX_STATEMENTS as usize));
+        Ok(Self { client, host, tls, watch, task, permits, sending: Mutex::default() })
+    }
+
+    /// Waits until another statement may run. Returns `None` if the connection is lost.
+    pub(super) async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.permits).acquire_owned().await.ok()
+    }
+
+    /// Runs `work` in a transaction. It must be one request, which it sends when it is first polled.
+    ///
+    /// Takes one round trip, and is cancel safe, because the first poll sends the commit, too. After an error, the
+    /// server treats the commit as a rollback.
+    pub(super) async fn transact<T>(
+        &self,
+        operation: &'static str,
+        profile: &Profile,
+        work: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T> {
+        let client = &self.client;
+        let mut all = pin!(join3(client.batch_execute(&profile.begin), work, client.batch_execute("COMMIT")));
+        let mut sending = Some(&self.sending);
+        let (begun, done, committed) = poll_fn(|context| {
+            let _turn = sending.take().map(|sending| sending.lock().unwrap_or_else(PoisonError::into_inner));
+            all.as_mut().poll(context)
+        })
+        .await;
+        begun.and(done).and_then(|done| committed.map(|()| done)).map_err(|error| {
+            let (is_lost, error) = (ends_session(&error), classify(operation, error));
+            if is_lost {
+                // The client may not have noticed yet.
+                self.lose(error.clone());
+            }
+            error
+        })
+    }
+
+    pub(super) fn lose(&self, error: Error) {
+        self.watch.lose(error);
+        self.permits.close();
+    }
+
+    /// Asks the server to end the running statement.
+    pub(super) async fn cancel(&self) {
+        if let Err(error) = cancel(&self.client.cancel_token(), &self.host, &self.tls).await {
+            tracing::debug!(target: "windlass::postgres", %error, "could not cancel a statement");
+        }
+    }
+
+    /// Ends the session, unless a call still uses it.
+    pub(super) async fn close(self: Arc<Self>) {
+        self.watch.end();
+        if let Some(Self { client, task, .. }) = Arc::into_inner(self) {
+            drop(client); // ends the session, and with it the task
+            let _ = task.await;
+        }
+    }
+}
+
+impl Link for Session {
+    fn is_usable(&self) -> bool {
+        !self.client.is_closed() && !self.watch.has_ended()
+    }
+}
