@@ -68,11 +68,13 @@ impl SqsBackend {
             if name.is_fifo() {
                 request = request.attributes(QueueAttributeName::FifoQueue, "true");
             }
-            request.send().map(|created| match created {
-                // The queue has other settings. Consumers can work with all of them.
-                Err(error) if error.code().is_some_and(|code| code.ends_with("Exists")) => Ok(()),
-                created => created.map(drop),
-            })
+            async {
+                match request.send().await {
+                    // The queue has other settings. Consumers can work with all of them.
+                    Err(error) if error.code().is_some_and(|code| code.ends_with("Exists")) => Ok(()),
+                    created => created.map(drop),
+                }
+            }
         });
         let refusal = if name.is_plain() {
             match created.await {
