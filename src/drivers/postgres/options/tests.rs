@@ -30,7 +30,7 @@ fn parameters_override_the_address_which_overrides_variables() {
         ("a", "a:9"),
         (":1", "x:1 y:1"),
         ("a:1,[::1]", "a:1 [::1]:5432"),
-        ("a:1?host=/cloudsql/p:r:i", "/cloudsql/p:r:i:1"),
+        ("a:1?host=/cloudsql/p:r:i", "[/cloudsql/p:r:i]:1"),
         ("?host=a,b&port=1,2", "a:1 b:2"),
         ("?host=a:1&host=b", "a:1 b:9"),
         ("a,b?hostaddr=127.0.0.2,&port=", "127.0.0.2:5432 b:5432"),
