@@ -65,7 +65,7 @@ impl Reply {
         } else if self.says(&["DB index", "SELECT is not allowed"]) {
             new(ErrorKind::Invalid).with_message("the server has no such database; use database 0")
         } else {
-            // Such as `LOADING`, `BUSY`, `OOM`, `MISCONF`, `NOREPLICAS`, `CLUSTERDOWN`, or the quota of a host.
+            // Transient: `LOADING`, `BUSY`, `OOM`, `MISCONF`, `NOREPLICAS`, `CLUSTERDOWN`, and the quota of a host.
             new(ErrorKind::Refused)
         };
         error.with_source(self)
