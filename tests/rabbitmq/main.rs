@@ -10,13 +10,18 @@ mod broker;
 #[cfg(feature = "cli")]
 mod cli;
 mod conformance;
+mod dead_letters;
 mod exclusive;
+mod existing;
 mod faults;
+mod foreign;
 mod ledger;
 mod messages;
 mod mixed;
 mod network;
+mod permissions;
 mod publishing;
+mod routing;
 mod settings;
 mod stored;
 #[path = "../support/mod.rs"]

@@ -8,7 +8,6 @@ use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use windlass::dead_letters::DeadLetters;
 use windlass::rabbitmq::Properties;
 use windlass::source::{DeadLetter, Delivery, Nack};
 use windlass::{Broker, ErrorKind, Message, MessageSource};
@@ -293,13 +292,15 @@ async fn a_message_is_kept_while_its_wait_queue_cannot_be_created() {
     let worker = windlass::open(&node.uri_of("worker", ["", ".*", ".*"]).await).await.unwrap();
     worker.publish("restricted", Message::new("{}").with_id("a")).await.unwrap();
     let source = worker.source("restricted").await.unwrap();
-    let delivery = receive(&source).await;
-    let error = source.nack(delivery.receipt, Nack::retry_after(SOON, "test")).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
+    assert_eq!(retry(&source).await.attempt(), 1);
     management.put_permissions("/", "worker", [".*"; 3]).await;
     let again = retry(&source).await;
-    assert_eq!((again.id(), again.attempt()), ("a", 1));
-    assert_eq!(retry(&source).await.attempt(), 2);
+    assert_eq!((again.id(), again.attempt()), ("a", 2));
+    until_some("retries wait in the broker", async || {
+        retry(&source).await;
+        worker.stats("restricted.wait.10").await.ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -315,19 +316,6 @@ async fn a_source_recovers_when_its_user_gets_the_permission_to_read() {
     management.put_permissions("/", "reader", ["", "", ".*"]).await;
     let delivery = until_some("the message comes", async || source.receive().await.ok()).await;
     source.ack(delivery.receipt).await.unwrap();
-}
-
-/// The guide for RabbitMQ lists these permissions.
-#[tokio::test]
-async fn a_service_needs_few_permissions() {
-    let node = Node::shared().await;
-    let broker =
-        windlass::open(&node.uri_of("minimal", ["^few", "^amq\\.default$", "^few"]).await).await.unwrap();
-    broker.create_queue("few").await.unwrap();
-    broker.publish("few", "{}").await.unwrap();
-    retry_and_dead_letter(&broker, "few").await;
-    until_ready(&broker, "few.dlq", 1).await;
-    assert_eq!(DeadLetters::new(&broker, "few").redrive().await.unwrap().done, 1);
 }
 
 /// lapin reads NUL, and refuses to send it.

@@ -142,30 +142,6 @@ async fn the_longest_queue_name_works_and_invalid_names_are_errors() {
 }
 
 #[tokio::test]
-async fn a_logged_command_removes_the_delivery_limit_of_each_queue() {
-    let logs = Logs::default();
-    let _guard = log_to(logs.clone());
-    let (node, broker) = broker_with("unused").await;
-    let raw = Raw::connect(&node.uri()).await;
-    for queue in ["unprotected", "unprotected.dlq"] {
-        raw.declare(queue, QueueType::Quorum, FieldTable::default()).await;
-    }
-    broker.create_queue("unprotected").await.unwrap();
-    let logs = logs.text().replace('\'', "");
-    let run = async |command: &str| {
-        let (command, _) = command.split_once(" queue=").unwrap();
-        let (start, rest) = command.split_once('{').unwrap();
-        let (limit, end) = rest.split_once('}').unwrap();
-        let limit = format!("{{{limit}}}");
-        let arguments = start.split_whitespace().chain([&*limit]).chain(end.split_whitespace());
-        node.ctl(&arguments.collect::<Vec<_>>()).await;
-    };
-    join_all(logs.split("rabbitmqctl ").skip(1).map(run)).await;
-    let policies = node.management().try_get("/api/policies").await.unwrap().to_string();
-    assert!(policies.contains("^unprotected$") && policies.contains("^unprotected.dlq$"), "{policies}");
-}
-
-#[tokio::test]
 async fn errors_and_logs_contain_no_password_and_no_user() {
     let (logs, mut shown) = (Logs::default(), String::new());
     let _guard = log_to(logs.clone());

@@ -36,6 +36,10 @@ impl<T> Pushed<T> {
         self.messages.is_empty() && self.overflow.is_empty()
     }
 
+    pub(crate) fn first(&self) -> Option<&Message> {
+        self.messages.front().map(|(message, _)| message)
+    }
+
     pub(crate) fn has_overflow(&self) -> bool {
         !self.overflow.is_empty()
     }
@@ -47,6 +51,12 @@ impl<T> Pushed<T> {
             self.bytes += message.size();
             self.messages.push_back((message, token));
         }
+    }
+
+    /// Returns a fetched message to its place, behind those that are `earlier`. Ignores the limit.
+    pub(crate) fn restore(&mut self, message: Message, token: T, earlier: impl Fn(&T) -> bool) {
+        self.bytes += message.size();
+        self.messages.insert(self.messages.partition_point(|(_, other)| earlier(other)), (message, token));
     }
 
     /// Takes up to `max` messages. Stops after the message with which they reach `bytes`.

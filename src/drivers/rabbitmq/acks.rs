@@ -1,4 +1,34 @@
+//! Keeps track of the settlements of a channel.
+
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// The number of unanswered commands that a channel sends to a quorum queue. It holds back further settlements, and
+/// forgets them if it closes.
+pub(super) const PIPELINED: usize = 32;
+
+/// The time that a quorum queue gets to process settlements, if their effect cannot be seen.
+pub(super) const SETTLING_TIME: Duration = Duration::from_secs(1);
+
+/// The settlements that were sent since the last gap of [`SETTLING_TIME`].
+#[derive(Debug, Default)]
+pub(super) struct Burst {
+    frames: usize,
+    ends_at: Option<Instant>,
+}
+
+impl Burst {
+    pub(super) fn add(&mut self, frames: usize, now: Instant) {
+        let earlier = if self.ends_at.is_some_and(|end| now < end) { self.frames } else { 0 };
+        (self.frames, self.ends_at) = (earlier.saturating_add(frames), now.checked_add(SETTLING_TIME));
+    }
+
+    /// Returns the time for which the channel may still hold back settlements.
+    pub(super) fn time_left(&self, now: Instant) -> Option<Duration> {
+        // A frame becomes one command for each consumer whose messages it settles.
+        self.ends_at.filter(|_| self.frames >= PIPELINED / 2)?.checked_duration_since(now)
+    }
+}
 
 /// Groups acks, so that one frame settles many deliveries of a channel.
 #[derive(Debug, Default)]

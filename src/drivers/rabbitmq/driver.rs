@@ -1,5 +1,9 @@
-//! Consumes one queue, and adapts the number of messages that the broker may push.
+//! Fetches and settles the messages of one queue.
 
+mod consumers;
+mod copies;
+mod dead_letters;
+mod prefetch;
 mod settle;
 
 use std::borrow::Cow;
@@ -7,28 +11,19 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
-use std::time::Duration;
 
-use lapin::options::{
-    BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions,
-};
-use lapin::types::FieldTable;
-use lapin::{Channel, Consumer, ExchangeKind};
+use lapin::options::BasicQosOptions;
 
-use super::Shared;
-use super::connection::classify;
+use self::copies::Copies;
+pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
+use super::client::Client;
+use super::profile::{Profile, Tenure};
 use super::subscription::{Subscription, Token};
-use crate::clock::{Clock, SystemClock, after, within};
+use crate::clock::{Clock, SystemClock};
 use crate::engine::{Action, Driver};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Prefetch};
-
-/// The time after which messages that were pushed and not fetched are requeued.
-const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
-
-/// A queue that pushes nothing for this time, although it may, is taken to be empty.
-const QUIET: Duration = Duration::from_millis(250);
 
 /// The consumers that may use a queue.
 pub(super) enum Access {
@@ -42,11 +37,14 @@ pub(super) enum Access {
 
 /// Fetches and settles the messages of one queue.
 pub(super) struct RabbitDriver {
-    shared: Arc<Shared>,
+    client: Arc<Client>,
     queue: String,
     /// The number of names that a subscription has given up.
     renamed: AtomicU64,
     access: Access,
+    profile: Profile,
+    dead_letters: DeadLetterPlan,
+    copies: Copies,
     /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
     /// the queue for the lost connection.
     is_claiming: AtomicBool,
@@ -57,10 +55,19 @@ pub(super) struct RabbitDriver {
 }
 
 impl RabbitDriver {
-    pub(super) fn new(shared: Arc<Shared>, queue: String, access: Access) -> Self {
+    pub(super) fn new(
+        client: Arc<Client>,
+        queue: String,
+        access: Access,
+        profile: Profile,
+        dead_letters: DeadLetterPlan,
+    ) -> Self {
         let is_claiming = AtomicBool::new(matches!(access, Access::Claimed));
         Self {
-            shared,
+            client,
+            profile,
+            dead_letters,
+            copies: Copies::default(),
             queue,
             renamed: AtomicU64::new(0),
             access,
@@ -99,158 +106,9 @@ impl RabbitDriver {
         Err(Error::new(ErrorKind::Stale, "settle"))
     }
 
-    /// Starts a consumer to which the broker pushes up to `limit` unsettled messages.
-    pub(super) async fn subscribe(&self, limit: usize) -> Result<()> {
-        let open = self.lock().as_ref().map(|open| open.channel.clone());
-        let limit = limit.min(u16::MAX.into());
-        if limit == 0 {
-            return Ok(()); // 0 would mean no limit
-        }
-        let (channel, new) = match open {
-            Some(channel) => (channel, None),
-            None => {
-                let channel = self.shared.consuming.channel().await?;
-                // If the consumer does not start in time, dropping this value closes the channel. Otherwise, lapin
-                // would start the consumer later.
-                (channel.clone(), Some(Subscription::new(channel, &self.subscription)))
-            }
-        };
-        let is_claiming = self.is_claiming.load(Ordering::Relaxed);
-        let operation = if is_claiming { "claim" } else { "receive" };
-        let consumer = self.shared.consuming.answer(operation, self.consume(&channel, limit)).await;
-        let consumer = consumer.map_err(|error| {
-            if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
-                // The name belongs to the lost connection for as long as a node of the cluster is down.
-                self.renamed.fetch_add(1, Ordering::Relaxed);
-            }
-            let is_transient = error.is_transient() || !is_claiming;
-            error.with_context("queue", &self.queue).with_transient(is_transient)
-        })?;
-        self.is_claiming.store(false, Ordering::Relaxed);
-        let mut subscription = self.lock();
-        if new.is_some() {
-            *subscription = new;
-        }
-        if let Some(subscription) = &mut *subscription {
-            subscription.start(consumer, limit);
-        }
-        Ok(())
-    }
-
-    async fn consume(&self, channel: &Channel, limit: usize) -> lapin::Result<Consumer> {
-        let (name, arguments) = (self.queue(), FieldTable::default);
-        let queue = || (&*name).into();
-        channel.basic_qos(limit as u16, BasicQosOptions::default()).await?;
-        let exclusive = !matches!(self.access, Access::Shared);
-        if exclusive {
-            let options = QueueDeclareOptions { exclusive, ..QueueDeclareOptions::default() };
-            channel.queue_declare(queue(), options, arguments()).await?;
-        }
-        if let Access::Subscribed(topic) = &self.access {
-            let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
-            let exchange = || topic.as_str().into();
-            channel.exchange_declare(exchange(), ExchangeKind::Fanout, options, arguments()).await?;
-            channel.queue_bind(queue(), exchange(), "".into(), Default::default(), arguments()).await?;
-        }
-        // An exclusive queue still accepts other consumers of the same connection.
-        let options = BasicConsumeOptions { exclusive, ..BasicConsumeOptions::default() };
-        channel.basic_consume(queue(), "".into(), options, arguments()).await
-    }
-
-    /// Closes the channel, and deletes an exclusive queue.
-    async fn end(&self) -> Result<()> {
-        let exclusive = !matches!(self.access, Access::Shared);
-        if exclusive && self.lock().is_none() && self.shared.consuming.current().is_some() {
-            let _ = self.subscribe(1).await; // The queue outlives its channel, but not its connection.
-        }
-        let Some(mut subscription) = self.lock().take() else { return Ok(()) };
-        subscription.resume_acks();
-        let channel = &subscription.channel;
-        if exclusive {
-            let (queue, arguments) = (self.queue(), FieldTable::default());
-            let options = QueueDeclareOptions { exclusive, ..QueueDeclareOptions::default() };
-            // If another queue has the name by now, the broker refuses this, and closes the channel.
-            if channel.queue_declare((&*queue).into(), options, arguments).await.is_err() {
-                return Ok(());
-            }
-            let _ = channel.queue_delete((&*queue).into(), Default::default()).await;
-        }
-        // The reply comes after the broker has processed all earlier acks.
-        channel.close(200, "".into()).await.map_err(|error| classify("close", &error))
-    }
-
-    async fn change_limit(&self, wanted: usize, limits: Prefetch) -> Result<()> {
-        if wanted == 0 {
-            self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
-            return self.unsubscribe().await; // `flush` requeues the pushed messages, after the older ones
-        }
-        let now = SystemClock.now();
-        let (limit, fetched_at, overflows) = match &*self.lock() {
-            Some(open) => (open.total_limit(), open.fetched_at, open.pushed.has_overflow()),
-            None => (0, now, false),
-        };
-        // A new limit needs a new consumer. So it grows by twice the missing number, and shrinks only when most of it is
-        // surplus, or when a slow handler leaves messages unused for a while.
-        let is_slow = after(fetched_at, LONGEST_SURPLUS) <= now;
-        let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
-        if wanted <= limit && !shrinks && !overflows {
-            return Ok(());
-        }
-        self.use_up_credit(|open| limits.ordered && open.may_have_returns).await;
-        self.unsubscribe().await?;
-        self.requeue_pushed(if shrinks && !limits.ordered { 0 } else { usize::MAX }).await?;
-        let total = if (1..wanted).contains(&limit) { wanted * 2 - limit } else { wanted };
-        let earlier = self.lock().as_ref().map_or(0, |open| open.acks.unsettled.len());
-        match total.saturating_sub(earlier) {
-            // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.
-            1.. if total >= limits.messages => self.subscribe(limits.messages).await,
-            missing => self.subscribe(missing).await,
-        }
-    }
-
-    /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
-    ///
-    /// A quorum queue takes back the messages that cross a cancel. They would be out of order with other returned ones.
-    async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
-        let withhold = || {
-            let mut subscription = self.lock();
-            let open = subscription.as_mut().filter(|open| is_needed(open))?;
-            open.acks.are_withheld = true;
-            Some(open.credit())
-        };
-        let end = after(SystemClock.now(), QUIET * 8);
-        while let Some(credit @ 1..) = withhold()
-            && SystemClock.now() < end
-        {
-            if within(&SystemClock, QUIET, self.wait_until(|open| open.credit() != credit)).await.is_none() {
-                return;
-            }
-        }
-    }
-
-    /// Ends the consumer, and waits for the messages that are on their way.
-    async fn unsubscribe(&self) -> Result<()> {
-        let running = self.lock().as_mut().and_then(|open| {
-            open.send_acks();
-            Some((open.cancel()?, open.channel.clone()))
-        });
-        if let Some((tag, channel)) = running {
-            let cancelled = async {
-                channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
-                self.wait_until(|open| !open.is_consuming()).await;
-                Ok(())
-            };
-            self.shared.consuming.answer("release", cancelled).await?;
-        }
-        self.lock().iter_mut().for_each(Subscription::resume_acks);
-        Ok(())
-    }
-
-    /// Requeues the messages that were pushed but not fetched, except the first `keep` within the limit in bytes.
-    async fn requeue_pushed(&self, keep: usize) -> Result<()> {
-        let surplus = self.lock().as_mut().map(|open| open.pushed.truncate(keep)).unwrap_or_default();
-        let requeued: Vec<_> = surplus.into_iter().map(|token| (token, Action::Requeue)).collect();
-        self.settle(&requeued).await.map(drop)
+    /// Runs `work` on the subscription. Returns `Disconnected` if its channel is closed.
+    fn on_open<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Result<T> {
+        self.lock().as_mut().map(work).ok_or_else(|| Error::new(ErrorKind::Disconnected, "receive"))
     }
 
     /// Waits until `is_done`, or until the subscription has ended.
@@ -291,6 +149,9 @@ impl Driver for RabbitDriver {
             *subscription = None;
             return Err(error.with_context("queue", &self.queue));
         }
+        if open.reading.tenure == Tenure::AnchoredOrFixed {
+            return Ok(Vec::new()); // the next call of `adapt` needs the first message
+        }
         open.fetched_at = SystemClock.now();
         Ok(open.pushed.fetch(max, bytes))
     }
@@ -311,11 +172,7 @@ impl Driver for RabbitDriver {
         let _guard = self.changing.lock().await;
         // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
         self.lock().take_if(Subscription::has_ended);
-        let changed = self.change_limit(count, limits).await;
-        if let Some(open) = &mut *self.lock() {
-            open.pushed.set_limit(limits);
-            open.is_ordered = limits.ordered;
-        }
+        let changed = self.adapt(count, limits).await;
         if self.closed.load(Ordering::Relaxed) {
             return self.end().await; // the engine did not wait for this call
         }
@@ -337,7 +194,7 @@ impl Driver for RabbitDriver {
         });
         let Some(channel) = channel else { return Ok(()) };
         // The reply comes after the broker has processed all earlier frames. Each consumer sets this limit again.
-        self.shared.consuming.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await
+        self.client.consuming.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await
     }
 
     async fn close(&self) -> Result<()> {

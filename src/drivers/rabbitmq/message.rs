@@ -1,20 +1,27 @@
+//! Converts between messages and the properties and tables of AMQP.
+
+use std::collections::BTreeMap;
+
 use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
-use crate::drivers::common::amqp::{ATTEMPT, UNSETTLED, take_counts, to_publish};
+use crate::drivers::common::amqp::{
+    ATTEMPT, Death, UNSETTLED, record_death, route_headers, take_counts, take_route, to_publish,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
+use crate::source::DeadLetter;
 
 /// The AMQP properties that [`Message`] lacks. Received messages have them as
 /// [`metadata`](Message::metadata). To publish them, add them with [`with_metadata`](Message::with_metadata).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Properties {
-    /// The exchange to which the message was published. Ignored when publishing.
+    /// The exchange to which the message was first published. Ignored when publishing.
     pub exchange: String,
-    /// The routing key. Ignored when publishing.
+    /// The routing key with which it was first published. Ignored when publishing.
     pub routing_key: String,
     /// The type of the message.
     pub kind: Option<String>,
@@ -28,22 +35,18 @@ pub struct Properties {
     pub timestamp: Option<u64>,
 }
 
-/// Returns true if a copy must replace this message instead of a requeue.
-///
-/// RabbitMQ before 4.3 counts each requeue as an unsettled delivery, and can delete a message after 20. Later releases
-/// count requeues in a separate header. They get no copy, because a crash can leave both messages in the queue.
-pub(super) fn is_requeued_as_copy(message: &Message) -> bool {
-    const MAX_COUNTED_REQUEUES: u32 = 5;
-    message.unsettled_deliveries() >= MAX_COUNTED_REQUEUES
-        && message.headers().get("x-acquired-count").is_none()
-}
-
-pub(super) fn received(delivery: Delivery) -> Message {
+/// Converts a delivery. `is_dead_letter` is true if it comes from a dead-letter queue.
+pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
     let Delivery { exchange, routing_key, redelivered, properties, data, .. } = delivery;
     let mut headers = properties.headers().as_ref().map(read_table).unwrap_or_default();
     // On a first delivery, this header comes from the publisher.
     let returned = headers.get("x-delivery-count").and_then(HeaderValue::as_i64).filter(|_| redelivered);
     let (attempt, unsettled) = take_counts(&mut headers, returned.unwrap_or(0));
+    let deaths = Death::all_in(&headers);
+    // A dead letter with a record is a copy, which can have passed a dead-letter exchange.
+    let is_copy = is_dead_letter && DeadLetter::HEADERS.iter().any(|name| headers.get(name).is_some());
+    let route =
+        take_route(&mut headers, if is_copy { "" } else { exchange.as_str() }, routing_key.as_str(), &deaths);
     let text = |text: &Option<ShortString>| text.as_ref().map(|text| text.as_str().to_owned());
     let mut message = match text(properties.message_id()) {
         Some(id) => Message::identified(id, data.into()),
@@ -61,10 +64,18 @@ pub(super) fn received(delivery: Delivery) -> Message {
     if let Some(text) = text(properties.correlation_id()) {
         message = message.with_correlation_id(text);
     }
-    let message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
+    if let Some(route) = &route {
+        message = message.with_route(route.clone());
+    }
+    message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
+    if is_dead_letter {
+        message = record_death(message, &deaths);
+    }
+    let (exchange, routing_key) = route
+        .map_or_else(|| (exchange.to_string(), routing_key.to_string()), |route| (route.exchange, route.key));
     message.with_metadata(Properties {
-        exchange: exchange.to_string(),
-        routing_key: routing_key.to_string(),
+        exchange,
+        routing_key,
         kind: text(properties.kind()),
         app_id: text(properties.app_id()),
         reply_to: text(properties.reply_to()),
@@ -73,13 +84,18 @@ pub(super) fn received(delivery: Delivery) -> Message {
     })
 }
 
-/// Returns the AMQP properties of a message. Counts are headers, unless they have their first value.
+/// Returns the AMQP properties of a message to `exchange`. Counts are headers, unless they have their first value.
 ///
 /// Leaves out `user_id`, which the broker compares with the login, and `expiration`, which could end a delay early.
-pub(super) fn properties(message: &Message) -> Result<BasicProperties> {
+pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicProperties> {
     let mut table = FieldTable::default();
     for (name, value) in to_publish(message.headers()) {
         table.insert(short("the name of a header", name)?, write(name, value)?);
+    }
+    if message.route().is_some_and(|route| route.exchange != exchange) {
+        for (name, value) in route_headers(message, "") {
+            table.insert(name.into(), text(value));
+        }
     }
     for (name, count, normal) in
         [(ATTEMPT, message.attempt(), 1), (UNSETTLED, message.unsettled_deliveries(), 0)]
@@ -135,7 +151,15 @@ pub(super) fn short(field: &str, text: &str) -> Result<ShortString> {
         .map_err(|_| invalid(format!("{field} has {} bytes; use at most 255", text.len())))
 }
 
-fn read_table(table: &FieldTable) -> Headers {
+pub(super) fn text(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+pub(super) fn table<'a>(entries: impl IntoIterator<Item = (&'a str, AMQPValue)>) -> FieldTable {
+    entries.into_iter().map(|(name, value)| (name.into(), value)).collect::<BTreeMap<ShortString, _>>().into()
+}
+
+pub(super) fn read_table(table: &FieldTable) -> Headers {
     table.into_iter().map(|(name, value)| (name.as_str().to_owned(), read(value))).collect()
 }
 

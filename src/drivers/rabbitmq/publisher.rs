@@ -1,3 +1,5 @@
+//! Publishes messages, and waits for their confirmation.
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -7,19 +9,20 @@ use futures::future::BoxFuture;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 
 use super::connection::{CLOSE_LIMIT, Connection, classify, is_forbidden};
 use super::message::{frame_size, invalid, properties, short};
-use crate::clock::{Clock, SystemClock, after, within};
+use super::returns::Returns;
+use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::common::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
 /// The limit for unconfirmed messages to one target. A large message counts as one for each [`UNIT`] of bytes.
 ///
 /// RabbitMQ stops reading from the connection after 400 messages to a queue that cannot store them.
-const MAX_UNCONFIRMED: usize = 200;
+const MAX_UNCONFIRMED: u32 = 200;
 const UNIT: usize = 40 * 1_024;
 
 /// A message of this size gets its own channel. If it exceeds the limit of the broker, the broker closes the channel,
@@ -29,18 +32,66 @@ const LARGE: usize = 1_024 * 1_024;
 /// The limit for open channels.
 const MAX_CHANNELS: usize = 200;
 
-/// An exchange and a routing key.
-type Target = [ShortString; 2];
+/// The start of the addresses for direct replies, which are no queues.
+const DIRECT_REPLY: &str = "amq.rabbitmq.reply-to.";
+
+/// The destination of a message.
+#[derive(Clone, Copy)]
+pub(super) enum Target<'a> {
+    Queue(&'a str),
+    /// An exchange that must have a queue for the key.
+    Exchange {
+        exchange: &'a str,
+        key: &'a str,
+    },
+    /// An exchange that may have no queues.
+    Topic(&'a str),
+}
+
+impl<'a> Target<'a> {
+    fn exchange_and_key(self) -> (&'a str, &'a str) {
+        match self {
+            Self::Queue(queue) => ("", queue),
+            Self::Exchange { exchange, key } => (exchange, key),
+            Self::Topic(topic) => (topic, ""),
+        }
+    }
+
+    fn lane(self) -> Result<Lane> {
+        Ok(match self {
+            Self::Queue(queue) if queue.starts_with(DIRECT_REPLY) => Lane::Replies,
+            Self::Queue(queue) => Lane::Queue(short("the name of the queue", queue)?),
+            Self::Exchange { exchange, .. } => Lane::Exchange(short("the name of the exchange", exchange)?),
+            Self::Topic(topic) => Lane::Topic(short("the name of the topic", topic)?),
+        })
+    }
+}
+
+/// The messages that share a channel and a window.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Lane {
+    Queue(ShortString),
+    Exchange(ShortString),
+    Topic(ShortString),
+    Replies,
+}
+
+/// The channel of a lane.
+struct Outlet {
+    channel: Channel,
+    /// Only an exchange returns some messages and routes others.
+    returns: Option<Returns>,
+}
 
 /// Publishes messages and waits for their confirmation.
 pub(super) struct Publisher {
     connection: Connection,
-    /// One channel for each target. On a shared channel, lapin can assign a returned message to the wrong publish.
-    channels: Mutex<HashMap<Target, Arc<Channel>>>,
+    /// One channel for each lane, so that an error ends only the publishes of that lane.
+    channels: Mutex<HashMap<Lane, Arc<Outlet>>>,
     /// Held while a channel opens, so that concurrent publishes share it.
     opening: tokio::sync::Mutex<()>,
-    /// The room for further messages to each target with unconfirmed ones.
-    rooms: Mutex<HashMap<Target, Arc<Semaphore>>>,
+    /// The window of each lane with unconfirmed messages.
+    windows: Mutex<HashMap<Lane, Arc<Window>>>,
     /// Publishes whose caller has given up. lapin would keep a dropped confirmation until the channel closes.
     given_up: TaskTracker,
 }
@@ -51,67 +102,49 @@ impl Publisher {
             connection,
             channels: Mutex::default(),
             opening: tokio::sync::Mutex::default(),
-            rooms: Mutex::default(),
+            windows: Mutex::default(),
             given_up: TaskTracker::new(),
         }
     }
 
     /// Publishes a message, and returns when the broker has confirmed it. See
     /// [`Broker::publish`](crate::Broker::publish) for the errors.
-    pub(super) async fn publish(&self, exchange: &str, key: &str, message: &Message) -> Result<()> {
-        let (properties, body) = (properties(message)?, message.body().clone());
-        let target = [short("the name of the topic", exchange)?, short("the name of the queue", key)?];
-        let end = after(SystemClock.now(), self.connection.publish_timeout());
-        let time_left = || end.saturating_duration_since(SystemClock.now());
-
-        let ready = within(&SystemClock, time_left(), self.ready(&target, &properties, body.len())).await;
-        let to_queue = exchange.is_empty();
-        let name = if to_queue { key } else { exchange };
-        let nothing_sent = || {
-            let text = "not sent in time; the broker does not answer, or accepts no messages";
-            Err(Error::new(ErrorKind::Disconnected, "publish").with_message(text).with_context("queue", name))
-        };
-        let (channel, room) = ready.unwrap_or_else(nothing_sent)?;
-
-        let [exchange_name, queue_name] = target;
-        let options = BasicPublishOptions { mandatory: to_queue, immediate: false };
-        let size = body.len();
-        let confirmation = async move {
-            let _room = room;
-            channel.basic_publish(exchange_name, queue_name, options, &body, properties).await?.await
-        };
-        let mut sent = Sent { confirmation: Some(confirmation.boxed()), given_up: &self.given_up };
-        let error = match within(&SystemClock, time_left(), sent.confirmed()).await {
-            Some(Ok(Confirmation::Ack(Some(_)))) => Error::new(ErrorKind::Unroutable, "publish"),
-            Some(Ok(Confirmation::Nack(_))) => {
-                Error::new(ErrorKind::Refused, "publish").with_message("the queue is full or unavailable")
+    pub(super) async fn publish(&self, target: Target<'_>, message: &Message) -> Result<()> {
+        let (lane, (exchange, key), size) = (target.lane()?, target.exchange_and_key(), message.body().len());
+        let (route, properties) =
+            ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
+        // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
+        let mandatory = matches!(lane, Lane::Queue(_) | Lane::Exchange(_));
+        let ready = self.ready(&lane, frame_size(&properties), size);
+        let outgoing = Outgoing { route, mandatory, properties, message: message.clone() };
+        let send = |outlet, place| async move {
+            let confirmation = Some(outgoing.send(outlet, place).boxed());
+            match (Sent { confirmation, given_up: &self.given_up }).confirmed().await {
+                Ok(Confirmation::Ack(Some(_))) => Err(Error::new(ErrorKind::Unroutable, "publish")),
+                Ok(Confirmation::Nack(_)) => Err(Error::new(ErrorKind::Refused, "publish")
+                    .with_message("the queue is full or unavailable")),
+                Ok(_) => Ok(()),
+                Err(error) => Err(explain(&error, key, size)),
             }
-            Some(Ok(_)) => return Ok(()),
-            Some(Err(error)) => explain(&error, size),
-            None => Error::new(ErrorKind::Unconfirmed, "publish")
-                .with_message("the broker did not answer in time"),
         };
-        Err(error.with_context("queue", name))
+        let (limit, weight) =
+            (self.connection.publish_timeout(), u32::try_from(size / UNIT).unwrap_or(u32::MAX));
+        self.window(&lane).publish(limit, weight, ready, send).await.map_err(|error| match target {
+            Target::Queue(name) | Target::Topic(name) => error.with_context("queue", name),
+            Target::Exchange { .. } => error.with_context("exchange", exchange),
+        })
     }
 
-    /// Waits until a message can be sent. Returns its channel and its part of the limit for unconfirmed messages.
-    async fn ready(
-        &self,
-        target: &Target,
-        properties: &BasicProperties,
-        size: usize,
-    ) -> Result<(Arc<Channel>, OwnedSemaphorePermit)> {
-        let units = (size / UNIT).clamp(1, MAX_UNCONFIRMED) as u32;
-        let room = self.room(target).acquire_many_owned(units).await;
-        let room = room.map_err(|_| Error::new(ErrorKind::Closed, "publish"))?;
-        let channel = match self.known_channel(target).filter(|_| size < LARGE) {
+    /// Waits until a message with headers and a body of these sizes can be sent. Returns its channel.
+    async fn ready(&self, lane: &Lane, headers: u64, size: usize) -> Result<Arc<Outlet>> {
+        let channel = match self.known_channel(lane).filter(|_| size < LARGE) {
             Some(channel) => channel,
-            None => Box::pin(self.channel(target, size)).await?,
+            None => Box::pin(self.channel(lane, size)).await?,
         };
         while let Some(open) = self.connection.current() {
-            let (size, limit) = (frame_size(properties), open.connection.configuration().frame_max());
-            if size > u64::from(limit) {
-                return Err(invalid(format!("the headers need {size} bytes; the broker accepts {limit}")));
+            let limit = open.connection.configuration().frame_max();
+            if headers > u64::from(limit) {
+                return Err(invalid(format!("the headers need {headers} bytes; the broker accepts {limit}")));
             }
             // A blocked connection would send the message later, after the time limit.
             if !open.connection.status().blocked() {
@@ -119,16 +152,16 @@ impl Publisher {
             }
             SystemClock.sleep(Duration::from_millis(50)).await;
         }
-        Ok((channel, room))
+        Ok(channel)
     }
 
-    fn room(&self, target: &Target) -> Arc<Semaphore> {
-        let mut rooms = self.rooms.lock().unwrap_or_else(PoisonError::into_inner);
-        if !rooms.contains_key(target) {
-            rooms.retain(|_, room| Arc::strong_count(room) > 1); // the others are not in use
+    fn window(&self, lane: &Lane) -> Arc<Window> {
+        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(window) = windows.get(lane) {
+            return Arc::clone(window);
         }
-        let new = || Arc::new(Semaphore::new(MAX_UNCONFIRMED));
-        Arc::clone(rooms.entry(target.clone()).or_insert_with(new))
+        windows.retain(|_, window| Arc::strong_count(window) > 1 || !window.is_empty());
+        Arc::clone(windows.entry(lane.clone()).or_insert(Arc::new(Window::new(MAX_UNCONFIRMED))))
     }
 
     /// Returns true if the broker accepts no messages, because it is short of memory or disk space.
@@ -136,20 +169,20 @@ impl Publisher {
         self.connection.current().is_some_and(|open| open.connection.status().blocked())
     }
 
-    fn known_channel(&self, target: &Target) -> Option<Arc<Channel>> {
-        let channel = self.channels.lock().unwrap_or_else(PoisonError::into_inner).get(target).cloned();
-        channel.filter(|channel| channel.status().connected())
+    fn known_channel(&self, lane: &Lane) -> Option<Arc<Outlet>> {
+        let channel = self.channels.lock().unwrap_or_else(PoisonError::into_inner).get(lane).cloned();
+        channel.filter(|outlet| outlet.channel.status().connected())
     }
 
-    async fn channel(&self, target: &Target, size: usize) -> Result<Arc<Channel>> {
+    async fn channel(&self, lane: &Lane, size: usize) -> Result<Arc<Outlet>> {
         if size >= LARGE {
-            return self.open_channel().await;
+            return self.open_channel(lane).await;
         }
         let _guard = self.opening.lock().await;
-        if let Some(channel) = self.known_channel(target) {
+        if let Some(channel) = self.known_channel(lane) {
             return Ok(channel);
         }
-        let channel = self.open_channel().await?;
+        let channel = self.open_channel(lane).await?;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if channels.len() >= MAX_CHANNELS
             && let Some(any) = channels.keys().next().cloned()
@@ -157,15 +190,16 @@ impl Publisher {
             // Closes once its last confirmation has arrived.
             channels.remove(&any);
         }
-        channels.insert(target.clone(), Arc::clone(&channel));
+        channels.insert(lane.clone(), Arc::clone(&channel));
         Ok(channel)
     }
 
-    async fn open_channel(&self) -> Result<Arc<Channel>> {
+    async fn open_channel(&self, lane: &Lane) -> Result<Arc<Outlet>> {
         let channel = self.connection.channel().await?;
         let selected = channel.confirm_select(ConfirmSelectOptions::default());
         self.connection.answer("publish", selected).await?;
-        Ok(Arc::new(channel))
+        let returns = matches!(lane, Lane::Exchange(_)).then(|| Returns::new(MAX_UNCONFIRMED as usize));
+        Ok(Arc::new(Outlet { channel, returns }))
     }
 
     /// Waits up to [`CLOSE_LIMIT`] for publishes whose callers have given up, and disconnects.
@@ -173,6 +207,30 @@ impl Publisher {
         self.given_up.close();
         let _ = within(&SystemClock, CLOSE_LIMIT, self.given_up.wait()).await;
         self.connection.close().await;
+    }
+}
+
+/// A message that is ready to be sent.
+struct Outgoing {
+    /// The exchange and the routing key.
+    route: [ShortString; 2],
+    mandatory: bool,
+    properties: BasicProperties,
+    message: Message,
+}
+
+impl Outgoing {
+    async fn send(self, outlet: Arc<Outlet>, _place: Arc<Place>) -> lapin::Result<Confirmation> {
+        let Some(returns) = &outlet.returns else { return self.send_on(&outlet.channel).await };
+        let (key, id, channel) =
+            (self.route[1].clone(), self.properties.message_id().clone(), outlet.channel.clone());
+        returns.confirm(key, id, async move { self.send_on(&channel).await }.boxed()).await
+    }
+
+    async fn send_on(self, channel: &Channel) -> lapin::Result<Confirmation> {
+        let Self { route: [exchange, key], mandatory, properties, message } = self;
+        let options = BasicPublishOptions { mandatory, immediate: false };
+        channel.basic_publish(exchange, key, options, message.body(), properties).await?.await
     }
 }
 
@@ -200,14 +258,19 @@ impl Drop for Sent<'_> {
 }
 
 /// Returns the reason for a message of `size` bytes that was not confirmed.
-fn explain(error: &lapin::Error, size: usize) -> Error {
+fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
+    // Topic permissions refuse a single key. Earlier messages of the channel can have arrived.
+    let text = error.to_string();
+    let is_for_another_key = text.contains(" to topic '") && !text.contains(&format!(" to topic '{key}' "));
     let known = classify("publish", error);
     match known.kind() {
         // The broker delivered nothing: the message cannot be encoded, or the exchange does not exist.
         ErrorKind::Invalid | ErrorKind::NotFound => known,
         // The broker closes the channel of a message that is too large.
         ErrorKind::Refused if size >= LARGE => known.with_transient(false),
-        _ if is_forbidden(error) => known,
-        _ => Error::new(ErrorKind::Unconfirmed, "publish").with_source(error.clone()),
+        _ if is_forbidden(error) && !is_for_another_key => known,
+        ErrorKind::Disconnected => known,
+        // Another message has ended the channel.
+        _ => Error::new(ErrorKind::Disconnected, "publish").with_source(known),
     }
 }

@@ -1,4 +1,4 @@
-//! A channel with a consumer: collects the messages that the broker pushes, and sends acks in groups.
+//! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -14,10 +14,11 @@ use lapin::{Channel, Consumer};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::acks::Acks;
+use super::acks::{Acks, Burst};
 use super::connection::classify;
-use super::message::{is_requeued_as_copy, received};
-use crate::clock::{Clock, SystemClock};
+use super::message::received;
+use super::profile::{Tenure, is_requeued_as_copy};
+use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::pushed::Pushed;
 use crate::error::{Error, ErrorKind};
 use crate::message::Message;
@@ -26,22 +27,37 @@ use crate::message::Message;
 /// messages that the broker may push.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
+/// The time after which an anchor requeues a message that is not fetched.
+const LONGEST_ANCHORED: Duration = Duration::from_secs(3);
+
+/// The highest number of unsettled deliveries that a message reports if an earlier message can have caused them. A
+/// consumer handles such a message alone, and does not dead-letter it.
+const SHARED_BLAME: u32 = 10;
+
 #[derive(Clone)]
 pub(super) struct Token {
     pub(super) generation: u64,
     pub(super) tag: u64,
-    /// The copy to publish instead of a requeue. See [`is_requeued_as_copy`].
-    pub(super) requeue_as: Option<Message>,
+    /// The message, if a plain requeue would do harm.
+    pub(super) kept: Option<Message>,
+    /// True for a copy, which has reached the queue with another routing key than the original.
+    pub(super) is_rerouted: bool,
 }
 
-enum Deliveries {
-    /// No messages are wanted.
-    Stopped,
-    Running(Consumer),
-    /// The consumer ends after the messages that are on their way.
-    Cancelled(Consumer),
-    /// The broker has ended the consumer. The channel may stay open, so its status does not show this.
-    Ended(Error),
+/// The treatment of the deliveries of a queue.
+#[derive(Clone, Copy)]
+pub(super) struct Reading {
+    pub(super) tenure: Tenure,
+    /// See [`is_requeued_as_copy`].
+    pub(super) safe_requeues: u32,
+    pub(super) has_dead_letters: bool,
+}
+
+struct Deliveries {
+    consumer: Consumer,
+    /// True if the consumer ends after the messages that are on their way.
+    is_cancelled: bool,
+    has_delivered: bool,
 }
 
 pub(super) struct Subscription {
@@ -53,11 +69,18 @@ pub(super) struct Subscription {
     pub(super) pushed: Pushed<Token>,
     /// The time of the last fetch.
     pub(super) fetched_at: Instant,
-    deliveries: Deliveries,
-    /// The number of unsettled messages that the broker may push to this consumer.
+    pub(super) reading: Reading,
+    pub(super) burst: Burst,
+    /// Oldest first. There are several only while one replaces another.
+    consumers: Vec<Deliveries>,
+    /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
+    ended: Option<Error>,
+    /// The number of unsettled messages that the broker may push to the consumer. 0 for none, and for an anchor.
     limit: usize,
     /// The last tag of earlier consumers. Their messages do not count towards `limit`.
     before: u64,
+    /// True while a consumer starts. Its messages cannot be read yet, so those of other consumers must wait.
+    pub(super) is_starting: bool,
     /// True if the source keeps the order of its messages.
     pub(super) is_ordered: bool,
     /// False if the last message was a first delivery. The queue delivers returned messages before those.
@@ -84,7 +107,7 @@ impl Wake for Signals {
 }
 
 impl Subscription {
-    pub(super) fn new(channel: Channel, place: &Arc<Mutex<Option<Self>>>) -> Self {
+    pub(super) fn new(channel: Channel, reading: Reading, place: &Arc<Mutex<Option<Self>>>) -> Self {
         static GENERATIONS: AtomicU64 = AtomicU64::new(1);
         let signals = Arc::<Signals>::default();
         let tending = tend(Arc::downgrade(place), Arc::clone(&signals));
@@ -94,9 +117,13 @@ impl Subscription {
             acks: Acks::default(),
             pushed: Pushed::new(),
             fetched_at: SystemClock.now(),
-            deliveries: Deliveries::Stopped,
+            reading,
+            burst: Burst::default(),
+            consumers: Vec::new(),
+            ended: None,
             limit: 0,
             before: 0,
+            is_starting: false,
             is_ordered: false,
             may_have_returns: true,
             signals,
@@ -104,28 +131,48 @@ impl Subscription {
         }
     }
 
-    pub(super) fn start(&mut self, consumer: Consumer, limit: usize) {
-        (self.deliveries, self.limit) = (Deliveries::Running(consumer), limit);
+    pub(super) fn add(&mut self, consumer: Consumer) {
         self.send_acks();
         self.before = self.acks.unsettled.last().copied().unwrap_or(0);
+        self.consumers.push(Deliveries { consumer, is_cancelled: false, has_delivered: false });
+        self.is_starting = false;
         self.signals.wake_by_ref();
     }
 
-    /// Expects the end of the consumer. Returns the tag to cancel, or `None` if no consumer runs.
-    pub(super) fn cancel(&mut self) -> Option<ShortString> {
-        let (deliveries, tag) = match std::mem::replace(&mut self.deliveries, Deliveries::Stopped) {
-            Deliveries::Running(consumer) => {
-                let tag = consumer.tag();
-                (Deliveries::Cancelled(consumer), Some(tag))
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
+    /// Expects the end of all consumers but one that `stays`. Returns the tags to cancel.
+    pub(super) fn cancel(&mut self, stays: Option<&ShortString>) -> Vec<ShortString> {
+        let mut tags = Vec::new();
+        for Deliveries { consumer, is_cancelled, .. } in &mut self.consumers {
+            if stays != Some(&consumer.tag()) && !std::mem::replace(is_cancelled, true) {
+                tags.push(consumer.tag());
             }
-            other => (other, None),
-        };
-        self.deliveries = deliveries;
-        tag
+        }
+        tags
+    }
+
+    pub(super) fn consumers(&self) -> usize {
+        self.consumers.len()
     }
 
     pub(super) fn is_consuming(&self) -> bool {
-        matches!(self.deliveries, Deliveries::Running(_) | Deliveries::Cancelled(_))
+        self.limit > 0
+    }
+
+    /// Returns true if the only purpose of the consumer is to stay subscribed.
+    pub(super) fn is_anchored(&self) -> bool {
+        !self.is_consuming() && self.consumers.len() == 1
+    }
+
+    pub(super) fn oldest_tag(&self) -> Option<ShortString> {
+        self.consumers.first().map(|oldest| oldest.consumer.tag())
+    }
+
+    pub(super) fn newest_has_delivered(&self) -> bool {
+        self.consumers.last().is_some_and(|newest| newest.has_delivered)
     }
 
     /// Returns the highest possible number of unsettled messages.
@@ -143,36 +190,54 @@ impl Subscription {
 
     /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
     pub(super) fn collect(&mut self) -> Option<&Error> {
-        if self.signals.has_news.swap(false, Ordering::SeqCst) {
-            self.poll_consumer();
+        if !self.is_starting && self.signals.has_news.swap(false, Ordering::SeqCst) {
+            let mut arrived = Vec::new();
+            // With several consumers, only a round that finds nothing shows that no earlier tag is missing.
+            while self.poll_consumers(&mut arrived) && self.consumers.len() > 1 {}
+            arrived.sort_by_key(|delivery| delivery.delivery_tag);
+            arrived.into_iter().for_each(|delivery| self.accept(delivery));
         }
-        if let Deliveries::Ended(error) = &self.deliveries { Some(error) } else { None }
+        self.ended.as_ref()
     }
 
-    fn poll_consumer(&mut self) {
-        let waker = Waker::from(Arc::clone(&self.signals));
-        while let Deliveries::Running(consumer) | Deliveries::Cancelled(consumer) = &mut self.deliveries
-            && let Poll::Ready(next) = consumer.poll_next_unpin(&mut Context::from_waker(&waker))
-        {
-            match (next, &self.deliveries) {
-                (Some(Ok(delivery)), _) => self.accept(delivery),
-                (Some(Err(error)), _) => self.deliveries = Deliveries::Ended(classify("receive", &error)),
-                (None, Deliveries::Cancelled(_)) => self.deliveries = Deliveries::Stopped,
-                (None, _) => {
-                    let text = "the broker ended the consumer; was the queue deleted?";
-                    let error = Error::new(ErrorKind::Disconnected, "receive").with_message(text);
-                    self.deliveries = Deliveries::Ended(error);
+    /// Forgets consumers that have ended. Returns true if messages have arrived.
+    fn poll_consumers(&mut self, arrived: &mut Vec<Delivery>) -> bool {
+        let (waker, before) = (Waker::from(Arc::clone(&self.signals)), arrived.len());
+        self.consumers.retain_mut(|Deliveries { consumer, is_cancelled, has_delivered }| {
+            self.ended = Some(loop {
+                match consumer.poll_next_unpin(&mut Context::from_waker(&waker)) {
+                    Poll::Pending => return true,
+                    Poll::Ready(Some(Ok(delivery))) => {
+                        *has_delivered = true;
+                        arrived.push(delivery);
+                    }
+                    Poll::Ready(Some(Err(error))) => break classify("receive", &error),
+                    Poll::Ready(None) if *is_cancelled => return false,
+                    Poll::Ready(None) => {
+                        let text = "the broker ended the consumer; was the queue deleted?";
+                        break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
+                    }
                 }
-            }
-        }
+            });
+            false
+        });
+        arrived.len() > before
     }
 
-    fn accept(&mut self, delivery: Delivery) {
+    pub(super) fn accept(&mut self, delivery: Delivery) {
+        let Reading { tenure, safe_requeues, has_dead_letters } = self.reading;
         self.may_have_returns = delivery.redelivered;
-        let (tag, message) = (delivery.delivery_tag, received(delivery));
+        let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
+        let mut message = received(delivery, has_dead_letters);
+        // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
+        if tenure == Tenure::Fixed && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {
+            message = message.with_unsettled_deliveries(SHARED_BLAME);
+        }
+        let is_kept = matches!(tenure, Tenure::Fixed | Tenure::AnchoredOrFixed)
+            || is_requeued_as_copy(&message, safe_requeues);
+        let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
         self.acks.unsettled.insert(tag);
-        let requeue_as = is_requeued_as_copy(&message).then(|| message.clone());
-        self.pushed.push(message, Token { generation: self.generation, tag, requeue_as });
+        self.pushed.push(message, Token { generation: self.generation, tag, kept, is_rerouted });
     }
 
     pub(super) fn has_ended(&mut self) -> bool {
@@ -200,9 +265,14 @@ impl Subscription {
 
     /// Sends the acks that wait. Frames must be queued in the order of their tags, so the caller holds the lock.
     pub(super) fn send_acks(&mut self) {
+        let mut frames = 0;
         for (tag, multiple) in self.acks.frames() {
             // The first poll queues the frame. The broker does not reply.
             let _ = self.channel.basic_ack(tag, BasicAckOptions { multiple }).now_or_never();
+            frames += 1;
+        }
+        if frames > 0 {
+            self.burst.add(frames, SystemClock.now());
         }
     }
 
@@ -212,9 +282,38 @@ impl Subscription {
     }
 
     pub(super) fn requeue(&mut self, tag: u64) {
-        let options = BasicNackOptions { requeue: true, multiple: false };
-        let _ = self.channel.basic_nack(tag, options).now_or_never();
+        self.nack(tag, true);
+    }
+
+    /// Passes a message to the dead-letter exchange of its queue. Without one, the broker deletes it.
+    pub(super) fn reject(&mut self, tag: u64) {
+        self.nack(tag, false);
+    }
+
+    fn nack(&mut self, tag: u64, requeue: bool) {
+        let _ = self.channel.basic_nack(tag, BasicNackOptions { requeue, multiple: false }).now_or_never();
         self.acks.unsettled.remove(&tag);
+        self.burst.add(1, SystemClock.now());
+    }
+
+    /// Lets this source fetch a message again. It stays unsettled for the broker.
+    pub(super) fn restore(&mut self, message: &Message, token: &Token) {
+        self.pushed.restore(message.clone(), token.clone(), |other| other.tag < token.tag);
+        self.signals.fetching.wake();
+    }
+
+    /// Requeues the message of an idle anchor. Another consumer can take it, and the broker's `consumer_timeout` starts
+    /// again.
+    fn relieve_anchor(&mut self) {
+        if !self.is_anchored() || self.pushed.len() != 1 || self.pushed.has_overflow() {
+            return;
+        }
+        for token in self.pushed.truncate(0) {
+            match token.kept.as_ref().filter(|kept| is_requeued_as_copy(kept, self.reading.safe_requeues)) {
+                Some(message) => self.restore(message, &token),
+                None => self.requeue(token.tag),
+            }
+        }
     }
 }
 
@@ -231,12 +330,15 @@ impl Drop for Subscription {
 /// Sends acks once they have waited for [`ACK_DELAY`]. Collects messages, because lapin buffers them without a limit.
 async fn tend(subscription: Weak<Mutex<Option<Subscription>>>, signals: Arc<Signals>) {
     loop {
-        signals.tending.notified().await;
+        let is_idle = within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
         SystemClock.sleep(ACK_DELAY).await;
         let Some(subscription) = subscription.upgrade() else { return };
         if let Some(subscription) = &mut *subscription.lock().unwrap_or_else(PoisonError::into_inner) {
             subscription.send_acks();
             subscription.collect();
+            if is_idle {
+                subscription.relieve_anchor();
+            }
         }
     }
 }

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use lapin::options::QueueDeclareOptions;
-use lapin::types::FieldTable;
 
 use super::{Access, RabbitDriver};
-use crate::clock::{Clock, SystemClock, after, within};
+use crate::clock::{Clock, SystemClock, after};
 use crate::engine::{Action, Driver};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
-use crate::rabbitmq::Wait;
+use crate::rabbitmq::client::count_until;
+use crate::rabbitmq::profile::{Tenure, is_requeued_as_copy};
 use crate::rabbitmq::subscription::{Subscription, Token};
+use crate::rabbitmq::wait::Wait;
 use crate::source::{Cause, DeadLetter};
 
 /// The number of requeues that a quorum queue takes at once and in order. From 32 on, its channel regroups them.
@@ -28,7 +27,7 @@ impl RabbitDriver {
             return self.ack(batch.iter().map(|(token, _)| token));
         }
         let requeues = batch.iter().any(|(_, action)| matches!(action, Action::Requeue));
-        let keeps_order = self.lock().as_ref().is_some_and(|open| open.is_ordered && !open.is_consuming());
+        let keeps_order = self.lock().as_ref().is_some_and(|open| open.is_ordered && open.consumers() == 0);
         if requeues && keeps_order { self.settle_in_order(batch).await } else { self.settle_all(batch).await }
     }
 
@@ -75,66 +74,32 @@ impl RabbitDriver {
     /// closed channel, which the settlements report.
     async fn grown_to(&self, length: usize) -> Option<usize> {
         let (channel, queue) = (self.lock().as_ref()?.channel.clone(), self.queue());
-        let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let grown = async {
-            loop {
-                let found =
-                    channel.queue_declare((&*queue).into(), options, FieldTable::default()).await.ok()?;
-                if found.message_count() as usize >= length {
-                    return Some(found.message_count() as usize);
-                }
-                SystemClock.sleep(Duration::from_millis(1)).await;
-            }
-        };
-        within(&SystemClock, Duration::from_secs(1), grown).await?
+        let has_grown = |found: &lapin::Queue| found.message_count() as usize >= length;
+        Some(count_until(&channel, &queue, Duration::from_secs(1), has_grown).await?.message_count() as usize)
     }
 
     async fn settle_one(&self, token: &Token, action: &Action) -> Result<()> {
         match action {
             Action::Remove => self.ack([token].into_iter()).remove(0),
             Action::Extend => self.with(token, |_| ()),
-            Action::Requeue => {
-                if let Some(copy) = &token.requeue_as
-                    && self.replace(token, &self.queue(), None, copy).await.is_ok()
-                {
-                    return Ok(());
-                }
-                self.with(token, |subscription| subscription.requeue(token.tag))
-            }
+            Action::Requeue => self.requeue(token).await,
             Action::Retry { message, delay } => self.retry(token, message, *delay).await,
             Action::DeadLetter(message) => self.dead_letter(token, message.clone()).await,
         }
     }
 
-    /// Publishes a copy to another queue, and acks the original once the broker has confirmed the copy.
-    async fn replace(
-        &self,
-        token: &Token,
-        queue: &str,
-        wait: Option<&Wait<'_>>,
-        copy: &Message,
-    ) -> Result<()> {
-        self.with(token, |_| ())?;
-        if self.shared.publisher.is_blocked() {
-            let text = "the broker is short of memory or disk space";
-            return Err(Error::new(ErrorKind::Refused, "settle").with_message(text));
+    async fn requeue(&self, token: &Token) -> Result<()> {
+        if let Some(message) = &token.kept {
+            let reading = self.with(token, |open| open.reading)?;
+            if reading.tenure == Tenure::Fixed {
+                return self.with(token, |open| open.restore(message, token));
+            }
+            if is_requeued_as_copy(message, reading.safe_requeues) {
+                let replaced = self.replace(token, &self.queue(), None, message).await;
+                return replaced.or_else(|_| self.with(token, |open| open.restore(message, token)));
+            }
         }
-        if wait.is_some_and(Wait::is_temporary) {
-            self.shared.declare(queue, wait).await?;
-        }
-        let publish = || self.shared.publish("", queue, copy);
-        let mut published = publish().await;
-        let missing = published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable);
-        if missing && queue != self.queue() {
-            self.shared.declare(queue, wait).await?;
-            published = publish().await;
-        }
-        published?;
-        // Without a delay, because a crash before the ack duplicates the message.
-        self.with(token, |open| {
-            open.acks.ack(token.tag);
-            open.send_acks();
-        })
+        self.with(token, |open| open.requeue(token.tag))
     }
 
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
@@ -156,25 +121,6 @@ impl RabbitDriver {
                 self.dead_letter(token, letter.write_to(&copy)).await
             }
             replaced => replaced,
-        }
-    }
-
-    /// Moves the message to the dead-letter queue. Drops its largest headers until it fits into a frame.
-    async fn dead_letter(&self, token: &Token, copy: Message) -> Result<()> {
-        let queue = dead_letter_queue(self.queue_name());
-        let mut copy = copy.with_attempt(1).with_unsettled_deliveries(0);
-        loop {
-            let moved = self.replace(token, &queue, None, &copy).await;
-            if moved.as_ref().err().is_none_or(|error| error.kind() != ErrorKind::Invalid) {
-                return moved;
-            }
-            let mut headers = copy.headers().clone();
-            let others = headers.iter().filter(|(name, _)| !name.starts_with("windlass-"));
-            let largest = others.max_by_key(|(_, value)| format!("{value:?}").len());
-            let Some(largest) = largest.map(|(name, _)| name.to_owned()) else { return moved };
-            headers.remove(&largest);
-            headers.insert("windlass-headers-dropped", true);
-            copy = copy.with_headers(headers);
         }
     }
 }

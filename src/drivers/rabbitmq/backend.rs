@@ -1,0 +1,322 @@
+//! The methods of a broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use lapin::{Channel, ExchangeKind};
+use uuid::Uuid;
+
+use super::LOG;
+use super::browse::browse;
+use super::client::{Client, lacks_permission};
+use super::connection::Connection;
+use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
+use super::inspect::inspect;
+use super::profile::Profile;
+use super::publisher::{Publisher, Target};
+use super::wait::Wait;
+use crate::broker::{Backend, Broker, QueueStats};
+use crate::clock::SystemClock;
+use crate::drivers::common::amqp::delivery_limit_advice;
+use crate::engine::Engine;
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::{dead_letter_queue, missing_exchange};
+use crate::source::{MessageSource, SourceOptions};
+
+/// The longest name in bytes. It leaves room for the suffix of the dead-letter queue.
+const LONGEST_NAME: usize = 251;
+
+/// The longest name in bytes that is not ASCII. RabbitMQ closes the connection if an error with the name has more than
+/// 255 bytes, because it counts characters.
+const LONGEST_UNICODE: usize = 100;
+
+/// Creates a broker on its two connections.
+pub(super) fn broker(consuming: Connection, publishing: Connection) -> Broker {
+    let client = Client { consuming, publisher: Publisher::new(publishing) };
+    Broker::new(RabbitBackend { client: Arc::new(client) })
+}
+
+struct RabbitBackend {
+    client: Arc<Client>,
+}
+
+impl RabbitBackend {
+    /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.
+    async fn open_exclusive(
+        &self,
+        name: &str,
+        queue: String,
+        access: Access,
+    ) -> Result<Arc<dyn MessageSource>> {
+        let (client, dead_letters) = (Arc::clone(&self.client), DeadLetterPlan::standard(name));
+        let driver = RabbitDriver::new(client, queue, access, Profile::exclusive(), dead_letters);
+        driver.occupy().await?;
+        Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))))
+    }
+
+    /// Creates a queue, or accepts an existing one with other settings.
+    async fn create(&self, queue: &str) -> Result<()> {
+        let Err(error) = self.client.declare(queue, None).await else { return Ok(()) };
+        let error = error.with_context("queue", queue);
+        if !lacks_permission(&error) && !Chain(&error).to_string().contains("inequivalent") {
+            return Err(error);
+        }
+        let profile = match inspect(&self.client, "create queue", queue).await {
+            Err(other) if other.kind() == ErrorKind::NotFound => return Err(error),
+            found => found?,
+        };
+        if profile.may_delete_after_deliveries() {
+            let open = self.client.consuming.current();
+            let virtual_host = open.map_or_else(|| "/".into(), |open| open.connection.status().vhost());
+            tracing::warn!(target: LOG, queue, "{}", delivery_limit_advice(virtual_host.as_str(), queue));
+        }
+        Ok(())
+    }
+}
+
+impl Backend for RabbitBackend {
+    fn system(&self) -> &'static str {
+        "rabbitmq"
+    }
+
+    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    }
+
+    fn source_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check_source("open", queue, options)?;
+            let profile = inspect(&self.client, "open", queue).await?;
+            let dead_letters = DeadLetterPlan::new(queue, options, &profile);
+            dead_letters.check(&self.client).await?;
+            if let Some(argument) = profile.deleting_argument() {
+                tracing::warn!(
+                    target: LOG,
+                    queue,
+                    "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
+                     requeued; to keep them, set a dead-letter exchange, unless a policy has one"
+                );
+            }
+            let client = Arc::clone(&self.client);
+            let driver = RabbitDriver::new(client, queue.to_owned(), Access::Shared, profile, dead_letters);
+            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as _)
+        })
+    }
+
+    fn dead_letter_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            check_source("find queue", queue, options)?;
+            if !options.native_dead_letters || options.dead_letter_queue.is_some() {
+                return Ok(options.dead_letters_of(queue));
+            }
+            let profile = inspect(&self.client, "find queue", queue).await?;
+            let plan = DeadLetterPlan::new(queue, options, &profile);
+            let exists = self.client.may_exist("find queue", &plan.queue).await?;
+            if exists { Ok(plan.queue) } else { Err(unknown_destination("find queue")) }
+        })
+    }
+
+    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("publish", queue)?;
+            self.client.publish(queue, &message).await
+        })
+    }
+
+    fn publish_after<'a>(
+        &'a self,
+        queue: &'a str,
+        message: Message,
+        delay: Duration,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("publish", queue)?;
+            let wait = Wait::new(delay, queue, None);
+            let name = wait.queue();
+            match self.client.publish(&name, &message).await {
+                Err(error) if error.kind() == ErrorKind::Unroutable => {
+                    if !self.client.may_exist("publish", queue).await? {
+                        return Err(error);
+                    }
+                    self.client.declare(&name, Some(&wait)).await?;
+                    self.client.publish(&name, &message).await
+                }
+                published => published,
+            }
+        })
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("create queue", queue)?;
+            self.create(queue).await?;
+            self.create(&dead_letter_queue(queue)).await
+        })
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("delete queue", queue)?;
+            let delete =
+                async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
+            self.client.on_channel("delete queue", delete).await.map(drop)
+        })
+    }
+
+    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            check("stats", queue)?;
+            let ready = u64::from(self.client.look_up("stats", queue).await?.message_count());
+            Ok(QueueStats { ready, ..QueueStats::default() })
+        })
+    }
+
+    fn stats_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            check_source("stats", queue, options)?;
+            self.stats(queue).await
+        })
+    }
+
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+    }
+
+    fn browse_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move {
+            check_source("browse", queue, options)?;
+            browse(&self.client, queue, options.dead_letters_of(queue) == queue, limit).await
+        })
+    }
+
+    fn publish_to<'a>(
+        &'a self,
+        exchange: &'a str,
+        key: &'a str,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("publish", exchange)?;
+            let published = self.client.publisher.publish(Target::Exchange { exchange, key }, &message).await;
+            published.map_err(|error| match error.kind() {
+                ErrorKind::NotFound => missing_exchange("publish", exchange),
+                _ => error,
+            })
+        })
+    }
+
+    fn bind<'a>(&'a self, queue: &'a str, exchange: &'a str, pattern: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_binding("bind", queue, exchange, pattern)?;
+            let bind = async |channel: &Channel| {
+                let (options, arguments) = Default::default();
+                channel.queue_bind(queue.into(), exchange.into(), pattern.into(), options, arguments).await
+            };
+            self.client.look_up("bind", queue).await?;
+            match self.client.on_channel("bind", bind).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    self.client.declare_exchange("bind", exchange, ExchangeKind::Topic).await?;
+                    self.client.on_channel("bind", bind).await
+                }
+                bound => bound,
+            }
+        })
+    }
+
+    fn unbind<'a>(
+        &'a self,
+        queue: &'a str,
+        exchange: &'a str,
+        pattern: &'a str,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_binding("unbind", queue, exchange, pattern)?;
+            let unbind = async |channel: &Channel| {
+                channel.queue_unbind(queue.into(), exchange.into(), pattern.into(), Default::default()).await
+            };
+            self.client.on_channel("unbind", unbind).await
+        })
+    }
+
+    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check("broadcast", topic)?;
+            match self.client.publisher.publish(Target::Topic(topic), &message).await {
+                // The topic has never had a subscriber.
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                published => published,
+            }
+        })
+    }
+
+    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check("subscribe", topic)?;
+            let queue = format!("{topic}.{}", &Uuid::new_v4().simple().to_string()[..12]);
+            self.open_exclusive(topic, queue, Access::Subscribed(topic.to_owned())).await
+        })
+    }
+
+    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            check("claim", queue)?;
+            self.open_exclusive(queue, queue.to_owned(), Access::Claimed).await
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Client { consuming, publisher } = &*self.client;
+            futures::join!(consuming.close(), publisher.close());
+        })
+    }
+}
+
+fn check(operation: &'static str, name: &str) -> Result<()> {
+    let longest = if name.is_ascii() { LONGEST_NAME } else { LONGEST_UNICODE };
+    if (1..=longest).contains(&name.len()) {
+        return Ok(());
+    }
+    let text = format!(
+        "the name has {} bytes; use 1 to {LONGEST_NAME}, or {LONGEST_UNICODE} if it is not ASCII",
+        name.len()
+    );
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("name", name))
+}
+
+fn check_source(operation: &'static str, queue: &str, options: &SourceOptions) -> Result<()> {
+    check(operation, queue)?;
+    options.dead_letter_queue.iter().try_for_each(|name| check(operation, name))?;
+    options.refuse_beyond(&SourceOptions {
+        dead_letter_queue: options.dead_letter_queue.clone(),
+        native_dead_letters: options.native_dead_letters,
+        ..SourceOptions::default()
+    })
+}
+
+fn check_binding(operation: &'static str, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+    if pattern.len() > 255 || pattern.contains('\0') {
+        let text = "the pattern cannot be sent; use at most 255 bytes, without NUL";
+        return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
+    }
+    check(operation, queue).and(check(operation, exchange))
+}

@@ -1,0 +1,140 @@
+//! The two connections of a broker, and the commands for queues and exchanges.
+
+use std::time::Duration;
+
+use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, ExchangeKind, Queue};
+
+use super::connection::{Connection, classify};
+use super::message::{short, table, text};
+use super::publisher::{Publisher, Target};
+use super::wait::Wait;
+use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::common::amqp::DELIVERY_LIMIT;
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::missing;
+
+/// The time limit for one command, including the time to connect.
+const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+
+/// The parts that all sources of a broker share.
+pub(super) struct Client {
+    pub(super) consuming: Connection,
+    pub(super) publisher: Publisher,
+}
+
+impl Client {
+    pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
+        self.publisher.publish(Target::Queue(queue), message).await
+    }
+
+    /// Creates a queue if it is missing. It is a quorum queue, unless it is temporary.
+    pub(super) async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {
+        let arguments = wait.map_or_else(|| table(standard_arguments()), Wait::arguments);
+        let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        let name = short("the name of the queue", queue)?;
+        let declare = async |channel: &Channel| channel.queue_declare(name, options, arguments).await;
+        match self.on_channel("create queue", declare).await {
+            // A process of another version has just created the wait queue.
+            Err(error) if wait.is_some() && Chain(&error).to_string().contains("'x-delivery-limit'") => {
+                Ok(())
+            }
+            declared => declared.map(drop),
+        }
+    }
+
+    /// Creates a durable exchange if it is missing. A user who may not configure it can use an existing one.
+    pub(super) async fn declare_exchange(
+        &self,
+        operation: &'static str,
+        exchange: &str,
+        kind: ExchangeKind,
+    ) -> Result<()> {
+        let declare = |passive| {
+            let (kind, options) =
+                (kind.clone(), ExchangeDeclareOptions { passive, durable: true, ..Default::default() });
+            self.on_channel(operation, async move |channel: &Channel| {
+                channel.exchange_declare(exchange.into(), kind, options, FieldTable::default()).await
+            })
+        };
+        match declare(false).await {
+            Err(error) if lacks_permission(&error) => declare(true).await.or(Err(error)),
+            declared => declared,
+        }
+    }
+
+    /// Returns the numbers of waiting messages and of consumers.
+    pub(super) async fn look_up(&self, operation: &'static str, queue: &str) -> Result<Queue> {
+        let found = self.on_channel(operation, async |channel: &Channel| count(channel, queue).await).await;
+        found.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => missing(operation, queue),
+            _ => error.with_context("queue", queue),
+        })
+    }
+
+    /// Returns false only if the queue is known to be missing.
+    pub(super) async fn may_exist(&self, operation: &'static str, queue: &str) -> Result<bool> {
+        match self.look_up(operation, queue).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            // Only the owner of a claimed queue can look it up, and publishing needs no permission for the queue.
+            Err(error) if error.kind() == ErrorKind::AlreadyClaimed || lacks_permission(&error) => Ok(true),
+            found => found.map(|_| true),
+        }
+    }
+
+    /// Runs a command on a new channel, because a refusal closes the channel.
+    pub(super) async fn on_channel<T>(
+        &self,
+        operation: &'static str,
+        command: impl AsyncFnOnce(&Channel) -> lapin::Result<T>,
+    ) -> Result<T> {
+        let work = async {
+            let channel = self.consuming.channel().await?;
+            let result = command(&channel).await;
+            let _ = channel.close(200, "".into()).await;
+            result.map_err(|error| classify(operation, &error))
+        };
+        let done = within(&SystemClock, COMMAND_LIMIT, work).await;
+        done.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
+    }
+}
+
+/// Returns the arguments of the queues that `create_queue` creates.
+pub(super) fn standard_arguments() -> [(&'static str, AMQPValue); 2] {
+    [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(DELIVERY_LIMIT))]
+}
+
+/// Returns true if the broker has refused a command because of the permissions of the user.
+pub(super) fn lacks_permission(error: &Error) -> bool {
+    error.kind() == ErrorKind::Refused && Chain(error).to_string().contains("ACCESS_REFUSED")
+}
+
+/// Returns the numbers of waiting messages and of consumers.
+pub(super) async fn count(channel: &Channel, queue: &str) -> lapin::Result<Queue> {
+    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+    channel.queue_declare(queue.into(), options, FieldTable::default()).await
+}
+
+/// Waits until the numbers of a queue show the effect of settlements, which have no reply. Returns `None` after `limit`,
+/// or if the channel is closed.
+pub(super) async fn count_until(
+    channel: &Channel,
+    queue: &str,
+    limit: Duration,
+    is_done: impl Fn(&Queue) -> bool,
+) -> Option<Queue> {
+    let done = async {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            let found = count(channel, queue).await.ok()?;
+            if is_done(&found) {
+                return Some(found);
+            }
+            SystemClock.sleep(pause).await;
+            pause += pause / 4;
+        }
+    };
+    within(&SystemClock, limit, done).await?
+}

@@ -1,0 +1,178 @@
+//! Opens and closes the channel of a source, and starts and ends its consumers.
+
+use std::sync::atomic::Ordering;
+
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{Channel, Consumer, ExchangeKind};
+
+use super::{Access, RabbitDriver};
+use crate::clock::{Clock, SystemClock, within};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::rabbitmq::acks::SETTLING_TIME;
+use crate::rabbitmq::client::count_until;
+use crate::rabbitmq::connection::classify;
+use crate::rabbitmq::message::table;
+use crate::rabbitmq::profile::{Kind, Tenure};
+use crate::rabbitmq::subscription::{Reading, Subscription};
+
+impl RabbitDriver {
+    /// Opens a channel without consumers.
+    pub(super) async fn open(&self, tenure: Tenure) -> Result<()> {
+        if let Access::Subscribed(topic) = &self.access {
+            let declared = self.client.declare_exchange("receive", topic, ExchangeKind::Fanout).await;
+            declared.map_err(|error| self.explain(error))?;
+        }
+        let has_dead_letters = self.dead_letters.queue == self.queue;
+        let reading = Reading { tenure, safe_requeues: self.profile.safe_requeues(), has_dead_letters };
+        let channel = self.client.consuming.channel().await?;
+        *self.lock() = Some(Subscription::new(channel, reading, &self.subscription));
+        Ok(())
+    }
+
+    /// Creates an exclusive queue, and consumes it.
+    pub(in crate::drivers::rabbitmq) async fn occupy(&self) -> Result<()> {
+        self.open(Tenure::Free).await?;
+        self.subscribe(1).await
+    }
+
+    /// Starts a consumer to which the broker pushes up to `limit` unsettled messages. It replaces an anchor.
+    pub(super) async fn subscribe(&self, limit: usize) -> Result<()> {
+        let limit = limit.min(u16::MAX.into());
+        if limit == 0 {
+            return Ok(()); // 0 would mean no limit
+        }
+        let tag = self.add_consumer(limit, 0).await?;
+        self.cancel_except(Some(&tag), limit).await
+    }
+
+    /// Stops the deliveries, except those to an anchor. Waits for the messages that are on their way.
+    pub(super) async fn unsubscribe(&self) -> Result<()> {
+        match self.on_open(|open| (open.reading.tenure, open.is_anchored())) {
+            Ok((Tenure::Anchored, true)) | Err(_) => Ok(()),
+            Ok((Tenure::Anchored, false)) => {
+                let anchor = self.add_consumer(1, i32::MIN).await?;
+                self.cancel_except(Some(&anchor), 0).await
+            }
+            Ok(_) => self.cancel_except(None, 0).await,
+        }?;
+        self.lock().iter_mut().for_each(Subscription::resume_acks);
+        Ok(())
+    }
+
+    /// Starts a consumer beside the others, and returns its tag. After an error, the caller must close the channel.
+    /// Otherwise, lapin could start the consumer later.
+    pub(super) async fn add_consumer(&self, limit: usize, priority: i32) -> Result<ShortString> {
+        let channel = self.on_open(|open| {
+            open.is_starting = true;
+            open.channel.clone()
+        })?;
+        let operation = if self.is_claiming.load(Ordering::Relaxed) { "claim" } else { "receive" };
+        let consumer = self.client.consuming.answer(operation, self.consume(&channel, limit, priority)).await;
+        let consumer = consumer.map_err(|error| {
+            if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
+                // The name belongs to the lost connection for as long as a node of the cluster is down.
+                self.renamed.fetch_add(1, Ordering::Relaxed);
+            }
+            self.explain(error)
+        })?;
+        self.is_claiming.store(false, Ordering::Relaxed);
+        let tag = consumer.tag();
+        self.on_open(|open| open.add(consumer))?;
+        Ok(tag)
+    }
+
+    /// Completes an error of subscribing. A source that has opened tries again after each of them.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        let is_transient = error.is_transient() || !self.is_claiming.load(Ordering::Relaxed);
+        error.with_context("queue", &self.queue).with_transient(is_transient)
+    }
+
+    async fn consume(&self, channel: &Channel, limit: usize, priority: i32) -> lapin::Result<Consumer> {
+        let (name, arguments) = (self.queue(), FieldTable::default);
+        let queue = || (&*name).into();
+        channel.basic_qos(limit as u16, BasicQosOptions::default()).await?;
+        let exclusive = !matches!(self.access, Access::Shared);
+        if exclusive {
+            let options = QueueDeclareOptions { exclusive, ..QueueDeclareOptions::default() };
+            channel.queue_declare(queue(), options, arguments()).await?;
+        }
+        if let Access::Subscribed(topic) = &self.access {
+            channel
+                .queue_bind(queue(), topic.as_str().into(), "".into(), Default::default(), arguments())
+                .await?;
+        }
+        // An exclusive queue still accepts other consumers of the same connection.
+        let options = BasicConsumeOptions { exclusive, ..BasicConsumeOptions::default() };
+        let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
+        channel.basic_consume(queue(), "".into(), options, table(priority)).await
+    }
+
+    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are on their way.
+    pub(super) async fn cancel_except(&self, stays: Option<&ShortString>, limit: usize) -> Result<()> {
+        let (tags, channel) = self.on_open(|open| {
+            open.send_acks();
+            (open.cancel(stays), open.channel.clone())
+        })?;
+        let cancelled = async {
+            for tag in tags {
+                channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
+            }
+            self.wait_until(|open| open.consumers() <= usize::from(stays.is_some())).await;
+            Ok(())
+        };
+        self.client.consuming.answer("release", cancelled).await?;
+        self.on_open(|open| open.set_limit(limit))
+    }
+
+    /// Closes the channel, and deletes an exclusive queue.
+    pub(super) async fn end(&self) -> Result<()> {
+        let exclusive = !matches!(self.access, Access::Shared);
+        if exclusive && self.lock().is_none() && self.client.consuming.current().is_some() {
+            let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
+        }
+        if self.profile.kind != Kind::Classic {
+            // A failure or a silent broker also shows when the channel closes.
+            let _ = within(&SystemClock, SETTLING_TIME * 2, self.leave_quorum_queue()).await;
+        }
+        let Some(mut subscription) = self.lock().take() else { return Ok(()) };
+        subscription.resume_acks();
+        let channel = &subscription.channel;
+        if exclusive {
+            let (queue, arguments) = (self.queue(), FieldTable::default());
+            let options = QueueDeclareOptions { exclusive, ..QueueDeclareOptions::default() };
+            // If another queue has the name by now, the broker refuses this, and closes the channel.
+            if channel.queue_declare((&*queue).into(), options, arguments).await.is_err() {
+                return Ok(());
+            }
+            let _ = channel.queue_delete((&*queue).into(), Default::default()).await;
+        }
+        // The reply comes after the broker has processed all earlier acks.
+        channel.close(200, "".into()).await.map_err(|error| classify("close", &error))
+    }
+
+    /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
+    async fn leave_quorum_queue(&self) -> Result<()> {
+        let (channel, tenure, failures) = self.on_open(|open| {
+            open.resume_acks();
+            (
+                open.channel.clone(),
+                open.reading.tenure,
+                open.pushed.first().map_or(0, Message::unsettled_deliveries),
+            )
+        })?;
+        // After a cancel, the next active consumer would overtake the pushed messages. Closing returns them first, so a
+        // fixed consumer does that while the delivery limit allows it.
+        if tenure != Tenure::Fixed || failures >= self.profile.spare_deliveries() {
+            self.cancel_except(None, 0).await?;
+            self.on_open(|open| open.reading.tenure = Tenure::Free)?;
+            self.requeue_pushed(0).await?;
+        }
+        if let Some(limit) = self.on_open(|open| open.burst.time_left(SystemClock.now()))? {
+            // The queue counts a cancelled consumer until all its messages are settled.
+            count_until(&channel, &self.queue, limit, |found| found.consumer_count() == 0).await;
+        }
+        Ok(())
+    }
+}

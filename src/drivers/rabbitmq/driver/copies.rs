@@ -1,0 +1,114 @@
+//! Replaces a delivery with a copy, and creates the queue for it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::OnceCell;
+
+use super::RabbitDriver;
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::rabbitmq::client::lacks_permission;
+use crate::rabbitmq::publisher::Target;
+use crate::rabbitmq::subscription::Token;
+use crate::rabbitmq::wait::Wait;
+
+/// The time for which a refused command is not sent again.
+const REFUSAL_TIME: Duration = Duration::from_secs(20);
+
+/// The state that the copies of a source share.
+#[derive(Default)]
+pub(super) struct Copies {
+    publishing_to_queues: Refusal,
+    publishing_to_exchange: Refusal,
+    creating_wait_queues: Refusal,
+    creating_dead_letter_queue: Refusal,
+    /// The queues that are being created. All copies for a queue share one command.
+    declaring: Mutex<HashMap<String, Arc<OnceCell<Result<()>>>>>,
+}
+
+/// The last refusal of a command, and the time until which it stands. Each refusal costs a channel.
+#[derive(Default)]
+struct Refusal(Mutex<Option<(Instant, Error)>>);
+
+impl Refusal {
+    async fn guard(&self, command: impl Future<Output = Result<()>>) -> Result<()> {
+        let last = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, error)) = last().as_ref().filter(|(end, _)| SystemClock.now() < *end) {
+            return Err(error.clone());
+        }
+        match command.await {
+            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => {
+                let error = error.with_transient(false);
+                *last() = Some((after(SystemClock.now(), REFUSAL_TIME), error.clone()));
+                Err(error)
+            }
+            done => done,
+        }
+    }
+}
+
+impl RabbitDriver {
+    /// Publishes a copy to a queue, and acks the original once the broker has confirmed the copy.
+    pub(super) async fn replace(
+        &self,
+        token: &Token,
+        queue: &str,
+        wait: Option<&Wait<'_>>,
+        copy: &Message,
+    ) -> Result<()> {
+        self.with(token, |_| ())?;
+        self.store(queue, wait, copy).await?;
+        self.ack_original(token)
+    }
+
+    /// Acks without a delay, because a crash before the ack duplicates the message.
+    pub(super) fn ack_original(&self, token: &Token) -> Result<()> {
+        self.with(token, |open| {
+            open.acks.ack(token.tag);
+            open.send_acks();
+        })
+    }
+
+    /// Publishes a copy to a queue. Creates a missing queue, unless it belongs to another program.
+    pub(super) async fn store(&self, queue: &str, wait: Option<&Wait<'_>>, copy: &Message) -> Result<()> {
+        if wait.is_some_and(Wait::is_temporary) {
+            self.declare(queue, wait).await?;
+        }
+        let is_ours = wait.is_some() || queue != self.queue() && !self.dead_letters.is_chosen;
+        match self.publish_copy(Target::Queue(queue), copy).await {
+            Err(error) if error.kind() == ErrorKind::Unroutable && is_ours => {
+                self.declare(queue, wait).await?;
+                self.publish_copy(Target::Queue(queue), copy).await
+            }
+            published => published,
+        }
+    }
+
+    pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {
+        if self.client.publisher.is_blocked() {
+            let text = "the broker is short of memory or disk space";
+            return Err(Error::new(ErrorKind::Refused, "settle").with_message(text));
+        }
+        let refusal = match target {
+            Target::Queue(_) => &self.copies.publishing_to_queues,
+            _ => &self.copies.publishing_to_exchange,
+        };
+        refusal.guard(Box::pin(self.client.publisher.publish(target, copy))).await
+    }
+
+    async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {
+        let outcome = {
+            let mut declaring = self.copies.declaring.lock().unwrap_or_else(PoisonError::into_inner);
+            declaring.retain(|_, outcome| !outcome.initialized());
+            Arc::clone(declaring.entry(queue.to_owned()).or_default())
+        };
+        let refusal = match wait {
+            Some(_) => &self.copies.creating_wait_queues,
+            None => &self.copies.creating_dead_letter_queue,
+        };
+        outcome.get_or_init(|| refusal.guard(Box::pin(self.client.declare(queue, wait)))).await.clone()
+    }
+}

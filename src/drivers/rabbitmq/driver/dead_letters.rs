@@ -1,0 +1,187 @@
+//! Moves dead letters: to a queue, or through the dead-letter exchange of their queue.
+
+use std::sync::Once;
+use std::time::Duration;
+
+use tokio::sync::OnceCell;
+
+use super::RabbitDriver;
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::{dead_letter_queue, missing};
+use crate::rabbitmq::LOG;
+use crate::rabbitmq::client::{Client, count_until, lacks_permission};
+use crate::rabbitmq::profile::Profile;
+use crate::rabbitmq::publisher::Target;
+use crate::rabbitmq::subscription::Token;
+use crate::source::SourceOptions;
+
+/// The time in which the first rejected message must reach the dead-letter queue.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(3);
+
+/// The way that the dead letters of a source take.
+pub(in crate::drivers::rabbitmq) struct DeadLetterPlan {
+    pub(in crate::drivers::rabbitmq) queue: String,
+    /// True if `queue` belongs to another program, so that it is never created.
+    pub(super) is_chosen: bool,
+    native: Option<Native>,
+}
+
+/// The broker's own rule for dead letters.
+///
+/// The broker deletes a rejected message if the rule leads nowhere, and AMQP shows neither policies nor bindings. So
+/// messages are rejected only if the first one was seen to arrive. Otherwise, they are published, with a confirmation.
+struct Native {
+    /// The exchange and the routing key from the arguments of the queue.
+    exchange: Option<String>,
+    key: Option<String>,
+    rejecting_works: OnceCell<bool>,
+    warning: Once,
+}
+
+impl DeadLetterPlan {
+    pub(in crate::drivers::rabbitmq) fn standard(queue: &str) -> Self {
+        Self { queue: dead_letter_queue(queue), is_chosen: false, native: None }
+    }
+
+    pub(in crate::drivers::rabbitmq) fn new(queue: &str, options: &SourceOptions, profile: &Profile) -> Self {
+        let (exchange, key) =
+            (profile.text("x-dead-letter-exchange"), profile.text("x-dead-letter-routing-key"));
+        let is_native = options.native_dead_letters && options.dead_letters_of(queue) != queue;
+        // For the default exchange, the key is the name of a queue.
+        let named = key.filter(|key| is_native && exchange == Some("") && *key != queue);
+        let chosen = options.dead_letter_queue.as_deref().or(named);
+        let native = is_native.then(|| Native {
+            exchange: exchange.filter(|exchange| !exchange.is_empty()).map(str::to_owned),
+            key: key.map(str::to_owned),
+            rejecting_works: OnceCell::new(),
+            warning: Once::new(),
+        });
+        Self {
+            queue: chosen.map_or_else(|| dead_letter_queue(queue), str::to_owned),
+            is_chosen: chosen.is_some(),
+            native,
+        }
+    }
+
+    /// Returns an error if the dead letters have no known destination.
+    pub(in crate::drivers::rabbitmq) async fn check(&self, client: &Client) -> Result<()> {
+        if self.is_chosen {
+            let exists = client.may_exist("open", &self.queue).await?;
+            return if exists { Ok(()) } else { Err(missing("open", &self.queue)) };
+        }
+        if self.native.as_ref().is_none_or(|native| native.exchange.is_some()) {
+            return Ok(());
+        }
+        match client.look_up("open", &self.queue).await {
+            Err(error) if is_out_of_reach(&error) => Err(unknown_destination("open")),
+            found => found.map(drop),
+        }
+    }
+}
+
+pub(in crate::drivers::rabbitmq) fn unknown_destination(operation: &'static str) -> Error {
+    let text = "the broker does not show where dead letters go, and deletes them without a dead-letter exchange; \
+                set `dead_letter_queue` to the queue that receives them";
+    Error::new(ErrorKind::Invalid, operation).with_message(text)
+}
+
+fn is_out_of_reach(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unroutable) || lacks_permission(error)
+}
+
+impl RabbitDriver {
+    /// Moves a dead letter. Drops the largest headers of a copy until it fits into a frame.
+    pub(super) async fn dead_letter(&self, token: &Token, copy: Message) -> Result<()> {
+        let mut copy = copy.with_attempt(1).with_unsettled_deliveries(0);
+        loop {
+            let moved = match &self.dead_letters.native {
+                Some(native) => Box::pin(self.follow_rule(native, token, &copy)).await,
+                None => self.replace(token, &self.dead_letters.queue, None, &copy).await,
+            };
+            if moved.as_ref().err().is_none_or(|error| error.kind() != ErrorKind::Invalid) {
+                return moved;
+            }
+            let mut headers = copy.headers().clone();
+            let others = headers.iter().filter(|(name, _)| !name.starts_with("windlass-"));
+            let largest = others.max_by_key(|(_, value)| format!("{value:?}").len());
+            let Some(largest) = largest.map(|(name, _)| name.to_owned()) else { return moved };
+            headers.remove(&largest);
+            headers.insert("windlass-headers-dropped", true);
+            copy = copy.with_headers(headers);
+        }
+    }
+
+    async fn follow_rule(&self, native: &Native, token: &Token, copy: &Message) -> Result<()> {
+        // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
+        if !token.is_rerouted || native.key.is_some() {
+            let mut first = None;
+            let works =
+                native.rejecting_works.get_or_try_init(|| self.reject_first(native, token, copy, &mut first));
+            match (*works.await?, first) {
+                (_, Some(moved)) => return moved,
+                (true, None) => return self.with(token, |open| open.reject(token.tag)),
+                (false, None) => {}
+            }
+        }
+        self.with(token, |_| ())?;
+        self.publish_by_rule(native, copy).await?;
+        self.ack_original(token)
+    }
+
+    /// Returns true if rejecting works. Sets `moved` if it has rejected this message to find out.
+    async fn reject_first(
+        &self,
+        native: &Native,
+        token: &Token,
+        copy: &Message,
+        moved: &mut Option<Result<()>>,
+    ) -> Result<bool> {
+        let queue = &self.dead_letters.queue;
+        let before = match self.client.look_up("settle", queue).await {
+            Err(error) if is_out_of_reach(&error) => return Ok(false),
+            found => found?,
+        };
+        let channel = self.client.consuming.channel().await?;
+        self.with(token, |open| open.reject(token.tag))?;
+        let has_grown = |found: &lapin::Queue| found.message_count() > before.message_count();
+        if count_until(&channel, queue, ARRIVAL_LIMIT, has_grown).await.is_some() {
+            *moved = Some(Ok(()));
+            return Ok(true);
+        }
+        self.warn_about_rule(native);
+        let Err(error) = moved.insert(self.publish_by_rule(native, copy).await) else { return Ok(false) };
+        tracing::error!(
+            target: LOG,
+            queue = self.queue,
+            id = copy.id(),
+            error = %Chain(&*error),
+            "a rejected message was not seen in {queue:?}, and its copy failed; it is lost unless a consumer took it"
+        );
+        Ok(lacks_permission(error) && before.consumer_count() > 0)
+    }
+
+    /// Publishes a dead letter as the broker would, or else to the dead-letter queue.
+    async fn publish_by_rule(&self, native: &Native, copy: &Message) -> Result<()> {
+        if let Some(exchange) = &native.exchange {
+            let key = native.key.as_ref().or(copy.route().map(|route| &route.key)).unwrap_or(&self.queue);
+            match self.publish_copy(Target::Exchange { exchange, key }, copy).await {
+                Err(error) if is_out_of_reach(&error) => self.warn_about_rule(native),
+                published => return published,
+            }
+        }
+        self.store(&self.dead_letters.queue, None, copy).await
+    }
+
+    fn warn_about_rule(&self, native: &Native) {
+        native.warning.call_once(|| {
+            tracing::warn!(
+                target: LOG,
+                queue = self.queue,
+                "a dead letter was not seen to pass the dead-letter exchange, so copies go to {:?}; check the exchange, \
+                 its bindings, and the option `dead_letter_queue`",
+                self.dead_letters.queue
+            );
+        });
+    }
+}

@@ -1,0 +1,170 @@
+//! Adapts the number of messages that the broker may push, as far as the [`Tenure`] allows.
+
+use std::time::Duration;
+
+use lapin::options::{BasicGetOptions, BasicQosOptions};
+
+use super::RabbitDriver;
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::engine::{Action, Driver};
+use crate::error::{ErrorKind, Result};
+use crate::rabbitmq::client::count;
+use crate::rabbitmq::profile::Tenure;
+use crate::rabbitmq::subscription::Subscription;
+use crate::source::Prefetch;
+
+/// The time after which messages that were pushed and not fetched are requeued.
+const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+
+/// A queue that pushes nothing for this time, although it may, is taken to be empty.
+const QUIET: Duration = Duration::from_millis(250);
+
+/// The prefetch of a fixed consumer, unless its source allows fewer messages.
+const FIXED_PREFETCH: usize = 250;
+
+impl RabbitDriver {
+    pub(super) async fn adapt(&self, wanted: usize, limits: Prefetch) -> Result<()> {
+        let fixed = limits.messages.min(FIXED_PREFETCH).max(wanted).min(u16::MAX.into());
+        if wanted > 0 && self.lock().is_none() {
+            self.start(self.profile.tenure(limits.ordered), fixed).await?;
+        }
+        if wanted > 0
+            && self
+                .on_open(|open| open.reading.tenure == Tenure::AnchoredOrFixed && !open.pushed.is_empty())?
+        {
+            self.test_classic_queue(fixed).await?;
+        }
+        let is_adaptable = self.lock().as_mut().is_some_and(|open| {
+            let is_adaptable = matches!(open.reading.tenure, Tenure::Free | Tenure::Anchored);
+            open.is_ordered = limits.ordered || !is_adaptable;
+            open.pushed.set_limit(limits.with_ordered(open.is_ordered));
+            is_adaptable
+        });
+        if is_adaptable { self.change_limit(wanted, limits).await } else { Ok(()) }
+    }
+
+    async fn start(&self, tenure: Tenure, fixed: usize) -> Result<()> {
+        self.open(tenure).await?;
+        match tenure {
+            Tenure::Free | Tenure::Anchored => Ok(()),
+            Tenure::Fixed => self.subscribe(fixed).await,
+            Tenure::AnchoredOrFixed => self.add_consumer(1, 0).await.map(drop),
+            Tenure::FreeOrFixed => self.test_quorum_queue(fixed).await,
+        }
+    }
+
+    /// Fetches the first message without a consumer. A quorum queue with a single active consumer refuses that.
+    async fn test_quorum_queue(&self, fixed: usize) -> Result<()> {
+        let channel = self.on_open(|open| open.channel.clone())?;
+        let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
+        match self.client.consuming.answer("receive", got).await {
+            Ok(got) => self.on_open(|open| {
+                open.reading.tenure = Tenure::Free;
+                got.into_iter().for_each(|got| open.accept(got.delivery));
+            }),
+            Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {
+                self.open(Tenure::Fixed).await?;
+                self.subscribe(fixed).await
+            }
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
+    /// Offers the first message to a second consumer with a higher priority. A classic queue with a single active
+    /// consumer passes it to the first one again. If it does not return, the next message decides.
+    async fn test_classic_queue(&self, fixed: usize) -> Result<()> {
+        let first = self.on_open(|open| open.oldest_tag())?;
+        self.add_consumer(1, i32::MAX - 1).await?;
+        self.requeue_pushed(0).await?;
+        within(&SystemClock, QUIET * 8, self.wait_until(|open| !open.pushed.is_empty())).await;
+        match self.on_open(|open| (open.newest_has_delivered(), open.pushed.is_empty()))? {
+            (true, _) => {
+                self.on_open(|open| open.reading.tenure = Tenure::Anchored)?;
+                self.unsubscribe().await?;
+                self.requeue_pushed(0).await // the first message may have been overtaken
+            }
+            (false, true) => self.cancel_except(first.as_ref(), 0).await,
+            (false, false) => {
+                self.on_open(|open| open.reading.tenure = Tenure::Fixed)?;
+                // The waiting consumer with the highest priority becomes active.
+                let successor = self.add_consumer(fixed, i32::MAX).await?;
+                self.cancel_except(Some(&successor), fixed).await?;
+                // The queue delivers nothing to it until the next event, such as a new consumer.
+                self.add_consumer(1, i32::MIN).await?;
+                self.cancel_except(Some(&successor), fixed).await
+            }
+        }
+    }
+
+    async fn change_limit(&self, wanted: usize, limits: Prefetch) -> Result<()> {
+        if wanted == 0 {
+            self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
+            return self.unsubscribe().await; // `flush` requeues the pushed messages, after the older ones
+        }
+        let now = SystemClock.now();
+        let (limit, fetched_at, overflows) = match &*self.lock() {
+            Some(open) => (open.total_limit(), open.fetched_at, open.pushed.has_overflow()),
+            None => (0, now, false),
+        };
+        // A new limit needs a new consumer. So it grows by twice the missing number, and shrinks only when most of it is
+        // surplus, or when a slow handler leaves messages unused for a while.
+        let is_slow = after(fetched_at, LONGEST_SURPLUS) <= now;
+        let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
+        if wanted <= limit && !shrinks && !overflows {
+            return Ok(());
+        }
+        self.use_up_credit(|open| limits.ordered && open.may_have_returns).await;
+        self.unsubscribe().await?;
+        self.requeue_pushed(if shrinks && !limits.ordered { 0 } else { usize::MAX }).await?;
+        let total = if (1..wanted).contains(&limit) { wanted * 2 - limit } else { wanted };
+        let earlier = self.lock().as_ref().map_or(0, |open| open.acks.unsettled.len());
+        match total.saturating_sub(earlier) {
+            // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.
+            1.. if total >= limits.messages => self.subscribe(limits.messages).await,
+            missing => self.subscribe(missing).await,
+        }
+    }
+
+    /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
+    ///
+    /// A quorum queue takes back the messages that cross a cancel. They would be out of order with other returned ones.
+    async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
+        let withhold = || {
+            let mut subscription = self.lock();
+            let open = subscription.as_mut().filter(|open| is_needed(open))?;
+            open.acks.are_withheld = true;
+            Some(open.credit())
+        };
+        let end = after(SystemClock.now(), QUIET * 8);
+        while let Some(credit @ 1..) = withhold()
+            && SystemClock.now() < end
+        {
+            if within(&SystemClock, QUIET, self.wait_until(|open| open.credit() != credit)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Requeues the messages that were pushed but not fetched, except the first `keep` within the limit in bytes.
+    pub(super) async fn requeue_pushed(&self, keep: usize) -> Result<()> {
+        let anchored = self.lock().as_ref().and_then(|open| {
+            let is_needed = open.is_anchored() && open.is_ordered && keep == 0;
+            is_needed.then(|| open.channel.clone())
+        });
+        self.requeue_beyond(keep).await?;
+        let Some(channel) = anchored else { return Ok(()) };
+        // A later message can be on its way to the anchor. It has arrived after a reply of the queue and one of the channel.
+        self.client.consuming.answer("release", count(&channel, &self.queue)).await?;
+        self.client.consuming.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await?;
+        self.requeue_beyond(0).await
+    }
+
+    async fn requeue_beyond(&self, keep: usize) -> Result<()> {
+        let surplus = self.lock().as_mut().map(|open| {
+            open.collect();
+            open.pushed.truncate(keep)
+        });
+        let requeued: Vec<_> = surplus.into_iter().flatten().map(|token| (token, Action::Requeue)).collect();
+        self.settle(&requeued).await.map(drop)
+    }
+}

@@ -1,0 +1,132 @@
+//! The known facts about a queue, and their consequences for a consumer.
+
+use crate::drivers::common::amqp::DELIVERY_LIMIT;
+use crate::message::{Headers, Message};
+
+/// The delivery limit of RabbitMQ 4 for a queue that sets none.
+const DEFAULT_DELIVERY_LIMIT: i64 = 20;
+
+/// The number of counted requeues that leaves enough of that limit for lost connections.
+const SAFE_REQUEUES: i64 = 5;
+
+/// The facts that [`inspect`](super::inspect::inspect) has found. They never include policies.
+pub(super) struct Profile {
+    pub(super) kind: Kind,
+    /// False if a requeue is known not to count towards a delivery limit.
+    pub(super) counts_requeues: bool,
+    /// `None` if the broker does not reveal it, as to a user who may not configure the queue.
+    pub(super) declaration: Option<Declaration>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Classic,
+    Quorum,
+    Unknown,
+}
+
+/// The settings with which a queue was created.
+#[derive(Default)]
+pub(super) struct Declaration {
+    pub(super) auto_delete: bool,
+    pub(super) arguments: Headers,
+}
+
+/// The freedom to end the consumer of a queue. AMQP needs a new consumer for each new prefetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tenure {
+    /// The consumer can end at any time.
+    Free,
+    /// The queue is deleted without consumers. So an anchor, with a prefetch of 1 and the lowest priority, starts before
+    /// the consumer ends.
+    Anchored,
+    /// The consumer must stay active. Its prefetch never changes, and requeued messages stay in the process.
+    Fixed,
+    /// A quorum queue that may have a single active consumer. The first fetch decides.
+    FreeOrFixed,
+    /// A classic queue that may have a single active consumer. The first message decides.
+    AnchoredOrFixed,
+}
+
+impl Profile {
+    /// Returns the profile of a queue that a source creates for itself.
+    pub(super) fn exclusive() -> Self {
+        Self { kind: Kind::Classic, counts_requeues: false, declaration: Some(Declaration::default()) }
+    }
+
+    pub(super) fn text(&self, argument: &str) -> Option<&str> {
+        self.declaration.as_ref()?.arguments.get(argument)?.as_str()
+    }
+
+    fn number(&self, argument: &str) -> Option<i64> {
+        self.declaration.as_ref()?.arguments.get(argument)?.as_i64()
+    }
+
+    /// Returns the argument `x-delivery-limit`. A negative one stands for no limit.
+    pub(super) fn delivery_limit(&self) -> Option<i64> {
+        self.number("x-delivery-limit").map(|limit| if limit < 0 { DELIVERY_LIMIT } else { limit })
+    }
+
+    pub(super) fn is_unlimited(&self) -> bool {
+        self.kind == Kind::Classic || self.delivery_limit().is_some_and(|limit| limit >= DELIVERY_LIMIT)
+    }
+
+    pub(super) fn tenure(&self, is_ordered: bool) -> Tenure {
+        let Some(Declaration { auto_delete, arguments }) = &self.declaration else {
+            return match self.kind {
+                Kind::Classic => Tenure::AnchoredOrFixed,
+                Kind::Quorum => Tenure::FreeOrFixed,
+                Kind::Unknown => Tenure::Fixed,
+            };
+        };
+        let is_single = arguments.get("x-single-active-consumer") == Some(&true.into());
+        let needs_consumer = *auto_delete || arguments.get("x-expires").is_some();
+        // A quorum queue delivers messages in the order of their return, which an anchor disturbs.
+        if is_single || needs_consumer && is_ordered && self.kind != Kind::Classic {
+            Tenure::Fixed
+        } else if needs_consumer {
+            Tenure::Anchored
+        } else {
+            Tenure::Free
+        }
+    }
+
+    /// Returns the part of the delivery limit that a source may use up by itself.
+    pub(super) fn spare_deliveries(&self) -> u32 {
+        (self.delivery_limit().unwrap_or(DEFAULT_DELIVERY_LIMIT) / 2).min(SAFE_REQUEUES) as u32
+    }
+
+    /// Returns the number of unsettled deliveries from which a requeue comes too close to the delivery limit.
+    pub(super) fn safe_requeues(&self) -> u32 {
+        if self.counts_requeues { self.spare_deliveries() } else { u32::MAX }
+    }
+
+    /// Returns true if the queue was created with neither a delivery limit nor a dead-letter exchange.
+    pub(super) fn may_delete_after_deliveries(&self) -> bool {
+        self.text("x-queue-type") == Some("quorum")
+            && self.delivery_limit().is_none()
+            && self.text("x-dead-letter-exchange").is_none()
+    }
+
+    /// Returns an argument because of which the broker deletes messages that were never handled.
+    pub(super) fn deleting_argument(&self) -> Option<&'static str> {
+        let drops_head = self.text("x-overflow").is_none_or(|overflow| overflow == "drop-head");
+        let arguments = [
+            ("x-max-length", drops_head),
+            ("x-max-length-bytes", drops_head),
+            ("x-message-ttl", true),
+            ("x-delivery-limit", self.delivery_limit() < Some(DEFAULT_DELIVERY_LIMIT)),
+        ];
+        let (name, _) =
+            arguments.into_iter().find(|(name, deletes)| *deletes && self.number(name).is_some())?;
+        self.text("x-dead-letter-exchange").is_none().then_some(name)
+    }
+}
+
+/// Returns true if a copy must replace this message instead of a requeue.
+///
+/// RabbitMQ before 4.3 counts each requeue as an unsettled delivery. Later releases count requeues in a separate header.
+/// They get no copy, because a crash can leave both messages in the queue.
+pub(super) fn is_requeued_as_copy(message: &Message, safe_requeues: u32) -> bool {
+    message.unsettled_deliveries() >= safe_requeues && message.headers().get("x-acquired-count").is_none()
+}
