@@ -2,6 +2,7 @@
 
 use lapin::BasicProperties;
 use windlass::ErrorKind;
+use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::DeadLetters;
 use windlass::message::Route;
 use windlass::source::{DeadLetter, Nack, SourceOptions};
@@ -32,7 +33,7 @@ async fn a_message_that_the_broker_dead_lettered_is_listed_and_redriven() {
 
     let record = DeadLetter::of(&redrive_one(&broker, "expired", &SourceOptions::default()).await).unwrap();
     assert_eq!((record.cause.code(), &*record.queue), ("expired", "expired"));
-    assert!(record.at.elapsed().unwrap().as_secs() < 600);
+    assert!(SystemClock.wall().duration_since(record.at).unwrap().as_secs() < 600);
     let message = receive(&broker.source("expired").await.unwrap()).await.message;
     assert_eq!(
         (message.route(), DeadLetter::of(&message)),

@@ -100,7 +100,7 @@ async fn a_direct_reply_is_confirmed() {
 async fn a_burst_respects_the_limits_of_the_broker() {
     let (foreign, broker) = Foreign::connect().await;
     foreign.classic("burst").await;
-    let size = |index: usize| if index % 100 == 0 { 300_000 } else { 1 };
+    let size = |index: usize| if index.is_multiple_of(100) { 300_000 } else { 1 };
     let burst = try_join_all((0..3_000).map(|index| broker.publish("burst", vec![7; size(index)])));
     let (burst, too_large) = tokio::join!(burst, broker.publish("burst", vec![0; 2_000_001]));
     burst.unwrap();
