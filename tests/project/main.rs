@@ -6,10 +6,14 @@ mod api;
 #[cfg(feature = "cli")]
 mod cli;
 #[cfg(feature = "cli")]
+mod connections;
+#[cfg(feature = "cli")]
 mod errors;
 #[cfg(all(unix, feature = "json"))]
 mod examples;
 mod layers;
+#[cfg(feature = "cli")]
+mod passwords;
 #[cfg(feature = "json")]
 #[rustfmt::skip] // as in the README
 mod readme;
