@@ -39,7 +39,10 @@
 //! than 1,000.
 //!
 //! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other queues
-//! are [counted](DeadLetters::count), but not listed, redriven or deleted.
+//! are [counted](DeadLetters::count), but not listed, redriven or deleted. A run ends early after 10,000 of them. A
+//! message that names no queue is listed, and is deleted only if its [id](DeadLetters::id) is selected.
+
+mod neighbours;
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -50,6 +53,7 @@ use std::time::{Duration, SystemTime};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 
+use self::neighbours::Neighbours;
 use crate::broker::Broker;
 use crate::clock::{after, within};
 use crate::error::{ErrorKind, Result};
@@ -221,7 +225,7 @@ impl DeadLetters {
         self.run(Action::Redrive).await
     }
 
-    /// Deletes the selected dead letters. Without a filter, this includes those without a readable reason.
+    /// Deletes the selected dead letters. Without a filter, this includes all messages in `<queue>.dlq`.
     ///
     /// # Errors
     ///
@@ -255,8 +259,9 @@ impl DeadLetters {
         // The dead letters that were moved to the end, and how many of them have arrived again in a row. Several can
         // have the same id, for example if a message has failed twice.
         let (mut moved, mut again) = (HashSet::new(), 0);
-        let mut result = Ok(());
+        let (mut neighbours, mut result) = (Neighbours::new(clock.now()), Ok(()));
         loop {
+            result = result.and(neighbours.renew(source, max_held_time / 2, clock.now()).await);
             let is_late = |since| after(since, max_held_time) <= clock.now();
             let late = held.iter().take_while(|(_, since)| is_late(*since)).count();
             for (delivery, _) in held.drain(..late.max(held.len().saturating_sub(MAX_HELD))) {
@@ -265,7 +270,7 @@ impl DeadLetters {
             }
             let receives = result.is_ok() && !summary.ended_early && unseen > 0 && selected < self.limit;
             // Dead letters that stay must return before their leases end.
-            let lease = lease.filter(|_| !held.is_empty());
+            let lease = lease.filter(|_| held.len() + neighbours.held.len() > 0);
             let idle_limit = lease.map_or(IDLE_LIMIT, |lease| IDLE_LIMIT.min(lease / 4));
             let next = async {
                 if clock.now() < next_at {
@@ -282,13 +287,14 @@ impl DeadLetters {
                 },
                 () = self.stop.clone(), if receives => summary.ended_early = true,
                 next = next, if receives && settling.len() < MAX_CONCURRENT => match next {
+                    Some(Ok(delivery)) if location.may_be_shared && !self.owns(&delivery.message) => {
+                        (unseen, summary.foreign) = (unseen - 1, summary.foreign + 1);
+                        neighbours.held.push(delivery);
+                        summary.ended_early = unseen > 0 && neighbours.is_full();
+                    }
                     Some(Ok(delivery)) => {
                         let is_new = !moved.remove(&identity(&delivery.message));
-                        let is_foreign = match self.is_origin_of(&delivery.message) {
-                            Some(true) => false,
-                            Some(false) => action == Action::Redrive || location.may_be_shared,
-                            None => action == Action::Redrive,
-                        };
+                        let is_foreign = action == Action::Redrive && self.is_origin_of(&delivery.message) != Some(true);
                         unseen -= u64::from(is_new);
                         again = if is_new { 0 } else { again + 1 };
                         if is_new && !is_foreign && self.selects(&delivery.message) {
@@ -310,8 +316,9 @@ impl DeadLetters {
             (self.on_progress)(summary);
         }
         // Fails if the connection was lost. Then the held dead letters have arrived again, and others never arrived.
-        let requeue = |(delivery, _): (Delivery, _)| source.nack(delivery.receipt, Nack::requeue_now("kept"));
-        result.and(join_all(held.into_iter().map(requeue)).await.into_iter().collect())
+        let requeue = |delivery: Delivery| source.nack(delivery.receipt, Nack::requeue_now("kept"));
+        let held = held.into_iter().map(|(delivery, _)| delivery).chain(neighbours.held);
+        result.and(join_all(held.map(requeue)).await.into_iter().collect())
     }
 
     async fn settle(
@@ -340,6 +347,11 @@ impl DeadLetters {
         }
         source.ack(receipt).await?;
         Ok(action)
+    }
+
+    /// Returns true if a message in a shared dead-letter queue is from this queue, or has no origin and a selected id.
+    fn owns(&self, message: &Message) -> bool {
+        self.is_origin_of(message).unwrap_or_else(|| self.ids.iter().any(|id| id == message.id()))
     }
 
     /// Returns `None` if the message does not name its queue.
@@ -409,7 +421,7 @@ pub struct Summary {
     pub done: u64,
     /// Dead letters that stay, because they do not match the filter.
     pub kept: u64,
-    /// Dead letters that stay, because they come from another queue, or a redrive finds no readable reason.
+    /// Dead letters that stay, because they come from another queue, or have no readable reason.
     pub foreign: u64,
     /// True if the run ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,

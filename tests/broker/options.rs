@@ -47,3 +47,15 @@ fn options_are_read_from_a_document() {
     let error = options.refuse_beyond(&SourceOptions::default()).unwrap_err();
     assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("`group`"), "{error}");
 }
+
+#[tokio::test]
+async fn messages_of_an_unknown_queue_keep_their_place_unless_they_are_selected_by_id() {
+    let memory = MemoryBroker::new();
+    let (failed, ids) = (memory.queue("failed"), || (0..1_500).map(|id| id.to_string()));
+    ids().for_each(|id| failed.publish(windlass::Message::new("").with_id(id)));
+    let options = SourceOptions::default().with_dead_letter_queue("failed");
+    let letters = DeadLetters::new(&memory.broker(), "orders").options(options);
+    assert_eq!(letters.purge().await.unwrap().foreign, 1_500);
+    assert_eq!(letters.id("0").purge().await.unwrap().done, 1);
+    assert!(ids().skip(1).eq(failed.messages().iter().map(|message| message.id())));
+}
