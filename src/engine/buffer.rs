@@ -21,6 +21,8 @@ pub(super) struct Held<T> {
     size: usize,
     /// The time of the fetch, or of the last call of [`Buffer::keep`].
     since: Instant,
+    /// True if the broker has an earlier attempt of the message.
+    is_retry: bool,
 }
 
 /// The deliveries that wait for `receive`, and those in flight.
@@ -61,14 +63,14 @@ impl<T> Buffer<T> {
     pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
         let size = message.size();
         self.bytes += size;
-        self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now }));
+        self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now, is_retry: false }));
     }
 
     /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
     pub(super) fn hold(&mut self, message: Message, claim: Claim<T>, due: Instant) -> Receipt {
         let (receipt, size) = (Receipt::new(), message.size());
         self.bytes += size;
-        self.in_flight.insert(receipt.number(), Held { message, claim, size, since: due });
+        self.in_flight.insert(receipt.number(), Held { message, claim, size, since: due, is_retry: true });
         receipt
     }
 
@@ -130,6 +132,15 @@ impl<T> Buffer<T> {
     pub(super) fn take_ready(&mut self) -> Vec<Claim<T>> {
         self.bytes -= self.ready.iter().map(|(_, held)| held.size).sum::<usize>();
         self.ready.drain(..).map(|(_, held)| held.claim).collect()
+    }
+
+    /// Takes the ready messages, except retries, which would lose their attempt in the queue.
+    pub(super) fn take_prefetched(&mut self) -> Vec<Claim<T>> {
+        let retries;
+        (retries, self.ready) = take(&mut self.ready).into_iter().partition(|(_, held)| held.is_retry);
+        let claims = self.take_ready();
+        self.ready = retries;
+        claims
     }
 
     pub(super) fn take_all(&mut self) -> Vec<Claim<T>> {

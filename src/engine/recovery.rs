@@ -49,11 +49,19 @@ pub(super) struct Recovery<C> {
     pub(super) refused: usize,
     /// True after the warning that retries wait in this process.
     pub(super) has_held_retries: bool,
+    /// The memory of the messages that wait in this process.
+    pub(super) held_bytes: usize,
 }
 
 impl<C> Recovery<C> {
     pub(super) fn new() -> Self {
-        Self { faults: [None, None, None], flow: Flow::Running, refused: 0, has_held_retries: false }
+        Self {
+            faults: [None, None, None],
+            flow: Flow::Running,
+            refused: 0,
+            has_held_retries: false,
+            held_bytes: 0,
+        }
     }
 
     pub(super) fn fault(&self, call: Call) -> Option<&Fault> {

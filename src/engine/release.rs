@@ -45,13 +45,15 @@ impl<D: Driver> Shared<D> {
         let now = self.clock.now();
         let is_old = |time| after(time, patience) <= now;
         let is_stuck = state.buffer.ready_since().is_some_and(is_old);
-        if is_stuck && state.budget.limits.ordered {
+        if is_stuck && !state.budget.limits.ordered {
+            // All of them, or the later ones would overtake the old ones.
+            let claims = state.buffer.take_prefetched();
+            self.requeue(state, claims.into_iter().filter(|claim| self.owns(claim)));
+        }
+        if is_stuck {
             for number in state.buffer.keep(now) {
                 drop(self.extend(state, number));
             }
-        } else if is_stuck {
-            // All of them, or the later ones would overtake the old ones.
-            self.requeue_ready(state);
         }
         state.buffer.forget_lost(|claim| self.owns(claim));
         let (is_empty, is_awaited) = (state.buffer.len() == 0, state.receivers.count > 0);

@@ -1,7 +1,7 @@
 //! Sends settlements and renewals to the broker in batches, and follows up those that fail.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, ready};
 use tokio::sync::oneshot;
@@ -13,7 +13,7 @@ use super::hold::is_forbidden;
 use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES};
 use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
-use crate::clock::within;
+use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
@@ -140,10 +140,9 @@ impl<D: Driver> Shared<D> {
             let split = |(action, (Claim { token, leased_at }, reply))| ((token, action), (leased_at, reply));
             let (actions, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
             let started = self.clock.now();
-            let results = within(&*self.clock, CALL_LIMIT, self.carry_out(&actions)).await;
+            let mut results = self.carry_out(&actions, after(started, CALL_LIMIT)).await;
             took = self.clock.now().saturating_duration_since(started);
-            let mut results =
-                results.unwrap_or_else(|| vec![Err(self.error(ErrorKind::Timeout, "settle")); actions.len()]);
+
             let join = |((token, action), &(leased_at, _))| (Claim { token, leased_at }, action);
             self.with(|state| {
                 self.follow_up(state, actions.into_iter().zip(&replies).map(join), &mut results)
@@ -164,20 +163,26 @@ impl<D: Driver> Shared<D> {
 
     /// Calls the driver, and repeats actions for about 5 s while the connection is lost or the broker is busy. Returns
     /// one result for each action, even if the driver did not.
-    async fn carry_out(&self, actions: &[(D::Token, Action)]) -> Vec<Result<()>> {
+    async fn carry_out(&self, actions: &[(D::Token, Action)], end: Instant) -> Vec<Result<()>> {
         let mut calls = 0;
-        let mut results = self.settle_connected(actions, &mut calls).await;
+        let time_left = || end.saturating_duration_since(self.clock.now());
+        let Some(mut results) =
+            within(&*self.clock, time_left(), self.settle_connected(actions, &mut calls)).await
+        else {
+            return vec![Err(self.error(ErrorKind::Timeout, "settle")); actions.len()];
+        };
         loop {
             let is_open = |index: &usize| {
                 results[*index].as_ref().is_err_and(|error| self.driver.is_worth_repeating(error))
             };
             let open: Vec<_> = (0..actions.len()).filter(is_open).collect();
-            if open.is_empty() || calls >= MAX_BUSY_CALLS {
+            if open.is_empty() || calls >= MAX_BUSY_CALLS || time_left() <= PAUSES.delay(calls, 0) {
                 return results;
             }
             self.clock.sleep(PAUSES.delay(calls, 0)).await;
             let again: Vec<_> = open.iter().map(|index| actions[*index].clone()).collect();
-            for (index, result) in open.into_iter().zip(self.settle_connected(&again, &mut calls).await) {
+            let repeated = within(&*self.clock, time_left(), self.settle_connected(&again, &mut calls)).await;
+            for (index, result) in open.into_iter().zip(repeated.unwrap_or_default()) {
                 results[index] = result;
             }
         }

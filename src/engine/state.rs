@@ -123,7 +123,7 @@ impl<T> State<T> {
 
     /// Returns the number of messages that can be fetched now.
     pub(super) fn room(&self) -> usize {
-        if !self.may_fetch() {
+        if !self.may_fetch() || self.recovery.held_bytes > self.budget.limits.bytes {
             return 0;
         }
         let needed = self.receivers.count;

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::engine::{Action, Driver, Engine};
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
-use windlass::source::{Capabilities, Health, Nack};
+use windlass::source::{Capabilities, Health, Nack, Prefetch};
 use windlass::{Error, ErrorKind, Message, MessageSource, Result};
 
 use crate::support::{Logs, log_to, receive};
@@ -68,6 +68,35 @@ async fn a_forbidden_dead_letter_waits_in_the_process_until_it_is_allowed() {
     assert!(source.receive().now_or_never().is_none() && queue.dead_letters().is_empty());
     clock.advance(MINUTE / 2).await;
     assert_eq!((queue.dead_letters().len(), queue.stats().in_flight), (1, Some(0)));
+}
+
+#[tokio::test]
+async fn a_retry_in_the_process_keeps_its_attempt_while_the_workers_are_busy() {
+    let (clock, queue) = forbidding(&[Operation::Retry]);
+    let source = queue.source();
+    source.nack(receive(&source).await.receipt, Nack::retry("test")).await.unwrap();
+    clock.advance(MINUTE).await;
+    assert_eq!(receive(&source).await.message.attempt(), 2);
+}
+
+#[tokio::test]
+async fn retries_in_the_process_stay_within_the_limit_in_bytes() {
+    let (clock, queue) = forbidding(&[Operation::Retry; 100]);
+    (0..99).for_each(|_| queue.publish(vec![0; 100_000]));
+    let source = queue.source();
+    source.set_prefetch(Prefetch::default().with_bytes(1_000_000));
+    let _failing = tokio::spawn(async move {
+        while let Ok(delivery) = source.receive().await {
+            match delivery.message.attempt() {
+                1 => source.nack(delivery.receipt, Nack::retry_after(MINUTE, "test")).await.unwrap(),
+                _ => source.ack(delivery.receipt).await.unwrap(),
+            }
+        }
+    });
+    clock.advance(MINUTE / 2).await;
+    assert!(queue.stats().in_flight <= Some(12), "{queue:?}");
+    clock.advance(MINUTE * 15).await;
+    assert_eq!(queue.acked(), 100);
 }
 
 /// A driver whose refusals mean that the broker is busy.
