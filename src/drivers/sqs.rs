@@ -22,7 +22,7 @@
 //!
 //! | [setting](crate::connection::Settings) | on SQS |
 //! |---|---|
-//! | `host`, `port` | They replace those of `endpoint`. Without `endpoint` and `tls`, a port other than 443 means plain HTTP. |
+//! | `host`, `port` | They replace those of `endpoint`. Without `endpoint` and `tls`, only this machine is reached by plain HTTP. |
 //! | `user`, `password`, a credentials function | An access key id and its secret, without a session token. They are read again when SQS refuses them. |
 //! | `tls` | It needs an `https://` endpoint. `server_name` is refused. |
 //! | `startup_timeout_ms` | If it is set, `open` waits for SQS. By default, the broker connects at its first use. |
@@ -40,11 +40,11 @@
 //! The dead-letter queue is the first of these. A source logs a warning if that queue is missing.
 //!
 //! 1. The [option](crate::source::SourceOptions) `dead_letter_queue`. A plain name is in the account of the queue.
-//! 2. The target of the redrive policy. `create_queue` then adds no other dead-letter queue.
-//! 3. `orders.dlq` for `orders`. SQS allows no dots in names, so this queue is named `orders-dlq` there.
+//! 2. `orders.dlq` for `orders`, if it exists. SQS allows no dots in names, so this queue is named `orders-dlq` there.
+//! 3. The target of the redrive policy. `create_queue` adds no `orders-dlq` to a queue with a policy.
 //!
-//! If the target of the policy is not accessible, dead letters go to `orders-dlq`. While that queue has messages,
-//! [`DeadLetters`](crate::dead_letters::DeadLetters) reads it instead of the target, unless the option chooses one.
+//! If the last two both exist, [`DeadLetters`](crate::dead_letters::DeadLetters) reads `orders-dlq` while it has
+//! messages, and otherwise the target. The option chooses one of them.
 //!
 //! ## Redrive policies
 //!
@@ -52,7 +52,7 @@
 //! your retry policy. On a queue with a redrive policy:
 //!
 //! - [`browse`](crate::Broker::browse) is refused, and so is `DeadLetters` on such a dead-letter queue. Both are also
-//!   refused without the permission to read the policy.
+//!   refused without the permission to read the policy, except on `orders.dlq`.
 //! - Nothing is prefetched. Raise `max_concurrent` for more throughput.
 //! - If a message is requeued or postponed at its last receive, a copy replaces it, so that SQS counts from the start.
 //!   The copy is delayed by at most 15 minutes.

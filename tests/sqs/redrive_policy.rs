@@ -112,14 +112,16 @@ async fn the_target_of_the_policy_is_the_dead_letter_queue() {
 }
 
 #[tokio::test]
-async fn dead_letters_under_the_default_name_stay_reachable() {
+async fn an_existing_queue_with_the_default_name_keeps_getting_the_dead_letters() {
     let ((queue, target), default) = (pair("upgraded", 5).await, Plain::new("upgraded-dlq").await);
-    let restricted = Gateway::denying(|call| call.queue() == "upgraded-deadletter").await.broker();
+    let restricted = Gateway::denying(|call| call.queue() == "upgraded-dlq").await.broker();
     let broker = broker(shared_server().await);
     for broker in [&restricted, &broker] {
         queue.send("{}").await;
         dead_letter_next(broker.source(&queue.name).await).await;
     }
+    let blind = Gateway::denying(|call| call.action == "GetQueueAttributes").await.broker();
+    assert_eq!(DeadLetters::new(&blind, &queue.name).limit(1).list().await.unwrap().len(), 1);
     for left in [(0, 1), (0, 0)] {
         assert_eq!(DeadLetters::new(&broker, &queue.name).redrive().await.unwrap().done, 1);
         assert_eq!((default.count().await, target.count().await), left);

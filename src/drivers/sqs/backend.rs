@@ -20,7 +20,7 @@ use crate::clock::SystemClock;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::dead_letter_queue;
+use crate::queue::{dead_letter_queue, is_dead_letter_queue};
 use crate::source::{Body, MessageSource, SourceOptions};
 
 /// The time for which SQS keeps a message, in seconds: 14 days, the longest.
@@ -238,6 +238,8 @@ fn is_out_of_reach(error: &Error) -> bool {
 fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
     let (kind, text) = match policy {
         Policy::None => return Ok(()),
+        // windlass creates these queues without a policy, and their messages are dead letters already.
+        Policy::Unknown if is_dead_letter_queue(&queue.text) => return Ok(()),
         Policy::Moves { target, receives } => (
             ErrorKind::Unsupported,
             format!(

@@ -50,8 +50,8 @@ pub(super) struct Received {
     received_at: Instant,
     /// The message, if the redrive policy would move it instead of delivering it again.
     at_limit: Option<Message>,
-    /// True after SQS has confirmed a copy. Then a repeated settlement only deletes the message.
-    is_copied: AtomicBool,
+    /// True after an ack, or after SQS has confirmed a copy. Then each further settlement only deletes the message.
+    is_finished: AtomicBool,
 }
 
 impl SqsDriver {
@@ -66,7 +66,7 @@ impl SqsDriver {
                 (received.receipt_handle.unwrap_or_default(), is_last.then(|| message.clone()));
             messages.push((
                 message,
-                Arc::new(Received { receipt, received_at, at_limit, is_copied: false.into() }),
+                Arc::new(Received { receipt, received_at, at_limit, is_finished: false.into() }),
             ));
         }
         Ok(messages)
@@ -139,15 +139,15 @@ impl SqsDriver {
         let held = SystemClock.now() - token.received_at + Duration::from_secs(1);
         let left = LONGEST_TIMEOUT.saturating_sub(held);
         let timeout = match action {
-            Action::Remove => return Ok(None),
+            Action::Remove => None,
             Action::Extend if left.is_zero() => return Err(Error::new(ErrorKind::Stale, "extend")),
             Action::Extend => return Ok(Some(left.min(self.receiver.lease))),
-            _ if token.is_copied.load(Ordering::Relaxed) => None,
+            _ if token.is_finished.load(Ordering::Relaxed) => None,
             Action::DeadLetter(letter) => Box::pin(self.dead_letter(letter)).await.map(|()| None)?,
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
             Action::Retry { delay, .. } => self.replace(token, action, left.min(*delay)).await,
         };
-        token.is_copied.store(timeout.is_none(), Ordering::Relaxed);
+        token.is_finished.store(timeout.is_none(), Ordering::Relaxed);
         Ok(timeout)
     }
 

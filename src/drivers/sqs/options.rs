@@ -1,6 +1,7 @@
 //! The options of a connection: from a builder, or from settings and the environment.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -179,12 +180,14 @@ fn address(endpoint: &mut Endpoint) -> Result<Option<String>> {
     };
     let base = given.as_ref().and_then(|given| given.hosts.first());
     if host.name.is_empty() || url.written_hosts.iter().any(|region| region.name == host.name) {
-        host.name = base.map(|base| base.name.clone()).unwrap_or_default();
+        host.name =
+            base.ok_or_else(|| invalid("a port needs a host; set `host` or `endpoint`"))?.name.clone();
     }
     host.port = host.port.or(base.and_then(|base| base.port));
+    let is_local = host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     let (scheme, path) = match &given {
         Some(given) => (&*given.scheme, &*given.path),
-        None if endpoint.tls.is_some() || matches!(host.port, None | Some(443)) => ("https", ""),
+        None if endpoint.tls.is_some() || !is_local => ("https", ""),
         None => ("http", ""),
     };
     let address = host.address(if scheme == "https" { 443 } else { 80 });

@@ -14,7 +14,7 @@ const ATTEMPTS: u32 = 4;
 #[derive(Default)]
 pub(super) struct Targets {
     pub(super) first: String,
-    /// The queue for dead letters that `first` does not accept. A role may have permissions only for `<queue>-dlq`.
+    /// The queue for dead letters that `first` does not accept.
     pub(super) second: Option<String>,
     /// True if a refused dead letter must not be copied, because SQS would start to count its receives again.
     pub(super) relies_on_policy: bool,
@@ -29,11 +29,14 @@ impl Targets {
                 return Ok(Self { first: name.into(), ..Self::default() });
             }
             (Some(text), _) => (chosen(queue, text)?, None),
-            (None, Policy::Moves { target, .. }) => (target.clone(), Some(default)),
+            (None, Policy::Moves { target, .. }) => match exists(queue, &default).await? {
+                Some(true) => (default, Some(target.clone())),
+                _ => (target.clone(), None),
+            },
             (None, _) => (default, None),
         };
-        let is_missing = is_missing(queue, &first).await?;
-        if is_missing {
+        let exists = exists(queue, &first).await?;
+        if exists == Some(false) {
             let text = format!(
                 "the dead-letter queue \"{}\" does not exist, or is not accessible; create it, or set the option \
                  `dead_letter_queue` to another queue",
@@ -46,7 +49,7 @@ impl Targets {
         }
         warn_about(name, policy);
         let relies_on_policy =
-            matches!((policy, is_missing), (Policy::Moves { .. }, _) | (Policy::Unknown, true));
+            matches!((policy, exists), (Policy::Moves { .. }, _) | (Policy::Unknown, None | Some(false)));
         Ok(Self { first, second, relies_on_policy })
     }
 }
@@ -68,13 +71,14 @@ fn warn_about(queue: &str, policy: &Policy) {
     }
 }
 
-async fn is_missing(queue: &Queue, target: &str) -> Result<bool> {
+/// Returns `None` if the role may not look the queue up, but can perhaps send to it.
+async fn exists(queue: &Queue, target: &str) -> Result<Option<bool>> {
     match queue.connection.find_url(queue.operation, target).await {
-        Ok(_) => Ok(false),
+        Ok(_) => Ok(Some(true)),
         // Sending to a URL does not need this permission.
-        Err(error) if is_denial(&error) => Ok(Name::new(target).url().is_none()),
+        Err(error) if is_denial(&error) => Ok(Name::new(target).url().is_none().then_some(false)),
         // The suffix can make a name too long.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => Ok(true),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => Ok(Some(false)),
         Err(error) => Err(error),
     }
 }
@@ -98,7 +102,7 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     let default = dead_letter_queue(&queue.text);
     let Policy::Moves { target, .. } = queue.policy().await? else {
         return match refuse_native_name(queue.operation, &queue.text) {
-            Err(error) if is_missing(queue, &default).await? => Err(error),
+            Err(error) if exists(queue, &default).await? == Some(false) => Err(error),
             _ => Ok(default),
         };
     };
