@@ -98,7 +98,7 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// `Invalid`, with the name of the variable.
+    /// `Invalid`, with the name of the variable: for a wrong value, and for an unknown name that is about encryption.
     pub fn with_env(self, prefix: &str) -> Result<Self> {
         self.with_variables(prefix.trim_end_matches('_'), environment())
     }
@@ -108,6 +108,12 @@ impl Settings {
             let variable = format!("{prefix}_{name}");
             let known = self.set(&name.to_lowercase(), &value);
             if !known.map_err(|error| error.with_context("variable", &variable))? {
+                // The connection could stay unencrypted.
+                if name.starts_with("TLS") || name.starts_with("SSL") {
+                    let error =
+                        Error::new(ErrorKind::Invalid, "read settings").with_context("variable", variable);
+                    return Err(error.with_message("unknown variable; see `Settings` for the names"));
+                }
                 tracing::warn!(variable, "ignoring an unknown variable; see `Settings` for the names");
             }
         }
@@ -205,6 +211,7 @@ mod tests {
         assert_eq!((host.as_deref(), port, user), (Some("a"), Some(7), None));
         assert_eq!(tls.unwrap().ca_file, Some("/ca".into()));
         assert!(read(&[("MQ_PORT", "x")]).unwrap_err().to_string().contains("MQ_PORT"));
+        assert!(read(&[("MQ_TLS_CA", "/ca")]).is_err());
     }
 
     #[test]

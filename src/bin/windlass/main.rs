@@ -7,6 +7,9 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Parser;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 use windlass::error::Chain;
 use windlass::{Connector, ErrorKind, Result};
 
@@ -15,6 +18,11 @@ use self::commands::{Output, printable};
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    let warnings = tracing_subscriber::fmt::layer().without_time().with_target(false).with_writer(io::stderr);
+    tracing_subscriber::registry()
+        .with(warnings)
+        .with(Targets::new().with_target("windlass", Level::WARN))
+        .init();
     // Ignores errors of the output, which a program such as `head` may have closed.
     match run(&Cli::parse()).await {
         Ok(output) => {

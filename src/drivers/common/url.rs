@@ -135,8 +135,11 @@ impl Url {
 fn split_login(text: &str, dialect: Dialect) -> Result<(&str, &str)> {
     let Some(first) = text.find('@') else { return Ok(("", text)) };
     let start = &text[..first];
-    let parameter = start.split_once('?').and_then(|(_, query)| query.rsplit('&').next()?.split_once('='));
-    let is_in_parameter = parameter.is_some_and(|(name, _)| matches!(name, "user" | "password"));
+    let (address, query) = start.split_once('?').unwrap_or_default();
+    let has_hosts = address.split_once('/').is_some_and(|(hosts, _)| Host::list(hosts).is_ok());
+    let parameter = query.rsplit('&').next().and_then(|parameter| parameter.split_once('='));
+    let is_in_parameter =
+        parameter.is_some_and(|(name, _)| has_hosts || name == "user" || name.ends_with("password"));
     if is_in_parameter || start.contains(['/', '?']) && !start.contains(':') {
         return Ok(("", text));
     }
@@ -249,7 +252,12 @@ mod tests {
 
     #[test]
     fn an_at_sign_after_the_host_is_accepted_as_ambiguous() {
-        for text in ["a://user:password@host/a@b", "a://host/a@b", "a://host:1/d?a=b&user=me@server"] {
+        for text in [
+            "a://user:password@host/a@b",
+            "a://host/a@b",
+            "a://host:1/d?a=b&c=d@e",
+            "a://host:1?user=me@server",
+        ] {
             let url = Url::parse(text, Dialect::STANDARD).unwrap();
             assert!(url.hosts[0].name == "host" && url.clarity == Clarity::Ambiguous, "{text}");
         }
