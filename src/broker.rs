@@ -293,7 +293,8 @@ impl Broker {
         self.0.sources.add(backend.claim(queue).await?)
     }
 
-    /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist.
+    /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist, also without the
+    /// permission to create them. An SQS queue with a redrive policy gets no second dead-letter queue.
     ///
     /// # Errors
     ///
@@ -339,7 +340,8 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the queue does not exist.
+    /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
+    /// with a redrive policy.
     pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
         self.browse_with(queue, &SourceOptions::default(), limit).await
     }

@@ -6,6 +6,8 @@
 //! | [`failures`] | retries, outages and dead letters |
 //! | [`testing`] | the whole service in a test, without a broker |
 //! | [`brokers`] | choosing a broker, and what differs |
+//! | [`connecting`] | settings, certificates and changing passwords |
+//! | [`existing_queues`] | queues that other programs have set up, and few permissions |
 //! | [`shutdown`] | stopping without loss, and Kubernetes |
 //! | [`prefetch`] | `max_concurrent`, and how much a consumer holds |
 //! | [`writing_a_driver`] | another broker |
@@ -13,6 +15,10 @@
 
 #[doc = include_str!("guide/brokers.md")]
 pub mod brokers {}
+#[doc = include_str!("guide/connecting.md")]
+pub mod connecting {}
+#[doc = include_str!("guide/existing_queues.md")]
+pub mod existing_queues {}
 #[doc = include_str!("guide/failures.md")]
 pub mod failures {}
 #[doc = include_str!("guide/first_consumer.md")]

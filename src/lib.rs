@@ -43,6 +43,7 @@
 //! Each is one page:
 //! [your first consumer](guide::first_consumer), [failures, retries and dead letters](guide::failures),
 //! [testing without a broker](guide::testing), [running on each broker](guide::brokers),
+//! [connecting](guide::connecting), [existing queues](guide::existing_queues),
 //! [shutdown and Kubernetes](guide::shutdown), [prefetch, keys and `max_concurrent`](guide::prefetch),
 //! [performance on mixed traffic](guide::performance), [writing a driver](guide::writing_a_driver),
 //! and [moving from a plain client loop](guide::from_a_client_loop).
@@ -55,7 +56,8 @@
 //! | [`handler`] | writing handlers, and policies around them |
 //! | [`deliveries`] | a plain loop instead of a handler |
 //! | [`dead_letters`] | listing, redriving and purging dead letters |
-//! | [`broker`] | connecting, publishing, creating queues |
+//! | [`broker`] | publishing, creating and binding queues |
+//! | [`connection`] | settings, certificates, credentials and connection events |
 //! | [`message`], [`error`] | messages with their headers, and errors |
 //! | [`queue`], [`codec`] | typed queues and their payloads |
 //! | [`memory`], [`clock`] | tests without a broker and without sleeps |
@@ -75,7 +77,8 @@
 //! | `metrics` | no | metrics of consumers: `metrics::recorder` |
 //! | `otel` | no | trace contexts of OpenTelemetry in message headers |
 //! | `admin` | no | creating the queues and the user of a service on RabbitMQ: `admin` |
-//! | `schema` | no | a JSON schema of `rabbitmq::Config` |
+//! | `serde` | yes | settings and options from a configuration file |
+//! | `schemars` | no | their JSON schemas; `schema` also turns on `rabbitmq` |
 //! | `cli` | no | the program `windlass`, for queues and dead letters |
 //! | `conformance` | no | tests for your own driver: `conformance` |
 

@@ -162,9 +162,3 @@ pub(crate) fn explain(error: &(dyn StdError + 'static)) -> Option<Error> {
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "load certificates").with_message(text)
 }
-
-/// Returns TLS settings that trust the authorities of the system and those in `ca_file`.
-pub(crate) fn trust(ca_file: Option<&Path>) -> Result<ClientConfig> {
-    let tls = Tls { ca_file: ca_file.map(Into::into), ..Tls::default() };
-    Ok(Arc::unwrap_or_clone(Encryption::load(&tls, Trust::FileAndSystem)?.config))
-}
