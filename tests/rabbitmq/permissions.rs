@@ -103,3 +103,17 @@ async fn forbidden_retries_wait_in_the_process_with_one_warning() {
         assert!(refusals < 5, "{refusals} refusals");
     }
 }
+
+#[tokio::test]
+async fn a_forbidden_dead_letter_stays_in_its_queue() {
+    for (user, permissions) in [("writer", NO_CONFIGURE), ("reader", READ_ONLY)] {
+        let queue = Foreign::new(&format!("undead-{user}"), json!({"x-queue-type": "quorum"})).await;
+        queue.fill(0..2, 10).await;
+        let source = queue.connect(permissions).await.source(&queue.name).await.unwrap();
+        let error = source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Refused && !error.is_transient(), "{error}");
+        source.ack(receive(&source).await.receipt).await.unwrap();
+        drop(source);
+        assert_eq!(until_some("the message returns", || queue.raw.get(&queue.name)).await.id(), "0");
+    }
+}

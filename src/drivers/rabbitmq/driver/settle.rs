@@ -95,8 +95,11 @@ impl RabbitDriver {
                 return self.with(token, |open| open.restore(message, token));
             }
             if is_requeued_as_copy(message, reading.safe_requeues) {
-                let replaced = self.replace(token, &self.queue(), None, message).await;
-                return replaced.or_else(|_| self.with(token, |open| open.restore(message, token)));
+                match self.replace(token, &self.queue(), None, message).await {
+                    Ok(()) => return Ok(()),
+                    Err(_) if self.profile.is_unlimited() => {}
+                    Err(_) => return self.with(token, |open| open.restore(message, token)),
+                }
             }
         }
         self.with(token, |open| open.requeue(token.tag))
