@@ -25,7 +25,7 @@
 //!
 //! | parameter | meaning |
 //! |---|---|
-//! | `db`, `database` | the database, if the path has none |
+//! | `db`, `database` | the database behind Sentinels, if the path has none; otherwise ignored with a warning, so use the path |
 //! | `username` or `user`, `password` or `pass` | the login, if there is none before the host |
 //! | `sentinel_username`, `sentinel_password` | the login of the Sentinels; default: that of the servers, if they ask for one |
 //! | `ssl=true`, `ssl_cert_reqs=required` | `tls=true` |
@@ -64,6 +64,9 @@
 //! | created by `create_queue`, with several groups | is trimmed by a running source, once all groups have acked all entries up to it |
 //! | created by another program | stays; that program trims the stream |
 //!
+//! A publisher can start first. So `create_queue` takes over an existing stream if it has no group, unless its oldest
+//! entry lacks the field `body`. Opening a source takes over no stream.
+//!
 //! `SET {orders}.trim no` keeps the entries of any stream, for readers with `XREAD` or groups that join later. `yes` lets
 //! windlass delete them. Without this key, a stream that has the group `windlass` counts as created by `create_queue`.
 //! So do not create that group by hand. If only other groups read such a queue, open their sources, and then run
@@ -100,11 +103,14 @@
 //! | consume | `+eval +time +exists +get +set +del +xack +xadd +xclaim +xdel +xgroup\|create +xinfo +xpending +xrange +xread +xreadgroup +xtrim +zadd +zrangebyscore +zrem` |
 //! | inspect: count, browse, list dead letters | `+eval +time +exists +get +xinfo +xlen +xpending +xrange +zcard +zcount +zrangebyscore` |
 //! | redrive and purge dead letters | those to consume and to inspect |
-//! | create and delete queues | `+eval +exists +get +set +unlink +xgroup\|create +xinfo` |
+//! | create and delete queues | `+eval +exists +get +set +unlink +xgroup\|create +xinfo +xrange` |
 //! | cluster, in addition | `+asking +cluster\|nodes +eval +get +set` |
 //!
 //! A chosen dead-letter queue needs the same rules for its keys. A database other than 0 needs `+select`. A user of a
 //! Sentinel needs `+sentinel|get-master-addr-by-name`. The stream of another program needs no `+xtrim`.
+//!
+//! `create_queue` also works with `+xgroup|create` alone, but then takes over any existing stream. Counting a queue with
+//! one group needs only `+eval +time +xinfo +xlen +zcard +zcount`, unless `{orders}.trim` exists.
 //!
 //! Opening a source fails with the names of the missing rules. It only logs them if the queue has one group, and
 //! receiving and acking work without them.
@@ -117,7 +123,7 @@
 //!   Connecting logs a warning for both settings, if the user has `+info`.
 //! - A failover can lose the latest messages, whatever the settings are, because replicas are always a little behind.
 //! - If the server loses its data, sources resume when the stream exists again. Unless a running source was its only
-//!   group, a stream that `XADD` creates then counts as another program's.
+//!   group, or `create_queue` runs first, a stream that `XADD` creates then counts as another program's.
 //! - In a cluster, a name can have braces only around a hash tag. The other keys of `{shop}:orders` start with that name.
 //!   A dead letter for a queue in another slot is copied and then acked, so a crash can leave a duplicate.
 //! - If acked entries stay, `stats` counts up to 100 unread ones, and then reports the `lag` of the group. If the server

@@ -1,4 +1,4 @@
-//! Clusters.
+//! Clusters. These tests need Redis 7 or later, for the option `cluster-port`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -212,8 +212,21 @@ async fn a_source_follows_a_failover_in_a_cluster() {
     run::<()>(&new, &format!("CLUSTER REPLICATE {}", run::<String>(&old, "CLUSTER MYID").await)).await;
     until("the replica is ready", async || run::<String>(&new, "INFO").await.contains("link_status:up"))
         .await;
+    let only_replicas = format!("{},127.0.0.1:{}", url(&replica), replica.port());
+    assert_eq!(windlass::open(&only_replicas).await.unwrap().stats("orders").await.unwrap().ready, 1);
 
     primary.kill();
     run::<()>(&new, "CLUSTER FAILOVER TAKEOVER").await;
     until("the message arrives", async || source.receive().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn a_server_that_is_cut_off_from_its_cluster_is_left() {
+    let (_ports, servers) = cluster().await;
+    let broker = windlass::open(&url(&servers[2])).await.unwrap();
+    for server in &servers {
+        run::<()>(&plain(server).await, "CONFIG SET cluster-require-full-coverage no").await;
+    }
+    run::<()>(&plain(&servers[2]).await, "CLUSTER RESET HARD").await;
+    until("another server is asked", async || broker.create_queue("orders").await.is_ok()).await;
 }

@@ -1,5 +1,6 @@
 //! Deleted queues, lost connections, and servers without memory.
 
+use std::io::Write;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use tokio::net::{TcpListener, TcpStream};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
-use windlass::{Error, ErrorKind};
+use windlass::{Broker, Error, ErrorKind};
 
-use crate::support::{Proxy, bounded, receive, until, until_some};
+use crate::support::{Proxy, Server, bounded, receive, until, until_some};
 use crate::{ack_next, after, counts, group, plain, run, start, url, with_queue};
 
 #[tokio::test]
@@ -213,9 +214,22 @@ async fn a_burst_that_takes_longer_than_the_time_limit_is_published() {
     assert_eq!(published.into_iter().filter_map(Result::err).count(), 0);
 }
 
+/// Like [`with_queue`], for a test of `min-replicas-to-write`. Says so if the test does not apply to the server.
+async fn with_replica_check() -> Option<(Server, Broker)> {
+    let (server, broker) = with_queue().await;
+    if run::<String>(&plain(&server).await, "INFO server").await.contains("redis_version:6.") {
+        let text = "does not apply: Redis 6 ignores `min-replicas-to-write` in scripts";
+        // The output of `eprintln` is hidden for a test that passes.
+        let line = format!("test {} {text}\n", std::thread::current().name().unwrap_or_default());
+        std::io::stderr().write_all(line.as_bytes()).unwrap();
+        return None;
+    }
+    Some((server, broker))
+}
+
 #[tokio::test]
 async fn an_ack_waits_until_enough_replicas_are_connected() {
-    let (server, broker) = with_queue().await;
+    let Some((server, broker)) = with_replica_check().await else { return };
     let (source, redis) = (broker.source("orders").await.unwrap(), plain(&server).await);
     broker.publish("orders", "a").await.unwrap();
     let delivery = receive(&source).await;
@@ -228,7 +242,7 @@ async fn an_ack_waits_until_enough_replicas_are_connected() {
 
 #[tokio::test]
 async fn a_settlement_that_the_server_keeps_refusing_is_reported_as_refused() {
-    let (server, broker) = with_queue().await;
+    let Some((server, broker)) = with_replica_check().await else { return };
     let source = broker.source("orders").await.unwrap();
     broker.publish("orders", "a").await.unwrap();
     let delivery = receive(&source).await;

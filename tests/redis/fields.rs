@@ -87,3 +87,9 @@ async fn options_of_other_brokers_are_refused() {
         );
     }
 }
+
+#[tokio::test]
+async fn an_entry_without_a_body_has_the_id_in_its_field() {
+    let (_server, _, broker) = after(&["XADD orders 1 id order-7 tenant acme"]).await;
+    assert_eq!(fail_in_each_way(&broker, "orders", &SourceOptions::default()).await.id(), "order-7");
+}

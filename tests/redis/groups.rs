@@ -44,8 +44,8 @@ async fn another_group_reads_each_entry_once() {
 
 #[tokio::test]
 async fn the_stream_of_another_program_keeps_its_entries_until_it_is_handed_over() {
-    for creates in [false, true] {
-        let (_server, redis, broker) = after(&["XADD orders * body lamp"]).await;
+    for (creates, add) in [(false, "XADD orders * body lamp"), (true, "XADD orders * item lamp")] {
+        let (_server, redis, broker) = after(&[add]).await;
         let (before, logs) = (run::<Value>(&redis, "XREAD STREAMS orders 0").await, Logs::default());
         let _guard = log_to(logs.clone());
         if creates {
@@ -62,6 +62,46 @@ async fn the_stream_of_another_program_keeps_its_entries_until_it_is_handed_over
             delivery = source.receive() => panic!("{delivery:?}"),
         }
     }
+}
+
+#[tokio::test]
+async fn a_queue_whose_publisher_starts_first_does_not_grow_unless_it_has_other_readers() {
+    for (command, kept) in [("PING", 0), ("XGROUP CREATE orders audit $", 1), ("SET {orders}.trim no", 1)] {
+        let (_server, redis, broker) = after(&["XADD orders * tenant acme body lamp", command]).await;
+        broker.create_queue("orders").await.unwrap();
+        run::<()>(&redis, "XPENDING orders windlass").await;
+        ack_next(&broker.source("orders").await.unwrap()).await;
+        assert_eq!(run::<u32>(&redis, "XLEN orders").await, kept, "{command}");
+    }
+}
+
+#[tokio::test]
+async fn retries_arrive_after_their_group_was_destroyed() {
+    let (_server, redis, broker) = after(&["XADD orders * body lamp"]).await;
+    nack_next(&broker, "orders", Nack::retry_after(Duration::ZERO, "test")).await;
+    assert!(run::<bool>(&redis, "XGROUP DESTROY {orders}.retries@windlass windlass").await);
+    assert_eq!(ack_next(&broker.source("orders").await.unwrap()).await.attempt(), 2);
+}
+
+#[tokio::test]
+async fn a_queue_with_one_group_is_swept_only_when_something_is_due() {
+    let (server, broker) = with_queue().await;
+    let (source, redis) = (broker.source("orders").await.unwrap(), plain(&server).await);
+    for command in ["SET {orders}.expiring 1", "CONFIG RESETSTAT"] {
+        run::<()>(&redis, command).await;
+        broker.publish("orders", "lamp").await.unwrap();
+        ack_next(&source).await;
+    }
+    assert!(!run::<String>(&redis, "INFO commandstats").await.contains("cmdstat_set:"));
+
+    broker.publish_after("orders", "delayed", Duration::from_millis(1)).await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "delayed");
+    broker.publish("orders", "requeued").await.unwrap();
+    let receipt = receive(&source).await.receipt;
+    run::<()>(&redis, "XGROUP CREATE orders audit 0").await;
+    source.nack(receipt, Nack::requeue_now("test")).await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "requeued");
+    assert_eq!(audit(&redis).await.len(), 1);
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 use windlass::{Broker, ErrorKind};
 
-use crate::support::{Logs, Server, log_to, receive};
+use crate::support::{Logs, Server, log_to, receive, until_some};
 use crate::{ack_next, after, counts, end_leases, fail_in_each_way, group, plain, run, with_queue};
 
 /// Returns the rules in a row of the manual's table.
@@ -104,4 +104,50 @@ async fn a_rule_that_is_removed_in_flight_neither_loses_nor_copies_a_message() {
         assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, false), "{error}");
         assert_eq!(counts(&admin, &group(rule)).await, (0, 1, 0), "{rule}");
     }
+}
+
+#[tokio::test]
+async fn creating_a_queue_needs_only_the_rule_for_groups() {
+    for commands in ["+xgroup", "+xgroup +eval"] {
+        let (server, _, admin) = after(&[]).await;
+        let owner = user(&server, "owner", commands).await;
+        for _ in 0..2 {
+            owner.create_queue("orders").await.unwrap();
+        }
+        admin.publish("orders", "lamp").await.unwrap();
+        fail_in_each_way(&admin, "orders", &group("windlass")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_queue_with_one_group_is_counted_without_access_to_its_messages() {
+    let (server, admin) = with_queue().await;
+    admin.publish("orders", "lamp").await.unwrap();
+    let viewer = user(&server, "viewer", "+eval +time +xinfo +xlen +zcard +zcount").await;
+    assert_eq!(counts(&viewer, &group("windlass")).await, (1, 0, 0));
+    assert_eq!(DeadLetters::new(&viewer, "orders").count().await.unwrap(), 0);
+    run::<()>(&plain(&server).await, "SET {orders}.trim no").await;
+    assert_eq!(viewer.stats("orders").await.unwrap_err().kind(), ErrorKind::Refused);
+}
+
+#[tokio::test]
+async fn a_consumer_that_may_not_publish_receives_and_acks() {
+    let (server, admin) = with_queue().await;
+    admin.publish("orders", "lamp").await.unwrap();
+    let commands = "+eval +time +exists +set +xack +xdel +xinfo +xpending +xreadgroup +zrangebyscore";
+    ack_next(&user(&server, "consumer", commands).await.source("orders").await.unwrap()).await;
+    assert_eq!(counts(&admin, &group("windlass")).await, (0, 0, 0));
+}
+
+#[tokio::test]
+async fn a_consumer_that_may_not_create_its_lost_group_resumes_after_create_queue() {
+    let (server, admin) = with_queue().await;
+    let consumer = user(&server, "consumer", "+@all -xgroup -xtrim -get").await;
+    let (source, redis) = (consumer.source("orders").await.unwrap(), plain(&server).await);
+    run::<()>(&redis, "FLUSHALL").await;
+    run::<()>(&redis, "XADD orders * body lamp").await;
+    assert_eq!(source.receive().await.unwrap_err().kind(), ErrorKind::Refused);
+    admin.create_queue("orders").await.unwrap();
+    let delivery = until_some("the entry arrives", async || source.receive().await.ok()).await;
+    assert_eq!(delivery.message.body(), "lamp");
 }

@@ -84,7 +84,7 @@ async fn urls_of_hosts_and_other_clients_reach_their_database() {
         (" REDIS://HOST/2\n", 0),
         ("valkey://HOST/2/", 0),
         ("redis://:unneeded@HOST/2", 0),
-        ("redis://HOST?db=2&protocol=resp3&username=worker&password=secret", 0),
+        ("redis://HOST/2?db=2&protocol=resp3&username=worker&password=secret", 0),
         ("redis://HOST/2?family=0&socket_timeout=5&ssl=False&ssl_cert_reqs=none#insecure", 0),
         ("redis://HOST/2?colour=red", 1),
     ] {
@@ -98,11 +98,23 @@ async fn urls_of_hosts_and_other_clients_reach_their_database() {
 }
 
 #[tokio::test]
+async fn a_database_in_a_parameter_causes_a_warning_and_hides_no_stored_message() {
+    let (server, _, _) = after(&["XADD orders * body lamp"]).await;
+    for query in ["db=2", "database=shop"] {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let broker = windlass::open(&format!("{}?{query}", url(&server))).await.unwrap();
+        assert_eq!(broker.stats("orders").await.unwrap().ready, 1);
+        assert_eq!(logs.text().matches("[/database]").count(), 1, "{}", logs.text());
+    }
+}
+
+#[tokio::test]
 async fn a_unix_socket_works() {
     let ports = Ports::claim().unwrap();
     let socket = std::env::temp_dir().join(format!("windlass-{}.sock", ports.plain));
     let socket = socket.to_str().unwrap();
-    let _server = start(&["--unixsocket", socket, "--requirepass", "a b"]).await;
+    let server = start(&["--unixsocket", socket, "--requirepass", "a b"]).await;
     for url in [
         format!("unix://{socket}?pass=a+b&db=1"),
         format!("redis+unix:{socket}?user=default&pass=a%20b"),
@@ -110,6 +122,8 @@ async fn a_unix_socket_works() {
     ] {
         assert_works(&Redis::new(url).connect().await.unwrap(), "orders").await;
     }
+    let second = windlass::open(&format!("redis://:a%20b@127.0.0.1:{}/1", server.port())).await.unwrap();
+    assert_eq!(second.stats("orders").await.unwrap().ready, 0);
 }
 
 #[tokio::test]

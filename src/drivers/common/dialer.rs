@@ -129,6 +129,13 @@ impl Dialer {
         Err(combine(&errors))
     }
 
+    /// Lets [`any`](Self::any) start after a host that accepts connections, but cannot serve them.
+    pub(crate) fn pass_over(&self, hosts: &[Address], host: &Address) {
+        if let Some(index) = hosts.iter().position(|known| known == host) {
+            self.first_host.store(index + 1, Ordering::Relaxed);
+        }
+    }
+
     /// Reports a new connection. `purpose` is a word for the log, such as `publish`.
     pub(crate) fn connected(self: &Arc<Self>, purpose: &'static str, host: &Address) -> Watch {
         let watch = Watch { dialer: Arc::clone(self), purpose, has_ended: Arc::default() };

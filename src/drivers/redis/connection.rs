@@ -48,10 +48,9 @@ impl Link {
 
     async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         self.session.send(request).await.inspect_err(|error| {
-            // A token can expire, and a server that is cut off from its cluster cannot name the right one.
-            let is_cut_off = Reply::of(error).is_some_and(|reply| reply.has(&["CLUSTERDOWN"]));
-            let kinds = [ErrorKind::Disconnected, ErrorKind::Timeout, ErrorKind::Unauthorized];
-            if is_cut_off || kinds.contains(&error.kind()) {
+            // A token can expire.
+            if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized)
+            {
                 self.watch.lose(error.clone());
             }
         })
@@ -142,6 +141,12 @@ impl Connection {
                 }
                 // The slot is being moved.
                 ["TRYAGAIN", ..] => {}
+                // A server that is cut off from its cluster cannot name the right one.
+                ["CLUSTERDOWN", ..] => {
+                    self.servers.pass_over(&link.session.host);
+                    link.watch.lose(error.clone());
+                    return Err(error);
+                }
                 _ => return Err(error),
             }
             if detour > 0 {

@@ -47,6 +47,8 @@ pub(super) struct RedisDriver {
     chosen: Option<Queue>,
     /// True if this was the only group of an own queue at the last fetch.
     is_exclusive: AtomicBool,
+    /// True if the next fetch is unlikely to need a sweep.
+    is_quiet: AtomicBool,
     /// Changes with each fetch, so that neither retries nor new entries hold up the others.
     starts_with_retries: AtomicBool,
     missing_body: Once,
@@ -72,6 +74,7 @@ impl RedisDriver {
             queue,
             chosen,
             is_exclusive: AtomicBool::new(false),
+            is_quiet: AtomicBool::new(false),
             starts_with_retries: AtomicBool::new(false),
             missing_body: Once::new(),
         };
@@ -88,10 +91,18 @@ impl RedisDriver {
     }
 
     async fn read(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
-        let mut fetch = self.queue.script(&scripts::FETCH);
-        fetch.arg(max).arg(bytes).arg(self.starts_with_retries.fetch_not(Ordering::Relaxed));
-        let (is_exclusive, new, retries): (bool, Vec<Bytes>, Vec<Bytes>) =
-            self.queue.run("receive", &fetch).await?;
+        let starts_with_retries = self.starts_with_retries.fetch_not(Ordering::Relaxed);
+        let fetch =
+            |script: &str| self.queue.script(script).arg(max).arg(bytes).arg(starts_with_retries).take();
+        let mut quick = None;
+        if self.is_quiet.load(Ordering::Relaxed) {
+            quick = self.queue.run("receive", &fetch(&scripts::QUICK_FETCH)).await?;
+        }
+        let (is_exclusive, is_quiet, new, retries): (bool, bool, Vec<Bytes>, Vec<Bytes>) = match quick {
+            Some(fetched) => fetched,
+            None => self.queue.run("receive", &fetch(&scripts::FETCH)).await?,
+        };
+        self.is_quiet.store(is_quiet, Ordering::Relaxed);
         self.is_exclusive.store(is_exclusive, Ordering::Relaxed);
         let mut messages = Vec::new();
         for (index, part) in retries.iter().chain(&new).enumerate() {

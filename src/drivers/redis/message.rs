@@ -57,6 +57,11 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
     for (name, value) in fields {
         match (&name[..], is_own) {
             (b"id", true) => id = Some(text(&value)),
+            // The header is for a later source with another `place`.
+            (b"id", false) if *place == Body::Standard => {
+                id = Some(text(&value));
+                others.push((text(&name), value));
+            }
             (b"body", true) => body = value,
             (b"properties", true) => properties = Some(text(&value)),
             (b"attempt", true) => attempt = number(&value),

@@ -127,11 +127,17 @@ fn take_sentinel(url: &mut Url) -> Result<Sentinel> {
 }
 
 fn take_database(url: &mut Url) -> Result<u32> {
-    let parameter = url.take_as("db", "a number")?.or(url.take_as("database", "a number")?);
-    match url.path.trim_matches('/') {
-        "" => Ok(parameter.unwrap_or(0)),
-        path => path.parse().map_err(|_| invalid(format!("the database is not a number; {FORM}"))),
+    let parameter = url.take("db").or(url.take("database"));
+    // With the other schemes, existing queues are in the database of the path, whatever the parameter says.
+    let applies = url.scheme.ends_with("unix") || url.scheme.ends_with("sentinel");
+    let database = match url.path.trim_matches('/') {
+        "" => parameter.as_deref().filter(|_| applies).unwrap_or("0"),
+        path => path,
+    };
+    if parameter.as_ref().is_some_and(|parameter| parameter != database) {
+        tracing::warn!(target: LOG, "ignoring the database in a parameter of the URL; {FORM}");
     }
+    database.parse().map_err(|_| invalid(format!("the database is not a number; {FORM}")))
 }
 
 /// Takes a login from the parameters, and logs a warning if an unknown one is left.

@@ -22,8 +22,8 @@ const PAGE: usize = 100;
 const MAX_PAGES: usize = 1_000;
 
 /// The access rules without which the only group of an own queue can still receive and ack.
-const DISPENSABLE: [&str; 8] =
-    ["+del", "+get", "+xclaim", "+xgroup|create", "+xread", "+xtrim", "+zadd", "+zrem"];
+const DISPENSABLE: [&str; 10] =
+    ["+del", "+get", "+xadd", "+xclaim", "+xgroup|create", "+xrange", "+xread", "+xtrim", "+zadd", "+zrem"];
 
 #[derive(Clone)]
 pub(super) struct Queue {
@@ -96,8 +96,24 @@ impl Queue {
     /// Creates the queue and its dead-letter queue if they are missing.
     pub(super) async fn create(&self) -> Result<()> {
         let create = self.short_script(&scripts::CREATE, std::slice::from_ref(&self.dead_letters));
-        if self.run("create queue", &create).await? {
+        let is_foreign = match self.run("create queue", &create).await {
+            Err(error) if is_denial(&error) => return self.create_unchecked().await,
+            created => created?,
+        };
+        if is_foreign {
             self.warn_of_growth();
+        }
+        Ok(())
+    }
+
+    /// Creates both groups for a user who may not look at an existing stream.
+    async fn create_unchecked(&self) -> Result<()> {
+        for key in [&self.dead_letters, &self.stream.key] {
+            let create = ["CREATE", key, DEFAULT_GROUP, "0", "MKSTREAM"];
+            match self.run("create queue", cmd("XGROUP").arg(&create)).await {
+                Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["BUSYGROUP"])) => {}
+                created => created?,
+            }
         }
         Ok(())
     }

@@ -14,12 +14,13 @@ scripts! {
     BROWSE = "stream" "now" "queue" "browse";
     COUNT = "count";
     CREATE = "stream" "create";
-    FETCH = "stream" "now" "queue" "sweep" "fetch";
+    FETCH = "stream" "now" "queue" "sweep" "read" "fetch";
     JOIN = "stream" "queue" "join";
     OWNER = "stream" "owner";
     PROBE = "probe";
     PUBLISH_AFTER = "now" "publish_after";
     PUBLISH_ONCE = "publish_once";
+    QUICK_FETCH = "now" "read" "quick_fetch";
     REPUBLISH = "stream" "queue" "republish";
     SETTLE = "stream" "now" "queue" "settle";
     STATS = "stream" "now" "queue" "stats";

@@ -52,6 +52,11 @@ impl Servers {
         }
     }
 
+    /// Starts the next attempt to connect with another server than this one.
+    pub(super) fn pass_over(&self, host: &Address) {
+        self.dialer.pass_over(&self.hosts(), host);
+    }
+
     async fn access(&self) -> Result<Access> {
         let Options { endpoint, trust, .. } = &self.options;
         let encryption = endpoint.tls.as_ref().map(|tls| Encryption::load(tls, *trust)).transpose()?;
@@ -143,7 +148,8 @@ impl Sentinel {
 
 async fn refuse_replica(session: Session) -> Result<Session> {
     match greeting(&session, "role").await?.as_deref() {
-        Some("replica") => {
+        // In a cluster, a replica redirects to its primary.
+        Some("replica") if greeting(&session, "mode").await?.as_deref() != Some("cluster") => {
             Err(Error::new(ErrorKind::Disconnected, "connect").with_message("the server is a replica"))
         }
         _ => Ok(session),

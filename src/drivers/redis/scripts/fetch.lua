@@ -1,23 +1,6 @@
--- Reads up to `ARGV[4]` entries, and stops when they have `ARGV[5]` bytes. Starts with the retries if `ARGV[6]` is 1.
--- Returns `is_exclusive`, the parts from the stream, and the parts from the retries.
-local left, budget = tonumber(ARGV[4]), tonumber(ARGV[5])
-
--- XREADGROUP limits only the number of entries, so this reads a few at a time. Each part is MessagePack, which costs
--- both sides less than nested replies.
-local function read(key)
-  local parts, count = {}, 1
-  while key and left > 0 and budget > 0 do
-    local reply = redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', count, 'STREAMS', key, '>')
-    if not reply then break end
-    local entries = reply[1][2]
-    local part = cmsgpack.pack(entries)
-    parts[#parts + 1] = part
-    left, budget = left - #entries, budget - #part
-    count = math.min(32, left, math.ceil(budget * #entries / #part))
-  end
-  return parts
-end
-
+-- Reads both streams, and starts with the retries if `ARGV[6]` is 1. Returns `is_exclusive`, true if `quick_fetch.lua`
+-- is worth trying next, the parts from the stream, and the parts from the retries.
 local second = lanes()[2]
-local early = ARGV[6] == '1' and read(second)
-return { is_exclusive, read(stream), early or read(second) }
+local early = ARGV[6] == '1' and read(second, group, consumer)
+local is_quiet = not (trim or second or had_due)
+return { is_exclusive, is_quiet, read(stream, group, consumer), early or read(second, group, consumer) }

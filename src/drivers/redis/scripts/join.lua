@@ -4,11 +4,11 @@
 -- Returns `is_exclusive`, and the reasons for a warning: the stream turns out to be another program's, an unused default
 -- group prevents trimming, and the dead-letter queue is missing.
 if not exists(stream) then return NO_STREAM end
-local was_known = trim
+local was_known, is_restored = trim, not trim and not next(groups) and ARGV[4] == '1'
 if not groups[group] then
   allow_writes()
-  if not trim and not next(groups) and ARGV[4] == '1' then
-    redis.call('SET', trim_key, 'yes')
+  if is_restored then
+    if group ~= DEFAULT_GROUP then redis.call('SET', trim_key, 'yes') end
   elseif not trim then
     record_owner()
   end
@@ -18,12 +18,14 @@ elseif not trim and not is_exclusive then
   allow_writes()
   record_owner()
 end
+if exists(retries) and not groups_of(retries)[group] then redis.call('XGROUP', 'CREATE', retries, group, 0) end
 
 -- Without `trim`, `create_queue` has created the dead-letter queue, so it was deleted on purpose.
 local is_missing = ARGV[5] == '1' and not exists(dead_letters)
-if is_missing and trim then
+if is_missing and (trim or is_restored) then
   allow_writes()
   create(dead_letters, DEFAULT_GROUP)
+  is_missing = false
 end
 local default = group ~= DEFAULT_GROUP and groups[DEFAULT_GROUP] or false
-return { is_exclusive, not was_known and not is_own, is_own and default and default.consumers == 0, is_missing and not trim }
+return { is_exclusive, not was_known and not is_own, is_own and default and default.consumers == 0, is_missing }

@@ -1,9 +1,10 @@
 -- Returns the numbers of ready, delayed and in-flight messages of the group. If the unread entries of the stream must
 -- still be counted, also returns the last delivered entry, and the server's estimate of their number.
-if not exists(stream) then return NO_STREAM end
+if not group_count then return NO_STREAM end
 local state = groups[group] or { pending = 0, last = '0-0' }
-local retried = (groups_of(retries)[group] or { pending = 0 }).pending
-local ready, waiting, in_flight = redis.call('XLEN', retries) - retried, 0, state.pending + retried
+local returned = redis.call('XLEN', retries)
+local retried = (returned > 0 and groups_of(retries)[group] or { pending = 0 }).pending
+local ready, waiting, in_flight = returned - retried, 0, state.pending + retried
 
 -- Without a consumer, nothing moves due messages to the stream.
 for _, key in ipairs({ delayed, own_delayed }) do
@@ -12,9 +13,9 @@ for _, key in ipairs({ delayed, own_delayed }) do
 end
 
 local length = redis.call('XLEN', stream)
-if not redis.call('XRANGE', stream, '-', state.last, 'COUNT', 1)[1] then
-  return { ready + length, waiting, in_flight, false, false }
-elseif is_exclusive and not trim then
+if is_exclusive and not trim then
   return { ready + math.max(0, length - state.pending), waiting, in_flight, false, false }
+elseif not redis.call('XRANGE', stream, '-', state.last, 'COUNT', 1)[1] then
+  return { ready + length, waiting, in_flight, false, false }
 end
 return { ready, waiting, in_flight, state.last, state.lag and state.lag > 0 and state.lag < length and state.lag or false }

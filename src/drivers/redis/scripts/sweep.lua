@@ -3,8 +3,10 @@ if not groups[group] then return NO_STREAM end
 allow_writes()
 if not trim and not is_exclusive then record_owner() end
 
+local had_due = false
 for _, key in ipairs({ delayed, own_delayed }) do
   local due = redis.call('ZRANGEBYSCORE', key, '-inf', now, 'LIMIT', 0, 100)
+  had_due = had_due or #due > 0
   -- Fails before the first copy if the user may not remove the original.
   if #due > 0 then redis.call('ZREM', key, '') end
   for _, packed in ipairs(due) do

@@ -1,0 +1,18 @@
+-- Reads up to `ARGV[4]` entries in all, and stops when they have `ARGV[5]` bytes.
+local left, budget = tonumber(ARGV[4]), tonumber(ARGV[5])
+
+-- XREADGROUP limits only the number of entries, so this reads a few at a time. Each part is MessagePack, which costs
+-- both sides less than nested replies.
+local function read(key, group, consumer)
+  local parts, count = {}, 1
+  while key and left > 0 and budget > 0 do
+    local reply = redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', count, 'STREAMS', key, '>')
+    if not reply then break end
+    local entries = reply[1][2]
+    local part = cmsgpack.pack(entries)
+    parts[#parts + 1] = part
+    left, budget = left - #entries, budget - #part
+    count = math.min(32, left, math.ceil(budget * #entries / #part))
+  end
+  return parts
+end
