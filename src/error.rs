@@ -123,6 +123,7 @@ pub struct Error(Box<Repr>);
 struct Repr {
     kind: ErrorKind,
     transient: bool,
+    lacks_permission: bool,
     operation: &'static str,
     message: Option<String>,
     context: Vec<(&'static str, String)>,
@@ -135,6 +136,7 @@ impl Error {
         Self(Box::new(Repr {
             kind,
             transient: kind.is_transient(),
+            lacks_permission: false,
             operation,
             message: None,
             context: Vec::new(),
@@ -168,6 +170,18 @@ impl Error {
     pub fn with_transient(mut self, transient: bool) -> Self {
         self.0.transient = transient;
         self
+    }
+
+    /// Marks a refusal that is about the user, not about the message.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
+    pub(crate) fn for_missing_permission(mut self) -> Self {
+        self.0.lacks_permission = true;
+        self
+    }
+
+    /// Returns true if the broker will never accept this message, for example because it is too large.
+    pub(crate) fn refuses_message(&self) -> bool {
+        self.0.kind == ErrorKind::Refused && !self.0.transient && !self.0.lacks_permission
     }
 
     /// Returns the kind.

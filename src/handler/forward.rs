@@ -119,8 +119,7 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
 fn classify(error: Error) -> HandlerError {
     match error.kind() {
         ErrorKind::Invalid => HandlerError::invalid_output(error),
-        // The message is too large for the broker.
-        ErrorKind::Refused if !error.is_transient() => HandlerError::invalid_output(error),
+        _ if error.refuses_message() => HandlerError::invalid_output(error),
         ErrorKind::Unsupported => HandlerError::terminal(error),
         ErrorKind::Closed => HandlerError::NotRunning,
         _ => HandlerError::failed(error),

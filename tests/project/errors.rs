@@ -88,6 +88,7 @@ async fn common_mistakes_are_explained() {
         Server::start("REDIS_SERVER", &["--requirepass", "secret"]).await,
         Server::start("SQS_SERVER", &[]).await,
     );
+    let ports = [node.amqp_port(), postgres.port(), redis.port()];
     let amqp = |password| format!("amqp://guest:{password}@127.0.0.1:{}", node.amqp_port());
     let amqp10 = |password| amqp(password).replace("amqp:", "amqp10:");
     let postgres = |login| format!("postgres://{login}@127.0.0.1:{}/postgres", postgres.port());
@@ -117,7 +118,7 @@ async fn common_mistakes_are_explained() {
         keep(&format!("a missing dead-letter queue on {name}"), &miss_dead_letter_queue(&broker).await);
     }
 
-    let found = found.replace(&format!(":{}", node.amqp_port()), ":PORT");
+    let found = ports.iter().fold(found, |text, port| text.replace(&format!(":{port}"), ":PORT"));
     if found != include_str!("errors.txt") {
         let file = concat!(env!("CARGO_TARGET_TMPDIR"), "/errors.txt");
         std::fs::write(file, found).unwrap();

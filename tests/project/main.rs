@@ -14,6 +14,8 @@ mod examples;
 mod layers;
 #[cfg(feature = "cli")]
 mod passwords;
+#[cfg(feature = "cli")]
+mod permissions;
 #[cfg(feature = "json")]
 #[rustfmt::skip] // as in the README
 mod readme;

@@ -10,7 +10,7 @@ use crate::error::{BoxError, Error, ErrorKind};
 pub(super) fn not_opened(error: OpenError) -> Error {
     let fail = |kind| Error::new(kind, "connect");
     match error {
-        OpenError::SaslError { .. } => fail(ErrorKind::Unauthorized),
+        OpenError::SaslError { .. } => fail(ErrorKind::Unauthorized).with_message("the SASL exchange failed"),
         OpenError::ProtocolHeaderMismatch(_) => fail(ErrorKind::Unsupported).with_message(
             "the server does not speak AMQP 1.0; use `amqps10://` for an encrypted port, or `amqp://` with the \
              feature `rabbitmq`",
@@ -46,7 +46,7 @@ pub(super) fn ended(reason: Option<&definitions::Error>) -> Error {
 /// Returns the error for a missing permission.
 pub(super) fn forbidden(text: &str) -> Error {
     let text = format!("{text}; see the permissions in `windlass::amqp10`");
-    Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false)
+    Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false).for_missing_permission()
 }
 
 pub(super) fn is_forbidden(error: &Error) -> bool {

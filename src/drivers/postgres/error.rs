@@ -105,10 +105,11 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     let Some(refusal) = error.as_db_error() else { return classified.with_source(error) };
     // A pooler passes on the errors of its logins, which name the user.
     let text = explain_login(refusal).unwrap_or(refusal.message());
-    classified.with_message(match refusal.code().code() {
-        "42501" => format!("{text}; this needs `GRANT USAGE ON SCHEMA windlass` and {}", grants(operation)),
-        _ => text.to_owned(),
-    })
+    if *refusal.code() != SqlState::INSUFFICIENT_PRIVILEGE {
+        return classified.with_message(text);
+    }
+    let text = format!("{text}; this needs `GRANT USAGE ON SCHEMA windlass` and {}", grants(operation));
+    classified.with_message(text).for_missing_permission()
 }
 
 /// Returns a text with the fix and without the user, for the usual errors of a login.

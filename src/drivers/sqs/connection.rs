@@ -181,6 +181,8 @@ impl Session {
         let mut builder = Builder::from(config)
             .behavior_version(BehaviorVersion::latest())
             .region(region)
+            // Each call has its own time limit.
+            .stalled_stream_protection(aws_sdk_sqs::config::StalledStreamProtectionConfig::disabled())
             .interceptor(destination.clone())
             .retry_config(RetryConfig::disabled())
             .timeout_config(
