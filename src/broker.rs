@@ -180,7 +180,8 @@ impl Broker {
     /// # Errors
     ///
     /// The errors of [`publish`](Self::publish). `Unroutable` if no queue is bound for the key. `NotFound` if the
-    /// exchange does not exist. `Unsupported` on other brokers.
+    /// exchange does not exist. `Unconfirmed` if a bound queue is full, because others may have the message.
+    /// `Unsupported` on other brokers.
     pub async fn publish_to(&self, exchange: &str, key: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", exchange)?;
         let (backend, message) =

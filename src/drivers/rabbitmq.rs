@@ -7,8 +7,9 @@
 //! # }
 //! ```
 //!
-//! `amqps://` encrypts the connection. [`Config::from_uri`] lists the parameters of the URL, and [`RabbitMq`] has more
-//! options, such as rotated passwords.
+//! `amqps://` encrypts the connection. [`Config::from_uri`] lists the parameters of the URL, and the guide
+//! [connecting](crate::guide::connecting) has the settings of all brokers. [`RabbitMq::with_config`] can also change the
+//! hosts between connects.
 //!
 //! # Existing queues
 //!
@@ -39,10 +40,13 @@
 //! | `native_dead_letters` | the dead-letter exchange of the queue |
 //!
 //! With `native_dead_letters`, also set `dead_letter_queue` to the queue behind the exchange. This is required if a policy
-//! sets the exchange, or if the user may not configure the queue. The source then rejects messages, so their cause is
-//! `rejected`. If the first one does not arrive within 3 s, the source warns, and publishes copies of it and of all later
-//! ones. **If the exchange leads nowhere and the user may not publish, that first message is lost**, and an error is logged.
-//! Later rejections are not checked, so bind the queue for all keys.
+//! sets the exchange, or if the user may not configure the queue. A dead letter is a confirmed copy with its cause. It
+//! goes to the exchange if the source can see it and write to it, and otherwise directly to that queue.
+//!
+//! A user who may publish neither way rejects the message instead, so its cause is `rejected`. **The broker deletes a
+//! rejected message that its exchange cannot route**, so bind the queue for all keys. The source checks only its first
+//! rejection. If that does not arrive within 3 s, it logs an error. Unless the dead-letter queue has consumers, later dead
+//! letters then wait in the process.
 //!
 //! [`DeadLetters`](crate::dead_letters::DeadLetters) also lists and redrives messages that the broker has dead-lettered.
 //! Their causes are `rejected`, `expired`, `maxlen` and `delivery_limit`.
@@ -65,7 +69,8 @@
 //! | `claim` | `q` | | `q` |
 //!
 //! Without the permissions for a retry or a dead letter, the message waits in the process, and stays unsettled for the
-//! broker. The source warns once. After a restart, the attempts of such a message are counted again.
+//! broker. The source warns once. After a restart, the attempts of such a message are counted again. A single active
+//! consumer receives nothing more while such messages fill its prefetch.
 //!
 //! # Limits
 //!

@@ -24,8 +24,9 @@ use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 pub struct SourceOptions {
     /// The queue for dead letters, which must exist. Default: `<queue>.dlq`, or on SQS the target of the redrive policy.
     pub dead_letter_queue: Option<String>,
-    /// True if the broker moves dead letters by its own rule: the dead-letter exchange of a RabbitMQ queue. Then
-    /// `dead_letter_queue` only says where to find them. Default: false.
+    /// True if dead letters follow the broker's own rule: the dead-letter exchange of a RabbitMQ queue. Then
+    /// `dead_letter_queue` is the queue behind it. The broker can delete messages that the rule does not route, as the
+    /// module of each driver explains. Default: false.
     pub native_dead_letters: bool,
     /// The consumer group, on Redis. Each group receives each message. Default: `windlass`.
     pub group: Option<String>,

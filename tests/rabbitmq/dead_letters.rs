@@ -118,5 +118,23 @@ async fn native_dead_letters_are_kept_if_the_broker_would_delete_them() {
         dead_letter_next(&source).await;
     }
     dead.until_counts(4, 0).await;
-    assert_eq!(logs.text().matches("WARN").count(), 2, "{}", logs.text());
+    assert_eq!(logs.text().matches("WARN").count(), 1, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn a_dead_letter_whose_key_has_no_binding_is_kept() {
+    let queue = Foreign::new("partly", json!({"x-dead-letter-exchange": "partly-out"})).await;
+    let dead = Foreign::new("partly-dead", json!({})).await;
+    dead.bind("partly-out", "bound").await;
+    let (broker, options) = (queue.connect(ALL).await, native().with_dead_letter_queue(&dead.name));
+    let source = broker.source_with("partly", &options).await.unwrap();
+    for key in ["bound", "unbound"] {
+        queue.bind("partly-in", key).await;
+        queue.publish_to("partly-in", key, BasicProperties::default()).await;
+        dead_letter_next(&source).await;
+    }
+    assert_eq!(
+        DeadLetters::new(&broker, "partly").options(options).cause("test").list().await.unwrap().len(),
+        2
+    );
 }

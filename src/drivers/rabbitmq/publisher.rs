@@ -121,6 +121,11 @@ impl Publisher {
             let confirmation = Some(outgoing.send(outlet, place).boxed());
             match (Sent { confirmation, given_up: &self.given_up }).confirmed().await {
                 Ok(Confirmation::Ack(Some(_))) => Err(Error::new(ErrorKind::Unroutable, "publish")),
+                // The outcome is unknown, because the other queues of the exchange may have the message.
+                Ok(Confirmation::Nack(_)) if matches!(target, Target::Exchange { .. }) => {
+                    Err(Error::new(ErrorKind::Other, "publish")
+                        .with_message("a bound queue is full or unavailable"))
+                }
                 Ok(Confirmation::Nack(_)) => Err(Error::new(ErrorKind::Refused, "publish")
                     .with_message("the queue is full or unavailable")),
                 Ok(_) => Ok(()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 
 use super::RabbitDriver;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing};
 use crate::rabbitmq::LOG;
@@ -30,7 +30,7 @@ pub(in crate::drivers::rabbitmq) struct DeadLetterPlan {
 /// The broker's own rule for dead letters.
 ///
 /// The broker deletes a rejected message if the rule leads nowhere, and AMQP shows neither policies nor bindings. So
-/// messages are rejected only if the first one was seen to arrive. Otherwise, they are published, with a confirmation.
+/// dead letters are published, with a confirmation. They are rejected only if the user may not publish.
 struct Native {
     /// The exchange and the routing key from the arguments of the queue.
     exchange: Option<String>,
@@ -113,30 +113,26 @@ impl RabbitDriver {
     }
 
     async fn follow_rule(&self, native: &Native, token: &Token, copy: &Message) -> Result<()> {
-        // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
-        if !token.is_rerouted || native.key.is_some() {
-            let mut first = None;
-            let works =
-                native.rejecting_works.get_or_try_init(|| self.reject_first(native, token, copy, &mut first));
-            match (*works.await?, first) {
-                (_, Some(moved)) => return moved,
-                (true, None) => return self.with(token, |open| open.reject(token.tag)),
-                (false, None) => {}
-            }
-        }
         self.with(token, |_| ())?;
-        self.publish_by_rule(native, copy).await?;
-        self.ack_original(token)
+        let refusal = match self.publish_by_rule(native, copy).await {
+            // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
+            Err(error) if lacks_permission(&error) && (!token.is_rerouted || native.key.is_some()) => error,
+            published => return published.and_then(|()| self.ack_original(token)),
+        };
+        let mut is_first = false;
+        let works = native.rejecting_works.get_or_try_init(|| {
+            is_first = true;
+            self.reject_first(token, copy)
+        });
+        match (*works.await?, is_first) {
+            (false, _) => Err(refusal),
+            (true, true) => Ok(()),
+            (true, false) => self.with(token, |open| open.reject(token.tag)),
+        }
     }
 
-    /// Returns true if rejecting works. Sets `moved` if it has rejected this message to find out.
-    async fn reject_first(
-        &self,
-        native: &Native,
-        token: &Token,
-        copy: &Message,
-        moved: &mut Option<Result<()>>,
-    ) -> Result<bool> {
+    /// Rejects a message if its arrival can be checked. Returns true if further messages may be rejected.
+    async fn reject_first(&self, token: &Token, copy: &Message) -> Result<bool> {
         let queue = &self.dead_letters.queue;
         let before = match self.client.look_up("settle", queue).await {
             Err(error) if is_out_of_reach(&error) => return Ok(false),
@@ -146,19 +142,16 @@ impl RabbitDriver {
         self.with(token, |open| open.reject(token.tag))?;
         let has_grown = |found: &lapin::Queue| found.message_count() > before.message_count();
         if count_until(&channel, queue, ARRIVAL_LIMIT, has_grown).await.is_some() {
-            *moved = Some(Ok(()));
             return Ok(true);
         }
-        self.warn_about_rule(native);
-        let Err(error) = moved.insert(self.publish_by_rule(native, copy).await) else { return Ok(false) };
         tracing::error!(
             target: LOG,
             queue = self.queue,
             id = copy.id(),
-            error = %Chain(&*error),
-            "a rejected message was not seen in {queue:?}, and its copy failed; it is lost unless a consumer took it"
+            "a rejected message was not seen in {queue:?}, and is lost unless a consumer took it; check the \
+             dead-letter exchange and its bindings"
         );
-        Ok(lacks_permission(error) && before.consumer_count() > 0)
+        Ok(before.consumer_count() > 0)
     }
 
     /// Publishes a dead letter as the broker would, or else to the dead-letter queue.
@@ -166,6 +159,7 @@ impl RabbitDriver {
         if let Some(exchange) = &native.exchange {
             let key = native.key.as_ref().or(copy.route().map(|route| &route.key)).unwrap_or(&self.queue);
             match self.publish_copy(Target::Exchange { exchange, key }, copy).await {
+                Err(error) if lacks_permission(&error) && self.dead_letters.is_chosen => {}
                 Err(error) if is_out_of_reach(&error) => self.warn_about_rule(native),
                 published => return published,
             }
@@ -178,7 +172,7 @@ impl RabbitDriver {
             tracing::warn!(
                 target: LOG,
                 queue = self.queue,
-                "a dead letter was not seen to pass the dead-letter exchange, so copies go to {:?}; check the exchange, \
+                "the dead-letter exchange did not take a message, so copies go to {:?}; check the exchange, \
                  its bindings, and the option `dead_letter_queue`",
                 self.dead_letters.queue
             );
