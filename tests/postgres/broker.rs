@@ -8,7 +8,7 @@ use windlass::ErrorKind;
 
 use crate::support::broker_cases::broker_tests;
 use crate::support::{Direction, Proxy, Server, bounded, receive, until};
-use crate::{connect, set_up, shared_server, start_server, url};
+use crate::{connect, migrate, set_up, shared_server, start_server, url};
 
 const IN_ORDER: &str = "load_balance_hosts=disable";
 
@@ -97,6 +97,22 @@ async fn a_lost_standby_does_not_use_up_the_connections() {
     assert_eq!(broker.publish("orders", "a").await.unwrap_err().kind(), ErrorKind::Unconfirmed);
     let waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     until("no session waits", async || client.query(waiting, &[]).await.unwrap().is_empty()).await;
+}
+
+/// The server reports a commit as successful if its wait for the standby is cancelled.
+#[tokio::test]
+async fn the_time_limit_of_another_call_confirms_no_message_without_its_standby() {
+    let options = ["-c", "fsync=off", "-c", "synchronous_standby_names=lost"];
+    let server = Server::start("POSTGRES_SERVER", &options).await;
+    let client = migrate(&format!("{}?options=-c%20synchronous_commit%3Dlocal", url(&server))).await;
+    let broker = windlass::open(&format!("{}?publish_timeout_ms=60000", url(&server))).await.unwrap();
+    let (published, browsed) = tokio::join!(broker.publish("orders", "a"), async {
+        let waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        until("the commit waits", async || !client.query(waiting, &[]).await.unwrap().is_empty()).await;
+        broker.browse("orders", 1).await
+    });
+    assert_eq!(browsed.unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(published.unwrap_err().kind(), ErrorKind::Unconfirmed);
 }
 
 /// A fetch that waits for the standby would time out, and count as an unsettled delivery.

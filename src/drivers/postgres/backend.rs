@@ -90,6 +90,10 @@ impl PostgresBackend {
                 let insert = session.client.query_typed(PUBLISH, values);
                 let inserted = session.transact("publish", &self.publishing, insert).await;
                 *waiting = None;
+                if inserted.is_ok() && session.is_cancelled() {
+                    let text = "another call has timed out, which may have ended the wait for a standby";
+                    return Err(Error::new(ErrorKind::Timeout, "publish").with_message(text));
+                }
                 inserted.map(drop).map_err(|error| match error.kind() {
                     ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
                     _ => error,

@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -74,6 +75,7 @@ pub(super) struct Session {
     permits: Arc<Semaphore>,
     /// Keeps the requests of one transaction together.
     sending: Mutex<()>,
+    is_cancelled: AtomicBool,
 }
 
 impl Session {
@@ -87,7 +89,16 @@ impl Session {
             }
         }));
         let permits = Arc::new(Semaphore::new(MAX_STATEMENTS as usize));
-        Ok(Self { client, host, tls, watch, task, permits, sending: Mutex::default() })
+        Ok(Self {
+            client,
+            host,
+            tls,
+            watch,
+            task,
+            permits,
+            sending: Mutex::default(),
+            is_cancelled: false.into(),
+        })
     }
 
     /// Waits until another statement may run. Returns `None` if the connection is lost.
@@ -128,8 +139,14 @@ impl Session {
         self.permits.close();
     }
 
-    /// Asks the server to end the running statement.
+    /// Returns true if a successful commit may lack its standbys. The server reports no error if that wait is cancelled.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::SeqCst)
+    }
+
+    /// Asks the server to end the running statement, which can belong to any call.
     pub(super) async fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::SeqCst);
         if let Err(error) = cancel(&self.client.cancel_token(), &self.host, &self.tls).await {
             tracing::debug!(target: "windlass::postgres", %error, "could not cancel a statement");
         }
