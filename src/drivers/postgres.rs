@@ -11,7 +11,12 @@
 //!
 //! The URL has the [parameters of libpq](https://www.postgresql.org/docs/current/libpq-connect.html) and those of
 //! [`Settings`]. Missing parts come from the service file, then from variables such as `PGHOST` and `PGSSLMODE`. So
-//! `postgres://` is a complete URL. A host that starts with `/` is the folder of a Unix socket.
+//! `postgres://` is a valid URL. A host that starts with `/` is the folder of a Unix socket. The parameter `host` adds
+//! to the hosts before the path, but a socket replaces them.
+//!
+//! Variables may be meant for another program. So, unlike in libpq, they cannot redirect a URL that has a host and a
+//! user. Such a URL ignores `PGDATABASE`, `PGHOSTADDR`, `PGOPTIONS`, `PGPORT`, `PGSERVICE`, `PGTARGETSESSIONATTRS` and a
+//! `PGSSLMODE` below `prefer`, with a warning.
 //!
 //! Well-known parameters of Prisma, JDBC, pgx, sqlx, Rails and Supabase are translated or ignored, such as `ssl=true`,
 //! `pgbouncer` and `schema`. An unknown parameter is an error.
@@ -33,7 +38,8 @@
 //!
 //! Unlike in libpq, `require` checks the certificate. If `sslrootcert` has the certificate of the server itself, that
 //! certificate is accepted for any host name. `sslcert` and `sslkey` set a client certificate. The default files are in
-//! `~/.postgresql`.
+//! `~/.postgresql`. An unusable client certificate from there or from `PGSSLCERT` is skipped with a warning, and so is a
+//! missing file in `PGSSLROOTCERT`.
 //!
 //! ## PgBouncer
 //!
@@ -54,7 +60,8 @@
 //! ```
 //!
 //! [`SourceOptions`](crate::source::SourceOptions) can name any existing queue for dead letters. A missing
-//! `<queue>.dlq` is created when it is needed. Without the permission for that, the source does not open.
+//! `<queue>.dlq` is created when it is needed. Without the permission for that, the source warns when it opens, and dead
+//! letters stay in its queue.
 //!
 //! # Permissions
 //!
@@ -165,7 +172,8 @@ use crate::handler::Context;
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");
 
 /// As in libpq, only `@` ends the login.
-pub(crate) const DIALECT: Dialect = Dialect { plain_in_login: "#/?", has_fragments: false };
+pub(crate) const DIALECT: Dialect =
+    Dialect { plain_in_login: "#/?", has_fragments: false, has_binary_passwords: true };
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `SELECT windlass.ack($1)`.
 ///

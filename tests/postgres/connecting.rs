@@ -109,6 +109,49 @@ async fn variables_files_and_sockets_work_as_in_libpq() {
 }
 
 #[tokio::test]
+async fn variables_for_other_programs_do_not_break_a_complete_url() {
+    let server = Secured::start().await;
+    let (url, folder) = (server.url("over_tls:secret", ""), &server.folder);
+    // JDBC keeps the key in another file.
+    server.write(".postgresql/postgresql.crt", &server.authority.client("other").certificate);
+    let mut results = Vec::new();
+    for variables in [
+        "HOME=~",
+        "PGHOSTADDR=invalid",
+        "PGOPTIONS=-crole=absent",
+        "PGSERVICE=absent",
+        "PGSSLCERT=~/missing",
+        "PGSSLCERT=~/ca.pem PGSSLKEY=~/ca.pem",
+        "PGSSLMODE=disable",
+        "PGSSLROOTCERT=~/missing",
+    ] {
+        results.push((variables, open_with(&url, &variables.replace('~', folder)).await));
+    }
+    assert!(results.iter().all(|(_, result)| result == "open"), "{results:#?}");
+}
+
+#[tokio::test]
+async fn a_host_parameter_adds_to_the_hosts_of_the_address() {
+    let (url, unused) = (url(shared_server().await), crate::support::Ports::claim().unwrap());
+    assert_opens(&format!("{url}?host=127.0.0.1&port={}", unused.plain)).await;
+}
+
+#[tokio::test]
+async fn a_password_can_have_any_bytes() {
+    let server = Secured::start().await;
+    server.run("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0").await;
+    let latin = crate::connect(&server.url("postgres", "dbname=latin")).await;
+    latin.batch_execute("ALTER ROLE over_tls PASSWORD 'café'").await.unwrap();
+    server.write(".pgpass", "*:*:*:*:wrong");
+    let variables = format!("HOME={} PGPASSWORD=wrong", server.folder);
+    assert_eq!(open_with(&server.url("over_tls:caf%E9", ""), &variables).await, "open");
+
+    let mut settings = Settings::new(server.url("in_plain:caf%E9", ""));
+    settings.password = Some("secret".into());
+    Connector::new(settings).connect().await.unwrap();
+}
+
+#[tokio::test]
 async fn each_sslmode_encrypts_and_checks_as_documented() {
     let server = Secured::start().await;
     let over_tls = |parameters| server.url("over_tls:secret", parameters);

@@ -5,7 +5,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::{Nack, SourceOptions};
 use windlass::{Broker, ErrorKind, Result};
 
-use crate::support::{bounded, receive};
+use crate::support::{Logs, bounded, log_to, receive};
 use crate::{assert_fails, migrate, new_database};
 
 /// Returns the grants that the manual lists for a role, one by one, such as `SELECT ON windlass.queues`.
@@ -108,9 +108,11 @@ async fn other_calls_work_with_their_documented_grants() {
 #[tokio::test]
 async fn a_missing_dead_letter_queue_is_named_or_created_and_holds_up_no_retry() {
     let (broker, owner) = restricted("deleted", "support").await;
-    let source = broker.source("orders").await.unwrap();
     owner.batch_execute("DELETE FROM windlass.queues WHERE name = 'orders.dlq'").await.unwrap();
-    assert_fails(broker.source("orders").await, ErrorKind::NotFound, "orders.dlq");
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let source = broker.source("orders").await.unwrap();
+    assert!(logs.text().contains("until queue \"orders.dlq\" exists"), "{}", logs.text());
 
     owner.batch_execute("SELECT windlass.publish('orders', 'a') FROM generate_series(1, 2)").await.unwrap();
     let (first, second) = (receive(&source).await.receipt, receive(&source).await.receipt);

@@ -19,6 +19,8 @@ pub(crate) struct Url {
     pub(crate) scheme: String,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
+    /// A password that is not UTF-8, in a [`Dialect`] that allows it. `password` overrides it.
+    pub(crate) binary_password: Option<Vec<u8>>,
     pub(crate) hosts: Vec<Host>,
     /// The hosts before the settings have overridden them.
     pub(crate) written_hosts: Vec<Host>,
@@ -42,10 +44,13 @@ pub(crate) struct Dialect {
     pub(crate) plain_in_login: &'static str,
     /// False if `#` is an ordinary character after the host.
     pub(crate) has_fragments: bool,
+    /// False if a password must be UTF-8.
+    pub(crate) has_binary_passwords: bool,
 }
 
 impl Dialect {
-    pub(crate) const STANDARD: Self = Self { plain_in_login: "", has_fragments: true };
+    pub(crate) const STANDARD: Self =
+        Self { plain_in_login: "", has_fragments: true, has_binary_passwords: false };
 }
 
 /// The certainty about the end of the login.
@@ -80,10 +85,17 @@ impl Url {
         let (login, rest) = split_login(rest.strip_prefix("//").unwrap_or(rest), dialect)?;
         let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
         let clarity = if rest.contains('@') { Clarity::Ambiguous } else { Clarity::Clear };
+        let (password, binary_password) = match password.map(|text| decode("the password", text)) {
+            Some(Err(_)) if dialect.has_binary_passwords => {
+                (None, password.map(|text| percent_decode_str(text).collect()))
+            }
+            decoded => (decoded.transpose()?, None),
+        };
         let mut url = Self {
             scheme,
             user: Some(decode("the user", user)?).filter(|user| !user.is_empty()),
-            password: password.map(|password| decode("the password", password)).transpose()?,
+            password,
+            binary_password,
             clarity,
             ..Self::default()
         };
@@ -245,7 +257,7 @@ mod tests {
         for password in ["1#x", "1/x", "1?x"] {
             let text = format!("a://user:{password}@host/0");
             assert!(Url::parse(&text, Dialect::STANDARD).err().unwrap().to_string().contains("%23"));
-            let url = Url::parse(&text, Dialect { plain_in_login: "#/?", has_fragments: false }).unwrap();
+            let url = Url::parse(&text, Dialect { plain_in_login: "#/?", ..Dialect::STANDARD }).unwrap();
             assert_eq!((url.password.as_deref(), &*url.hosts[0].name), (Some(password), "host"));
         }
     }

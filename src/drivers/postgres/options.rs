@@ -54,11 +54,16 @@ impl Options {
         let parameters = Parameters::collect(endpoint.url.clone(), variables)?;
         endpoint.url.user = parameters.get("user").map(Into::into);
         endpoint.url.password = parameters.get("password").map(Into::into);
+        let mut config = client::configure(base, &parameters)?;
+        if let Some(password) = &endpoint.url.binary_password {
+            config.password(password);
+        }
+        let passfile = parameters.get("passfile").map(Into::into).or_else(|| parameters.at_home(".pgpass"));
         let options = Self {
             security: Security::read(&parameters, endpoint.tls.clone())?,
-            config: client::configure(base, &parameters)?,
             hosts: hosts::read(&parameters)?,
-            passfile: parameters.get("passfile").map(Into::into).or_else(|| parameters.at_home(".pgpass")),
+            passfile: passfile.filter(|_| config.get_password().is_none()),
+            config,
             endpoint,
         };
         options.refuse_unsupported(&parameters)?;

@@ -89,6 +89,14 @@ pub(super) async fn check_source(
         "" if is("has_dead_letters") || is("may_create") && options.dead_letter_queue.is_none() => {
             return Ok(());
         }
+        "" if options.dead_letter_queue.is_none() => {
+            tracing::warn!(
+                target: "windlass::postgres",
+                queue,
+                "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`"
+            );
+            return Ok(());
+        }
         "" => return Err(missing("open", &dead_letters)),
         grants => format!("this user may not consume; this needs `GRANT {grants} ON windlass.messages`"),
     };

@@ -9,7 +9,8 @@ use crate::drivers::common::endpoint::{Endpoint, read_password};
 use crate::drivers::common::url::{Address, Clarity, Dialect, Host};
 use crate::error::{Error, ErrorKind, Result};
 
-pub(crate) const DIALECT: Dialect = Dialect { plain_in_login: "#", has_fragments: false };
+pub(crate) const DIALECT: Dialect =
+    Dialect { plain_in_login: "#", has_fragments: false, ..Dialect::STANDARD };
 
 /// The settings of a connection to RabbitMQ.
 ///

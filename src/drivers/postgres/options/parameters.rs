@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::mem::take;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use super::hosts::is_socket;
 use super::{files, foreign};
 use crate::drivers::common::url::{Url, invalid};
 use crate::error::{Error, Result};
@@ -58,10 +59,12 @@ const KNOWN: [(&str, &str); 42] = [
     ("user", "PGUSER"),
 ];
 
+/// Each value has the name of its variable, if it comes from one.
+type Values = HashMap<&'static str, (String, Option<&'static str>)>;
+
 /// The values of the parameters. An empty value selects the default, and hides values of lower precedence.
 pub(super) struct Parameters {
-    /// Each value has the name of its variable, if it comes from one.
-    values: HashMap<&'static str, (String, Option<&'static str>)>,
+    values: Values,
     home: Option<PathBuf>,
 }
 
@@ -71,13 +74,39 @@ impl Parameters {
         let mut all = Self { values: HashMap::new(), home: home.map(PathBuf::from) };
         all.add_query(&mut url)?;
         all.add_address(url);
-        all.add_service(variables)?;
-        for (name, variable) in KNOWN.into_iter().filter(|(_, variable)| !variable.is_empty()) {
-            if let Some(value) = variables(variable) {
-                all.values.entry(name).or_insert((value, Some(variable)));
+        let found = KNOWN
+            .into_iter()
+            .filter(|(name, variable)| !variable.is_empty() && !all.values.contains_key(name));
+        let mut of_variables = HashMap::new();
+        for (name, variable) in found {
+            let Some(value) = variables(variable).filter(|value| !value.is_empty()) else { continue };
+            if let Some(reason) = all.reason_to_ignore(name, &value) {
+                let fix = format!("unset it, or add `{name}` to the URL");
+                tracing::warn!(target: "windlass::postgres", "ignoring `{variable}`, because {reason}; {fix}");
+            } else {
+                of_variables.insert(name, (value, Some(variable)));
             }
         }
-        Ok(all)
+        all.add_service(&of_variables, variables)?;
+        of_variables.extend(all.values);
+        Ok(Self { values: of_variables, ..all })
+    }
+
+    /// Keeps a variable that is meant for another program from redirecting, weakening or breaking the URL.
+    fn reason_to_ignore(&self, name: &str, value: &str) -> Option<&'static str> {
+        let has = |name| self.get(name).is_some();
+        let is_complete = (has("host") || has("hostaddr")) && has("user");
+        let of_url = is_complete.then_some("the URL has a host and a user");
+        match name {
+            "dbname" | "hostaddr" | "options" | "port" | "service" | "target_session_attrs" => of_url,
+            "sslmode" if foreign::is_same(value, "disable") || foreign::is_same(value, "allow") => {
+                of_url.or((has("sslrootcert") || has("sslaccept")).then_some("the URL expects a certificate"))
+            }
+            "sslrootcert" if value != "system" && !Path::new(value).exists() => {
+                Some("its file does not exist")
+            }
+            _ => None,
+        }
     }
 
     /// Sets a parameter, unless it has a value.
@@ -105,6 +134,7 @@ impl Parameters {
         let hosts = url.hosts.into_iter();
         let (names, ports): (Vec<_>, Vec<_>) =
             hosts.map(|host| (host.name, host.port.map(|port| port.to_string()).unwrap_or_default())).unzip();
+        self.join_hosts(&names, &ports);
         let parts = [
             ("host", names.join(",")),
             ("port", ports.join(",")),
@@ -115,15 +145,34 @@ impl Parameters {
         for (name, value) in parts.into_iter().filter(|(_, value)| !value.is_empty()) {
             self.add(name, value);
         }
+        if url.binary_password.is_some() {
+            self.add("password", String::new()); // hides `PGPASSWORD`
+        }
     }
 
-    fn add_service(&mut self, variables: Variables<'_>) -> Result<()> {
-        let get = |name, variable| {
-            let of_url = self.values.get(name).map(|(value, _)| value.clone());
-            of_url.or_else(|| variables(variable)).filter(|value| !value.is_empty())
-        };
-        let Some(service) = get("service", "PGSERVICE") else { return Ok(()) };
-        let own = get("servicefile", "PGSERVICEFILE").map(PathBuf::from);
+    /// Puts the hosts of the address before those of `host`, if the lists of ports and IP addresses fit the result.
+    ///
+    /// Beside a socket, the address is only a placeholder, because many URL parsers demand a host.
+    fn join_hosts(&mut self, names: &[String], ports: &[String]) {
+        let [added, added_ports, ips] = ["host", "port", "hostaddr"].map(|name| self.list(name));
+        let ports_fit = added_ports.len() == added.len() || added_ports.is_empty() && names.len() == 1;
+        let ips_fit = ips.is_empty() || ips.len() == names.len() + added.len();
+        let is_placeholder = names.iter().all(String::is_empty) || added.into_iter().any(is_socket);
+        if is_placeholder || !ports_fit || !ips_fit {
+            return;
+        }
+        for (name, start) in [("host", names), ("port", ports)] {
+            if let Some(rest) = self.get(name) {
+                self.values.insert(name, (format!("{},{rest}", start.join(",")), None));
+            }
+        }
+    }
+
+    fn add_service(&mut self, of_variables: &Values, variables: Variables<'_>) -> Result<()> {
+        let get =
+            |name| self.get(name).or(of_variables.get(name).map(|(value, _)| &**value)).map(String::from);
+        let Some(service) = get("service") else { return Ok(()) };
+        let own = get("servicefile").map(PathBuf::from);
         let own = own.or_else(|| self.at_home(".pg_service.conf").filter(|file| file.exists()));
         let folder = variables("PGSYSCONFDIR").unwrap_or_else(|| "/etc/postgresql-common".into());
         let shared = Some(PathBuf::from(folder).join("pg_service.conf")).filter(|file| file.exists());
@@ -143,6 +192,11 @@ impl Parameters {
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(|(value, _)| value.as_str()).filter(|value| !value.is_empty())
+    }
+
+    /// Returns true if the URL or its service sets a parameter.
+    pub(super) fn is_explicit(&self, name: &str) -> bool {
+        matches!(self.values.get(name), Some((_, None)))
     }
 
     /// Returns the items of a value with commas.

@@ -141,7 +141,18 @@ fn with_identity(tls: Tls, parameters: &Parameters) -> Result<Tls> {
     if certificate_file.is_none() || parameters.get("sslcertmode") == Some("disable") {
         return Ok(tls);
     }
-    let tls = tls.or(Tls { certificate_file, key_file: file("sslkey", "postgresql.key"), ..Tls::default() });
+    let key_file = file("sslkey", "postgresql.key");
+    let identity = Tls { certificate_file, key_file, verify: Some(Verify::None), ..Tls::default() };
+    let is_explicit = tls.certificate_file.is_some()
+        || tls.key_file.is_some()
+        || parameters.is_explicit("sslcert")
+        || parameters.is_explicit("sslkey");
+    // These files may belong to another program, and the server may need no certificate.
+    if !is_explicit && let Err(error) = Encryption::load(&identity, Trust::FileAndSystem) {
+        tracing::warn!(target: "windlass::postgres", %error, "ignoring the default client certificate");
+        return Ok(tls);
+    }
+    let tls = tls.or(Tls { verify: None, ..identity });
     if tls.key_file.is_none() {
         // In Prisma, `sslcert` is the certificate of the server.
         let text =

@@ -31,11 +31,28 @@ fn parameters_override_the_address_which_overrides_variables() {
         (":1", "x:1 y:1"),
         ("a:1,[::1]", "a:1 [::1]:5432"),
         ("a:1?host=/cloudsql/p:r:i", "[/cloudsql/p:r:i]:1"),
+        ("a:1?host=b", "a:1 b:1"),
+        ("a,b:1?host=c&port=2", "a:5432 b:1 c:2"),
+        (":1?host=b", "b:1"),
+        ("a:1?port=2", "a:2"),
+        ("u@a", "a:5432"),
         ("?host=a,b&port=1,2", "a:1 b:2"),
         ("?host=a:1&host=b", "a:1 b:9"),
         ("a,b?hostaddr=127.0.0.2,&port=", "127.0.0.2:5432 b:5432"),
     ] {
         assert_eq!(hosts(url, "PGHOST=x,y PGPORT=9 PGLOADBALANCEHOSTS=disable"), expected, "{url}");
+    }
+}
+
+#[test]
+fn a_variable_changes_the_database_and_turns_off_encryption_only_for_a_partial_url() {
+    for (url, database, mode) in [
+        ("a", Some("other"), SslMode::Disable),
+        ("a?sslrootcert=ca.pem", Some("other"), SslMode::Prefer),
+        ("u@a", None, SslMode::Prefer),
+    ] {
+        let Options { config, security, .. } = read(url, "PGDATABASE=other PGSSLMODE=disable").unwrap();
+        assert_eq!((config.get_dbname(), security.tries(false).0), (database, mode), "{url}");
     }
 }
 
