@@ -141,7 +141,7 @@ async fn equal_messages_with_a_delay_are_two_messages() {
 #[tokio::test]
 async fn a_slow_purge_finds_every_match() {
     let (server, _) = with_queue().await;
-    let broker = Redis::new(url(&server)).lease(Duration::from_secs(6)).connect().await.unwrap();
+    let broker = Redis::new(url(&server)).lease(Duration::from_secs(12)).connect().await.unwrap();
     let mut letters = DeadLetters::new(&broker, "orders").rate(15);
     for number in 0..1_700 {
         let id = format!("letter-{number}");
