@@ -50,6 +50,9 @@ struct Content {
 }
 
 impl Message {
+    /// The number of unsettled deliveries from which a message may be killing the process. A consumer handles it alone.
+    pub(crate) const SUSPICIOUS: u32 = 10;
+
     /// Creates a message with a random id.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self::identified(Uuid::new_v4().to_string(), body.into())

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::Hidden;
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::check_name;
+use crate::queue::{check_name, is_dead_letter_queue};
 
 /// The longest age that RabbitMQ accepts, 10 years.
 const MAX_AGE_DAYS: u32 = 3650;
@@ -170,7 +170,7 @@ impl Deployment {
             ));
         }
         for (queue, policy) in &self.queues {
-            if queue.ends_with(".dlq") {
+            if is_dead_letter_queue(queue) {
                 return invalid(format!(
                     "remove the queue {queue:?}; dead-letter queues are created by default"
                 ));

@@ -20,9 +20,6 @@ use crate::message::Message;
 use crate::message::trace::set_sender;
 use crate::source::{Cause, Nack, Settlement};
 
-/// After this many unsettled deliveries, a message is handled alone, because it may be killing the process.
-const SUSPICIOUS: u32 = 10;
-
 /// After this many unsettled deliveries, a message is dead-lettered.
 const HOPELESS: u32 = 20;
 
@@ -36,7 +33,7 @@ pub(super) type Decode<T> = Arc<dyn Fn(&Message) -> Result<T, BoxError> + Send +
 pub(super) type OnResult<O> = Arc<dyn Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync>;
 
 pub(super) fn is_suspect(message: &Message) -> bool {
-    message.unsettled_deliveries() >= SUSPICIOUS
+    message.unsettled_deliveries() >= Message::SUSPICIOUS
 }
 
 /// The handler, with the user's rules around it.

@@ -33,7 +33,8 @@
 //! | `ssl_check_hostname=false` | `tls_verify=ca`, if there is a file with authorities |
 //! | `ssl_cert_reqs=none`, `skip_verify=true`, `#insecure` | `tls_verify=none`, if the connection is encrypted |
 //!
-//! Parameters that tune other clients are ignored, such as `protocol` and `socket_timeout`. Unknown ones cause a warning.
+//! Parameters that tune other clients are ignored, such as `protocol` and `socket_timeout`. Unknown ones cause a warning,
+//! or an error if they ask for encryption that the URL does not turn on.
 //!
 //! # Existing streams
 //!

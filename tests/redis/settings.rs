@@ -165,3 +165,12 @@ async fn a_changed_password_is_used_after_a_lost_connection() {
         until("the message arrives", async || source.receive().await.is_ok()).await;
     }
 }
+
+#[tokio::test]
+async fn an_unknown_demand_for_encryption_is_refused() {
+    let server = start(&[]).await;
+    let open =
+        async |mode| windlass::open(&format!("redis://127.0.0.1:{}?sslmode={mode}", server.port())).await;
+    assert!(open("require").await.unwrap_err().to_string().contains("rediss://"));
+    open("disable").await.unwrap();
+}

@@ -151,7 +151,7 @@ impl Config {
     ///
     /// After `<prefix>_`, the names are `URI`, `HOST` or `HOSTS` (separated by commas), `PORT` (for hosts without one),
     /// `VIRTUAL_HOST`, `USER`, `PASSWORD`, `PASSWORD_FILE`, `NAME`, `HEARTBEAT_SECONDS`, `CONNECT_TIMEOUT_MS`,
-    /// `PUBLISH_TIMEOUT_MS`, `TLS` (`true` or `false`), and `TLS_CA_FILE` and so on for the fields of [`Tls`], which turn
+    /// `PUBLISH_TIMEOUT_MS` and `TLS` (`true` or `false`). `TLS_CA_FILE` and so on set the fields of [`Tls`], and turn
     /// on encryption. The others override parts of `URI`. Variables that Kubernetes adds for a service named
     /// `rabbitmq`, such as `RABBITMQ_PORT=tcp://10.0.0.1:5672`, are ignored.
     ///

@@ -32,7 +32,7 @@ const LONGEST_ANCHORED: Duration = Duration::from_secs(3);
 
 /// The highest number of unsettled deliveries that a message reports if an earlier message can have caused them. A
 /// consumer handles such a message alone, and does not dead-letter it.
-const SHARED_BLAME: u32 = 10;
+const SHARED_BLAME: u32 = Message::SUSPICIOUS;
 
 #[derive(Clone)]
 pub(super) struct Token {

@@ -68,6 +68,11 @@ impl Options {
         }
         let database = take_database(url)?;
         take_rest(url);
+        if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
+            return Err(invalid(
+                "an unknown parameter asks for encryption; use `rediss://`, or remove the parameter",
+            ));
+        }
         Ok(Self { endpoint, trust, hosts, sentinel, database, lease })
     }
 }
@@ -138,6 +143,12 @@ fn take_database(url: &mut Url) -> Result<u32> {
         tracing::warn!(target: LOG, "ignoring the database in a parameter of the URL; {FORM}");
     }
     database.parse().map_err(|_| invalid(format!("the database is not a number; {FORM}")))
+}
+
+fn asks_for_encryption((name, value): &(String, String)) -> bool {
+    let (name, value) = (name.to_lowercase(), value.to_lowercase());
+    (name.contains("ssl") || name.contains("tls"))
+        && !matches!(&*value, "" | "0" | "false" | "none" | "disable")
 }
 
 /// Takes a login from the parameters, and logs a warning if an unknown one is left.
