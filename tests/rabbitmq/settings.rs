@@ -149,3 +149,14 @@ async fn a_consumer_goes_on_with_a_new_password() {
         ledger.until(1).await;
     }
 }
+
+#[tokio::test]
+async fn a_plus_sign_in_the_ca_file_can_stand_for_a_space_over_amqp10() {
+    let node = encrypted().await;
+    std::fs::copy(node.folder().join("ca.pem"), node.folder().join("our ca.pem")).unwrap();
+    for version in versions(node) {
+        let url = url(node, version, "amqps://localhost:PORT?CLIENT&cacertfile=~/our+ca.pem");
+        let opened = windlass::open(&url).await;
+        assert_eq!(opened.is_ok(), *version == "10", "{opened:?}");
+    }
+}

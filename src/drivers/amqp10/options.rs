@@ -1,5 +1,6 @@
 //! Reads the URL and the other settings.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use fe2o3_amqp::sasl_profile::SaslProfile;
@@ -34,6 +35,13 @@ impl Options {
         // A connection uses one channel, which is within each `channel_max`.
         let Parameters { heartbeat_seconds, connect_timeout_ms, name, certificate_login, channel_max: _ } =
             Parameters::take(&mut endpoint)?;
+        if let Some(file) = endpoint.tls.as_mut().and_then(|tls| tls.ca_file.as_mut()) {
+            // In this parameter, `+` can also stand for a space.
+            let spaced = PathBuf::from(file.to_string_lossy().replace('+', " "));
+            if !file.exists() && spaced.exists() {
+                *file = spaced;
+            }
+        }
         let (url, port) = (&endpoint.url, if endpoint.tls.is_some() { 5671 } else { 5672 });
         let mut hosts: Vec<_> = url.hosts.iter().map(|host| host.address(port)).collect();
         if hosts.is_empty() {
