@@ -14,7 +14,7 @@ mod buffer;
 mod driver;
 mod fetch;
 mod hold;
-#[cfg(any(feature = "postgres", feature = "redis", feature = "sqs"))]
+#[cfg(any(feature = "kafka", feature = "postgres", feature = "redis", feature = "sqs"))]
 pub mod json;
 mod pace;
 mod recovery;
@@ -93,6 +93,15 @@ impl<D: Driver> MessageSource for Engine<D> {
 
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
         self.0.with(|state| self.0.extend(state, receipt.number()))
+    }
+
+    fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
+        self.0.with(|state| {
+            state
+                .buffer
+                .claim(receipt.number())
+                .is_some_and(|claim| self.0.driver.set_in_use(&claim.token, in_use))
+        })
     }
 
     fn release(&self) -> BoxFuture<'_, Result<()>> {

@@ -82,7 +82,8 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// This call starts the settlement. The returned future only reports the result, and may be dropped.
     ///
-    /// RabbitMQ does not confirm acks. There, an acked message can still be delivered again if the connection is lost.
+    /// RabbitMQ does not confirm acks, and Kafka gets them with the next commit. There, an acked message can still be
+    /// delivered again if the connection is lost.
     ///
     /// # Errors
     ///
@@ -108,6 +109,16 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// `Stale` if the lease is over.
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>>;
+
+    /// Marks a received message as waiting, or as in use again. Before a [partition](Capabilities::partitioned) moves to
+    /// another source, it waits only for the messages in use.
+    ///
+    /// Returns false if the partition is moving. Then do not handle the message, because the next owner does. A
+    /// [`QueueConsumer`](crate::QueueConsumer) calls this for messages that wait for their key. Default: true.
+    fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
+        let _ = (receipt, in_use);
+        true
+    }
 
     /// Returns prefetched messages to the queue, so that other consumers get them. Completes the settlements that
     /// have started. Cancel safe.
@@ -192,13 +203,16 @@ pub struct Capabilities {
     pub exact_attempts: bool,
     /// True if a message whose delay is over can overtake the messages that wait in the queue.
     pub retries_overtake: bool,
+    /// True if each message belongs to a partition that one source owns, as on Kafka. Requeued and released messages
+    /// then stay with that source, and a delivery ends when its partition moves.
+    pub partitioned: bool,
 }
 
 impl Capabilities {
     /// Creates a value without leases and with exact attempts.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
-        Self { lease: None, exact_attempts: true, retries_overtake: false }
+        Self { lease: None, exact_attempts: true, retries_overtake: false, partitioned: false }
     }
 
     /// Sets [`lease`](Self::lease).
@@ -219,6 +233,13 @@ impl Capabilities {
     #[must_use]
     pub fn with_retries_overtake(mut self, overtake: bool) -> Self {
         self.retries_overtake = overtake;
+        self
+    }
+
+    /// Sets [`partitioned`](Self::partitioned). Default: false.
+    #[must_use]
+    pub fn with_partitioned(mut self, partitioned: bool) -> Self {
+        self.partitioned = partitioned;
         self
     }
 }

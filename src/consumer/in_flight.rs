@@ -1,7 +1,7 @@
 //! A received message, which keeps its lease whether it waits or runs.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending, ready};
@@ -12,7 +12,13 @@ use super::event::Outcome;
 use crate::clock::after;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::{Delivery, MessageSource, Nack, Receipt, Settlement};
+use crate::source::{Capabilities, Delivery, MessageSource, Nack, Receipt, Settlement};
+
+/// The time between two checks whether the partition of a running handler has moved.
+const PARTITION_CHECK: Duration = Duration::from_secs(1);
+
+/// The cause for a message that is left to the next owner of its partition.
+pub(super) const PARTITION_MOVED: &str = "partition_moved";
 
 /// The result of a settlement that has started.
 pub(super) type Settled = BoxFuture<'static, Result<()>>;
@@ -48,6 +54,8 @@ struct Term {
 enum Renewal {
     /// The delivery lasts as long as its connection.
     Unneeded,
+    /// The delivery lasts until its partition moves.
+    Partitioned,
     Due(Instant),
     Lost,
 }
@@ -55,49 +63,59 @@ enum Renewal {
 impl InFlight {
     pub(super) fn new(delivery: Delivery, source: Arc<dyn MessageSource>, now: Instant) -> Self {
         let Delivery { message, receipt } = delivery;
-        let renewal = source
-            .capabilities()
-            .lease
-            .map_or(Renewal::Unneeded, |lease| Renewal::Due(after(now, lease / 3)));
+        let renewal = match source.capabilities() {
+            Capabilities { lease: Some(lease), .. } => Renewal::Due(after(now, lease / 3)),
+            Capabilities { partitioned: true, .. } => Renewal::Partitioned,
+            _ => Renewal::Unneeded,
+        };
         let term = Mutex::new(Term { receipt: Some(receipt), renewal, handler: None });
         let lease = Arc::new(Lease { source, term });
         Self { message, since: now, requeues: 0, unreported: None, lease, renewing: None }
     }
 
-    /// Prepares the message for a wait: from now on, a task renews its lease.
+    /// Prepares the message for a wait: from now on, a task renews its lease, and its partition may move.
     pub(super) fn park(&mut self) {
+        self.lease.set_in_use(false);
         if self.renewing.is_none() && matches!(self.lease.lock().renewal, Renewal::Due(_)) {
             let lease = Arc::clone(&self.lease);
             self.renewing = Some(AbortOnDropHandle::new(tokio::spawn(async move { lease.renew().await })));
         }
     }
 
-    /// Keeps the lease while a handler runs. Cancels its token if the lease is lost. Never returns.
+    /// Keeps the lease while a handler runs. Cancels its token if the delivery is lost. Never returns.
     pub(super) async fn keep_lease<R>(&self, handler: &CancellationToken) -> R {
         {
             let mut term = self.lease.lock();
             match term.renewal {
-                Renewal::Unneeded => {}
+                Renewal::Unneeded | Renewal::Partitioned => {}
                 Renewal::Due(_) => term.handler = Some(handler.clone()),
                 Renewal::Lost => handler.cancel(),
             }
         }
-        if self.renewing.is_none() {
+        if matches!(self.lease.lock().renewal, Renewal::Partitioned) {
+            while !self.lease.is_stale() {
+                self.lease.source.clock().sleep(PARTITION_CHECK).await;
+            }
+            handler.cancel();
+        } else if self.renewing.is_none() {
             self.lease.renew().await;
         }
         pending().await
     }
 
-    /// Returns the cause if the broker has taken the message back while it waited.
-    pub(super) fn loss(&self, now: Instant) -> Option<&'static str> {
+    /// Ends a wait. Returns the cause if the broker has taken the message back meanwhile.
+    pub(super) fn resume(&self, now: Instant) -> Option<&'static str> {
+        if !self.lease.set_in_use(true) {
+            return Some(PARTITION_MOVED);
+        }
         let cause = match self.lease.lock().renewal {
             Renewal::Unneeded => "connection_lost",
+            Renewal::Partitioned => PARTITION_MOVED,
             Renewal::Due(due) if now < due => return None,
             Renewal::Due(_) => "lease_lost",
             Renewal::Lost => return Some("lease_lost"),
         };
-        let error = self.lease.extend()?.now_or_never()?.err()?;
-        (error.kind() == ErrorKind::Stale).then_some(cause)
+        self.lease.is_stale().then_some(cause)
     }
 
     /// Begins the next attempt within the same delivery.
@@ -151,6 +169,17 @@ impl Lease {
                 term.renewal = Renewal::Due(after(clock.now(), length / 30));
             }
         }
+    }
+
+    /// Returns true if the source already knows that the delivery has ended.
+    fn is_stale(&self) -> bool {
+        let result = self.extend().and_then(FutureExt::now_or_never);
+        matches!(result, Some(Err(error)) if error.kind() == ErrorKind::Stale)
+    }
+
+    fn set_in_use(&self, in_use: bool) -> bool {
+        !self.source.capabilities().partitioned
+            || self.lock().receipt.as_ref().is_none_or(|receipt| self.source.set_in_use(receipt, in_use))
     }
 
     fn extend(&self) -> Option<Settled> {

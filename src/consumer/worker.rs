@@ -1,5 +1,6 @@
 //! The loop of a worker, which takes the steps of the scheduler: receive a message, or handle and settle one.
 
+use std::future::ready;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
@@ -11,7 +12,8 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::call::{Caller, Decision, is_suspect};
 use super::control::{Control, State};
-use super::in_flight::{InFlight, Settled};
+use super::event::Outcome;
+use super::in_flight::{InFlight, PARTITION_MOVED, Settled};
 use super::reporter::{Report, Reporter};
 use super::scheduler::{Comeback, Order, Profile, Step, Ticket, Verdict};
 use super::status::{PauseReason, Status};
@@ -110,7 +112,7 @@ impl<H: Handler<T>, T: Send + 'static> Workers<H, T> {
             let interrupted = control.receivers.notified();
             match (control.update(|state, now| worker.duty.next(state, now)), &worker.duty) {
                 (Some(waited), _) => {
-                    let loss = waited.loss(control.clock.now());
+                    let loss = waited.resume(control.clock.now());
                     worker.process(waited, loss).await;
                 }
                 (None, Duty::Receiving) => {
@@ -223,6 +225,11 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
 
     async fn settle(&mut self, in_flight: InFlight, report: Report) {
         let mut settled = in_flight.settle(&report.settlement);
+        if matches!((&report.outcome, &report.settlement), (Outcome::NotCalled, Settlement::Nack(nack)) if nack.cause().code() == PARTITION_MOVED)
+        {
+            // The next owner has the message, whether the requeue is in time or stale.
+            settled = Box::pin(ready(Ok(())));
+        }
         let result = poll!(&mut settled);
         let Duty::Settling(ticket) = self.duty.take() else { return };
         match result {

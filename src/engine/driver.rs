@@ -104,6 +104,16 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
+    /// Notes that the program begins or interrupts its work on a delivery. Only [partitioned](Capabilities::partitioned)
+    /// brokers need it, to wait for that work before a partition moves. Must not block.
+    ///
+    /// A fetched delivery is not in use. Return false if the work must not begin, because the partition is moving. The
+    /// engine may then forget the delivery without a settlement. Default: true.
+    fn set_in_use(&self, token: &Self::Token, in_use: bool) -> bool {
+        let _ = (token, in_use);
+        true
+    }
+
     /// Sets how many unsettled messages the broker may push. Only brokers that push need it.
     ///
     /// The engine calls it before each fetch, when the limit falls, and every 10 s while messages are in flight. With

@@ -59,7 +59,8 @@ impl<D: Driver> Shared<D> {
         if state.recovery.is_paused() {
             return Ok(None);
         }
-        let Some(delivery) = state.buffer.deliver(|claim| self.owns(claim)) else { return Ok(None) };
+        let may_start = |claim: &Claim<_>| self.owns(claim) && self.driver.set_in_use(&claim.token, true);
+        let Some(delivery) = state.buffer.deliver(may_start) else { return Ok(None) };
         state.pace.count_received();
         if state.runs_low() {
             self.fetch_if_needed(state);

@@ -46,6 +46,7 @@ impl<D: Driver> Shared<D> {
         }
         let (due, bytes) = (after(self.clock.now(), delay), message.size() + OVERHEAD);
         state.recovery.held_bytes += bytes;
+        self.driver.set_in_use(&claim.token, false);
         let receipt = state.buffer.hold(message.with_unsettled_deliveries(0), claim, due);
         state.spawn(Arc::clone(self).hold_until(receipt, due, bytes));
         self.start_tending(state);

@@ -15,9 +15,9 @@ use crate::clock::after;
 use crate::error::Result;
 use crate::source::Receipt;
 
-/// The time limits for completing all settlements, and then for closing the driver.
+/// The time limits for completing all settlements, and for that together with closing the driver.
 const FLUSH_LIMIT: Duration = Duration::from_secs(4);
-const CLOSE_LIMIT: Duration = Duration::from_secs(3);
+const CLOSE_LIMIT: Duration = Duration::from_secs(7);
 
 /// After this time, a message in the buffer is requeued, and a source without `receive` calls is released. With short
 /// leases, the limit is a quarter of a lease.
@@ -142,8 +142,10 @@ impl<D: Driver> Shared<D> {
             waiting.notify_waiters();
         }
         self.tasks.close();
+        let end = after(self.clock.now(), CLOSE_LIMIT);
         let flushed = self.limit("close", FLUSH_LIMIT, self.tasks.wait().map(Ok)).await;
-        let closed = self.limit("close", CLOSE_LIMIT, self.call("close", || self.driver.close())).await;
+        let left = end.saturating_duration_since(self.clock.now());
+        let closed = self.limit("close", left, self.call("close", || self.driver.close())).await;
         let settled = self.with(|state| match &state.phase {
             Phase::Closing { error: Some(error) } => Err(error.clone()),
             _ => Ok(()),
