@@ -6,6 +6,8 @@ pub(crate) mod common;
 
 #[cfg(feature = "amqp10")]
 pub mod amqp10;
+#[cfg(feature = "kafka")]
+pub mod kafka;
 pub mod memory;
 #[cfg(feature = "postgres")]
 pub mod postgres;

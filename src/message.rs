@@ -53,6 +53,9 @@ impl Message {
     /// The number of unsettled deliveries from which a message may be killing the process. A consumer handles it alone.
     pub(crate) const SUSPICIOUS: u32 = 10;
 
+    /// The header of a message whose body is null, not empty.
+    pub(crate) const TOMBSTONE: &str = "windlass-tombstone";
+
     /// Creates a message with a random id.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self::identified(Uuid::new_v4().to_string(), body.into())
@@ -86,6 +89,11 @@ impl Message {
     /// Returns the body.
     pub fn body(&self) -> &Bytes {
         &self.content.body
+    }
+
+    #[cfg_attr(not(feature = "json"), allow(dead_code))]
+    pub(crate) fn is_tombstone(&self) -> bool {
+        self.body().is_empty() && self.headers().get(Self::TOMBSTONE) == Some(&HeaderValue::Bool(true))
     }
 
     /// Returns the headers.

@@ -25,6 +25,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// | `amqp10://`, `amqps10://` | RabbitMQ 4.3 and later, over AMQP 1.0 | `amqp10` |
 /// | `postgres://`, `postgresql://` | PostgreSQL | `postgres` |
 /// | `redis://`, `rediss://`, `valkey://`, `valkeys://`, `redis+sentinel://`, `rediss+sentinel://` | Redis or Valkey | `redis` |
+/// | `kafka://` | Apache Kafka | `kafka` |
 /// | `sqs:`, `sqs://region` | Amazon SQS, which connects at the first use | `sqs` |
 ///
 /// Each URL can have the parameters of [`Settings`], besides those of its broker. [`Connector`] has more options.
@@ -105,6 +106,8 @@ impl Connector {
             }
             #[cfg(feature = "redis")]
             "redis" => self.run(Dialect::STANDARD, crate::drivers::redis::connect).await,
+            #[cfg(feature = "kafka")]
+            "kafka" => self.run(Dialect::STANDARD, crate::drivers::kafka::connect).await,
             #[cfg(feature = "sqs")]
             "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,
             feature => {
@@ -142,9 +145,10 @@ fn feature(scheme: &str) -> Result<&'static str> {
         "amqp10" | "amqps10" => Ok("amqp10"),
         "postgres" | "postgresql" => Ok("postgres"),
         "redis" | "rediss" | "valkey" | "valkeys" | "redis+sentinel" | "rediss+sentinel" => Ok("redis"),
+        "kafka" => Ok("kafka"),
         "sqs" => Ok("sqs"),
         _ => Err(invalid(
-            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://` or `sqs:`",
+            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://`, `kafka://` or `sqs:`",
         )),
     }
 }

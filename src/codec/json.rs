@@ -17,6 +17,10 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 
 /// Decodes a body. Payloads that are only received need no `Serialize`.
 pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, BoxError> {
+    if message.is_tombstone() {
+        let explain = |_| "the record is a tombstone; let the handler take an `Option`".into();
+        return serde_json::from_str("null").map_err(explain);
+    }
     if let Some(label) = compression(message) {
         return Err(format!("the body is compressed as `{label}`, expected JSON").into());
     }

@@ -70,6 +70,7 @@ pub fn read(mut message: Message, properties: &str) -> Result<Message> {
 }
 
 /// Like [`read`], but returns a message with invalid properties as a dead letter, which the engine moves at once.
+#[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
 pub(crate) fn received(message: Message, properties: Option<&str>, queue: &str) -> Message {
     let Some(properties) = properties else { return message };
     read(message.clone(), properties).unwrap_or_else(|error| {
@@ -86,7 +87,7 @@ fn write_table(headers: &Headers) -> Result<Value> {
     entries.collect::<Result<_>>().map(Value::Object)
 }
 
-fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
+pub(crate) fn write_value(name: &str, value: &HeaderValue) -> Result<Value> {
     let number = |number: f64| match number.is_finite() {
         true => Ok(json!(number)),
         false => Err(Error::new(ErrorKind::Invalid, "publish")
@@ -115,7 +116,7 @@ fn read_table(table: Map<String, Value>) -> Headers {
     table.into_iter().map(|(name, value)| (name, read_value(value))).collect()
 }
 
-fn read_value(value: Value) -> HeaderValue {
+pub(crate) fn read_value(value: Value) -> HeaderValue {
     match value {
         Value::Null => HeaderValue::Null,
         Value::Bool(value) => value.into(),

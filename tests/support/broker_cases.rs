@@ -107,7 +107,7 @@ pub(crate) async fn a_retry_can_have_any_delay(broker: &Broker) {
     let source = broker.source(queue).await.unwrap();
     let delivery = receive(&source).await;
     source.nack(delivery.receipt, Nack::retry_after(Duration::MAX, "test")).await.unwrap();
-    assert_eq!(broker.stats(queue).await.unwrap().ready, 0);
+    until("no message is ready", async || broker.stats(queue).await.unwrap().ready == 0).await;
 }
 
 pub(crate) async fn a_slow_consumer_leaves_messages_to_others(broker: &Broker) {

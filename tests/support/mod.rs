@@ -16,6 +16,8 @@ pub(crate) mod child;
 #[cfg(unix)]
 pub(crate) mod crashes;
 mod http;
+#[cfg(feature = "kafka")]
+pub(crate) mod kafka;
 pub(crate) mod ledger;
 mod logs;
 pub(crate) mod mixed_cases;

@@ -20,11 +20,15 @@ pub(crate) struct Server {
 impl Server {
     /// Starts a server with the command in `variable`, such as `REDIS_SERVER`, and with these options.
     pub(crate) async fn start(variable: &str, options: &[&str]) -> Self {
+        Self::start_on(Ports::claim().expect("free ports"), variable, options).await
+    }
+
+    /// Starts a server whose options name its ports.
+    pub(crate) async fn start_on(ports: Ports, variable: &str, options: &[&str]) -> Self {
         let command = std::env::var(variable).unwrap_or_else(|_| {
             let script = variable.trim_end_matches("_SERVER").to_lowercase();
             panic!("{variable} is not set; run `export {variable}=$(tests/servers/{script})`")
         });
-        let ports = Ports::claim().expect("free ports");
         let folder = std::env::temp_dir().join(format!("windlass-{}", ports.plain));
         // An earlier run may have left its data.
         let _ = std::fs::remove_dir_all(&folder);

@@ -1,0 +1,108 @@
+//! Creates and deletes topics, and reads their settings.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication, TopicResult};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+
+use super::LOG;
+use super::client::{Cluster, Context};
+use super::copies::CLASSES;
+use super::errors::Request;
+use super::names::Role;
+use super::options::{REQUEST_LIMIT, Sasl};
+use super::threads::{TICK, Thread};
+use crate::error::{Error, ErrorKind, Result};
+
+pub(super) const MAX_BYTES: &str = "max.message.bytes";
+
+/// The least size limit of a topic for copies.
+const ROOM: i64 = 8 << 20;
+
+/// Stands for the default of the cluster.
+const DEFAULT: i32 = -1;
+
+/// The settings of a topic. Empty if the user may not read them.
+#[derive(Default)]
+pub(super) struct Settings(pub(super) HashMap<String, String>);
+
+impl Settings {
+    pub(super) fn number(&self, name: &str) -> Option<i64> {
+        self.0.get(name)?.parse().ok()
+    }
+}
+
+/// A client, and a thread that waits to end it. The fields are dropped in this order.
+pub(super) struct Admin {
+    client: Arc<AdminClient<Context<()>>>,
+    _thread: Thread,
+}
+
+impl Admin {
+    pub(super) async fn open(cluster: &Arc<Cluster>) -> Result<Self> {
+        if cluster.options.sasl == Sasl::Token {
+            // The admin client of rdkafka never asks for a token.
+            let text =
+                "with OAUTHBEARER, create and delete topics with your own tools; see `windlass::kafka`";
+            return Err(Error::new(ErrorKind::Unsupported, "change topics").with_message(text));
+        }
+        let shared = Arc::clone(cluster);
+        let started = cluster.threads.start(move |stop, reply| {
+            let client = shared.client(shared.options.admin(), ()).map(Arc::new);
+            reply.send(client.clone());
+            while !stop.is_cancelled() {
+                std::thread::park_timeout(TICK);
+            }
+        });
+        started.await.map(|(client, _thread)| Self { client, _thread })
+    }
+
+    /// Creates a topic. One for copies gets room for the records of a topic with the settings `main`.
+    pub(super) async fn create(&self, name: &str, role: Role, main: &Settings) -> Result<()> {
+        let room =
+            main.number(MAX_BYTES).map_or(ROOM, |bytes| (bytes + bytes / 4).clamp(ROOM, i32::MAX.into()));
+        let room = room.to_string();
+        let topic = |partitions| NewTopic::new(name, partitions, TopicReplication::Fixed(DEFAULT));
+        let topic = match role {
+            Role::Main => topic(DEFAULT),
+            Role::Retries => topic(CLASSES)
+                .set(MAX_BYTES, &room)
+                .set("cleanup.policy", "delete")
+                .set("retention.bytes", "-1")
+                .set("retention.ms", "2592000000"), // 30 days
+            Role::DeadLetters => topic(1).set(MAX_BYTES, &room).set("cleanup.policy", "compact"),
+        };
+        outcome(self.client.create_topics([&topic], &limits()).await, Code::TopicAlreadyExists)
+            .map_err(|error| Request::new("create queue", "Create", name, role).failed(error))
+    }
+
+    pub(super) async fn delete(&self, name: &str, role: Role) -> Result<()> {
+        outcome(self.client.delete_topics(&[name], &limits()).await, Code::UnknownTopicOrPartition)
+            .map_err(|error| Request::new("delete queue", "Delete", name, role).failed(error))
+    }
+
+    pub(super) async fn settings(&self, topic: &str) -> Settings {
+        let described = self.client.describe_configs([&ResourceSpecifier::Topic(topic)], &limits()).await;
+        match described.and_then(|all| all.into_iter().next().transpose().map_err(KafkaError::AdminOp)) {
+            Ok(resource) => {
+                let entries = resource.into_iter().flat_map(|resource| resource.entries);
+                Settings(entries.filter_map(|entry| Some((entry.name, entry.value?))).collect())
+            }
+            Err(error) => {
+                tracing::debug!(target: LOG, topic, %error, "cannot read the settings of a topic");
+                Settings::default()
+            }
+        }
+    }
+}
+
+fn limits() -> AdminOptions {
+    AdminOptions::new().request_timeout(Some(REQUEST_LIMIT)).operation_timeout(Some(REQUEST_LIMIT))
+}
+
+/// Returns the first error, except the one that means that there was nothing to do.
+fn outcome(results: KafkaResult<Vec<TopicResult>>, harmless: Code) -> KafkaResult<()> {
+    let failed = results?.into_iter().filter_map(Result::err).find(|(_, code)| *code != harmless);
+    failed.map_or(Ok(()), |(_, code)| Err(KafkaError::AdminOp(code)))
+}

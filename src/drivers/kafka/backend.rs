@@ -1,0 +1,242 @@
+//! The methods of [`Broker`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, ready};
+
+use super::admin::{Admin, Settings};
+use super::client::Cluster;
+use super::copies::Copies;
+use super::driver::KafkaDriver;
+use super::inspection::inspect;
+use super::message::Outgoing;
+use super::names::{Role, Topics, check_topic};
+use super::options::REQUEST_LIMIT;
+use super::producer::Producer;
+use super::reader::with_reader;
+use super::threads::TICK;
+use crate::broker::{Backend, Broker, QueueStats};
+use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::engine::Engine;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::is_dead_letter_queue;
+use crate::source::{MessageSource, SourceOptions};
+
+struct Kafka {
+    cluster: Arc<Cluster>,
+    publisher: Producer,
+    copies: Arc<Copies>,
+    defaults: SourceOptions,
+}
+
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    let cluster = Cluster::new(endpoint)?;
+    let publisher = Producer::new(&cluster, "publish", cluster.options.publish_limit, "none");
+    cluster.dialer.start(|| publisher.connect()).await?;
+    let copies = Arc::new(Copies::new(&cluster));
+    Ok(Broker::new(Kafka { cluster, publisher, copies, defaults: SourceOptions::default() }))
+}
+
+impl Kafka {
+    fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
+        self.cluster.options.names.topics(queue, options)
+    }
+
+    /// Returns the topics of a queue. A program without a group only publishes, and needs none for copies.
+    fn managed_topics(&self, queue: &str) -> Result<Vec<(String, Role)>> {
+        if self.cluster.options.names.group.is_none() && !is_dead_letter_queue(queue) {
+            return check_topic(queue).map(|()| vec![(queue.into(), Role::Main)]);
+        }
+        Ok(self
+            .topics(queue, &self.defaults)?
+            .all()
+            .iter()
+            .map(|topic| (topic.name.clone(), topic.role))
+            .collect())
+    }
+
+    async fn exists(&self, topic: &str, role: Role) -> Result<bool> {
+        self.copies.producer.forget(topic);
+        Ok(unless_missing(self.publisher.look_up(topic, role).await)?.is_some())
+    }
+
+    /// Waits until a broker knows that a topic was created or deleted. The controller confirms it earlier.
+    async fn until_exists(&self, topic: &str, role: Role, expected: bool) -> Result<()> {
+        let known = within(&SystemClock, REQUEST_LIMIT, async {
+            while self.exists(topic, role).await? != expected {
+                SystemClock.sleep(TICK / 4).await;
+            }
+            Ok(())
+        });
+        known
+            .await
+            .ok_or_else(|| Error::new(ErrorKind::Timeout, "change topics").with_context("topic", topic))?
+    }
+
+    async fn create(&self, queue: &str) -> Result<()> {
+        let mut missing = Vec::new();
+        for (topic, role) in self.managed_topics(queue)? {
+            if !self.exists(&topic, role).await? {
+                missing.push((topic, role));
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let names = missing.iter().map(|(topic, _)| &**topic).collect::<Vec<_>>().join(", ");
+        let admin = Admin::open(&self.cluster).await.map_err(|error| error.with_context("missing", names))?;
+        for (topic, role) in missing {
+            let main = if role == Role::Main { Settings::default() } else { admin.settings(queue).await };
+            admin.create(&topic, role, &main).await?;
+            self.until_exists(&topic, role, true).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, queue: &str) -> Result<()> {
+        let mut topics = self.managed_topics(queue)?;
+        topics.retain(|(_, role)| match role {
+            Role::Main => true,
+            // Other queues may share a topic that the user has named.
+            Role::Retries => self.cluster.options.names.retry_topic.is_none(),
+            Role::DeadLetters => is_dead_letter_queue(queue),
+        });
+        let admin = Admin::open(&self.cluster).await?;
+        for (topic, role) in topics {
+            admin.delete(&topic, role).await?;
+            self.until_exists(&topic, role, false).await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&self, queue: &str, message: Message) -> Result<()> {
+        if is_dead_letter_queue(queue) {
+            return self.republish(queue, &self.defaults, message).await;
+        }
+        check_topic(queue)?;
+        self.publisher.send(queue, Role::Main, &Outgoing::original(&message)?, |_| None).await
+    }
+}
+
+impl Backend for Kafka {
+    fn system(&self) -> &'static str {
+        "kafka"
+    }
+
+    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        self.source_with(queue, &self.defaults)
+    }
+
+    fn source_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move {
+            let topics = self.topics(queue, options)?;
+            tokio::try_join!(inspect(&self.cluster, &topics), self.copies.producer.connect())?;
+            let driver = KafkaDriver::join(&self.cluster, queue, topics, Arc::clone(&self.copies)).await?;
+            Ok(Arc::new(Engine::new(driver, self.clock())) as _)
+        })
+    }
+
+    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.send(queue, message).await.map_err(|error| match error.kind() {
+                ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
+                _ => error,
+            })
+        })
+    }
+
+    fn republish<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        message: Message,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.copies.write(self.topics(queue, options)?.retries(), &message, Duration::ZERO).await
+        })
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.create(queue))
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.delete(queue))
+    }
+
+    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+        self.stats_with(queue, &self.defaults)
+    }
+
+    fn stats_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move {
+            let topics = self.topics(queue, options)?;
+            let count = |topic| with_reader(&self.cluster, "stats", topic, |reader| reader.count());
+            // In this order, a record that becomes a retry meanwhile is not missed.
+            let (ready, delayed) = match &topics {
+                Topics::Queue { main, retries, .. } => {
+                    (count(main).await?, unless_missing(count(retries).await)?)
+                }
+                Topics::DeadLetters(topic) => (count(topic).await?, None),
+            };
+            Ok(QueueStats { ready, delayed, in_flight: None })
+        })
+    }
+
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        self.browse_with(queue, &self.defaults, limit)
+    }
+
+    fn browse_with<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move {
+            let mut messages = Vec::new();
+            for topic in self.topics(queue, options)?.consumed() {
+                let room = limit - messages.len();
+                let found =
+                    with_reader(&self.cluster, "browse", topic, move |reader| reader.browse(room)).await;
+                messages.extend(match topic.role {
+                    Role::Retries => unless_missing(found)?.unwrap_or_default(),
+                    Role::Main | Role::DeadLetters => found?,
+                });
+            }
+            Ok(messages)
+        })
+    }
+
+    fn dead_letter_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<String>> {
+        Box::pin(ready(self.cluster.options.names.dead_letter_queue(queue, options)))
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        self.publisher.close();
+        self.copies.producer.close();
+        Box::pin(self.cluster.threads.close())
+    }
+}
+
+fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,249 @@
+//! The progress of a group in one partition, and its form in the metadata of a commit. Does no I/O.
+
+use std::ops::Range;
+
+use rangemap::RangeMap;
+
+/// The longest metadata. By default, a broker accepts 4,096 bytes.
+pub(super) const LONGEST_TEXT: usize = 4_000;
+
+/// The length from which no further record starts. The rest is for those in flight, which finish in any order.
+const FULL_TEXT: usize = 3_000;
+
+const VERSION: &str = "windlass1";
+const LETTERS: u8 = 26;
+
+/// The state of offsets. Each number counts the earlier deliveries that ended with a crash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Finished,
+    InFlight(u8),
+    Waiting(u8),
+}
+
+/// The offsets that are finished, and those that were delivered.
+///
+/// All offsets below `offset` are finished, and `offset` is not. `above` has no lower offsets, and no `Waiting(0)`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Checkpoint {
+    offset: i64,
+    above: RangeMap<i64, State>,
+}
+
+impl Checkpoint {
+    pub(super) fn at(offset: i64) -> Self {
+        Self { offset, above: RangeMap::new() }
+    }
+
+    /// Returns the offset to commit.
+    pub(super) fn offset(&self) -> i64 {
+        self.offset
+    }
+
+    /// Returns the offset from which nothing was delivered.
+    pub(super) fn end(&self) -> i64 {
+        self.above.last_range_value().map_or(self.offset, |(range, _)| range.end)
+    }
+
+    pub(super) fn is_finished(&self, offset: i64) -> bool {
+        offset < self.offset || self.above.get(&offset) == Some(&State::Finished)
+    }
+
+    pub(super) fn crashes(&self, offset: i64) -> u8 {
+        match self.above.get(&offset) {
+            Some(State::InFlight(crashes) | State::Waiting(crashes)) => *crashes,
+            Some(State::Finished) | None => 0,
+        }
+    }
+
+    /// Returns the number of unfinished offsets in a range.
+    pub(super) fn unfinished_in(&self, range: &Range<i64>) -> u64 {
+        let overlap = |other: &Range<i64>| (other.end.min(range.end) - other.start.max(range.start)).max(0);
+        let finished = self.above.iter().filter(|(_, state)| **state == State::Finished);
+        let finished: i64 = finished.map(|(range, _)| overlap(range)).sum();
+        (overlap(&(self.offset..i64::MAX)) - finished).unsigned_abs()
+    }
+
+    pub(super) fn deliver(&mut self, range: Range<i64>, crashes: u8) {
+        self.set(range, State::InFlight(crashes));
+    }
+
+    pub(super) fn requeue(&mut self, range: Range<i64>, crashes: u8) {
+        self.set(range, State::Waiting(crashes));
+    }
+
+    /// Requeues all records in flight, so that the next owner counts no crash.
+    pub(super) fn requeue_all(&mut self) {
+        for (range, state) in self.above.clone() {
+            if let State::InFlight(crashes) = state {
+                self.requeue(range, crashes);
+            }
+        }
+    }
+
+    pub(super) fn finish(&mut self, range: Range<i64>) {
+        self.set(range, State::Finished);
+    }
+
+    fn set(&mut self, range: Range<i64>, state: State) {
+        let range = range.start.max(self.offset)..range.end;
+        match state {
+            _ if range.is_empty() => {}
+            State::Waiting(0) => self.above.remove(range),
+            State::Finished if range.start == self.offset => {
+                self.offset = match self.above.get_key_value(&range.end) {
+                    Some((next, State::Finished)) => next.end,
+                    _ => range.end,
+                };
+                self.above.remove(range.start..self.offset);
+            }
+            _ => self.above.insert(range, state),
+        }
+    }
+}
+
+/// Converts to and from text.
+impl Checkpoint {
+    /// Reads a commit. Ignores metadata of other programs, and metadata that was written for another offset.
+    pub(super) fn read(offset: i64, metadata: &str) -> Self {
+        let parse = || {
+            let (mut checkpoint, mut start) = (Self::at(offset), offset);
+            let runs = metadata.strip_prefix(&format!("{VERSION}:{offset}:"))?;
+            for run in runs.split_inclusive(|c: char| !c.is_ascii_digit()) {
+                let (length, state) = read_run(run)?;
+                let end = start.checked_add(length)?;
+                checkpoint.set(start..end, state);
+                start = end;
+            }
+            Some(checkpoint)
+        };
+        parse().unwrap_or_else(|| Self::at(offset))
+    }
+
+    /// Returns the metadata. Leaves out the runs that exceed `limit`, which costs duplicates, and loses nothing.
+    pub(super) fn write(&self, limit: usize) -> String {
+        let mut text = format!("{VERSION}:{}:", self.offset);
+        let start = text.len();
+        for run in self.runs() {
+            if text.len() + run.len() > limit {
+                break;
+            }
+            text.extend(run.number.map(|number| number.to_string()));
+            text.push(run.letter.into());
+        }
+        if text.len() == start { String::new() } else { text }
+    }
+
+    /// Returns true if records from the [end](Self::end) on must wait, so that the metadata stays complete.
+    pub(super) fn is_full(&self) -> bool {
+        self.runs().map(Run::len).sum::<usize>() >= FULL_TEXT
+    }
+
+    fn runs(&self) -> impl Iterator<Item = Run> {
+        let mut end = self.offset;
+        self.above.iter().flat_map(move |(range, state)| {
+            let gap = (end < range.start).then(|| Run::new(range.start - end, State::Waiting(0)));
+            end = range.end;
+            gap.into_iter().chain([Run::new(range.end - range.start, *state)])
+        })
+    }
+}
+
+/// Adjacent offsets in the same state. The page of the driver describes the format.
+#[derive(Clone, Copy)]
+struct Run {
+    number: Option<i64>,
+    letter: u8,
+}
+
+impl Run {
+    fn new(length: i64, state: State) -> Self {
+        let unfinished = |crashes: u8| Self {
+            number: Some(length).filter(|length| *length > 1),
+            letter: b'a' + crashes.min(LETTERS - 1),
+        };
+        match state {
+            State::Finished => Self {
+                number: Some(length / i64::from(LETTERS)).filter(|number| *number > 0),
+                letter: b'A' + (length % i64::from(LETTERS)) as u8,
+            },
+            // Another owner reads this only if the present one has crashed.
+            State::InFlight(crashes) => unfinished(crashes + 1),
+            State::Waiting(crashes) => unfinished(crashes),
+        }
+    }
+
+    fn len(self) -> usize {
+        1 + self.number.map_or(0, |number| number.ilog10() as usize + 1)
+    }
+}
+
+fn read_run(run: &str) -> Option<(i64, State)> {
+    let (digits, letter) = run.split_at_checked(run.len() - 1)?;
+    let number_or = |default: i64| if digits.is_empty() { Some(default) } else { digits.parse().ok() };
+    match letter.bytes().next()? {
+        letter @ b'a'..=b'z' => Some((number_or(1)?, State::Waiting(letter - b'a'))),
+        letter @ b'A'..=b'Z' => {
+            let length = number_or(0)?.checked_mul(LETTERS.into())?.checked_add((letter - b'A').into())?;
+            Some((length, State::Finished))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::collection::vec;
+    use proptest::proptest;
+
+    use super::{Checkpoint, LONGEST_TEXT};
+
+    fn stored(checkpoint: &Checkpoint, limit: usize) -> Checkpoint {
+        Checkpoint::read(checkpoint.offset(), &checkpoint.write(limit))
+    }
+
+    #[test]
+    fn only_a_record_that_stays_in_flight_counts_a_crash() {
+        let mut checkpoint = Checkpoint::at(7);
+        checkpoint.deliver(7..5_010, 0);
+        checkpoint.finish(8..5_007);
+        checkpoint.requeue(5_007..5_008, 0);
+        assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:b192Ha2b");
+        assert_eq!([7, 5_007, 5_009].map(|offset| stored(&checkpoint, 99).crashes(offset)), [1, 0, 1]);
+        checkpoint.requeue_all();
+        assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:a192H");
+    }
+
+    #[test]
+    fn foreign_outdated_and_damaged_metadata_is_ignored() {
+        let damaged = ["aB7", "aBé", "a-1B", "a999999999999999999B", "9223372036854775807aB"];
+        let damaged = damaged.map(|runs| format!("windlass1:7:{runs}"));
+        for text in
+            ["", "bgAAAAE=", "windlass1:6:aB", "windlass2:7:aB"].map(String::from).iter().chain(&damaged)
+        {
+            assert_eq!(Checkpoint::read(7, text), Checkpoint::at(7), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_order_and_no_cut_finishes_another_offset(ranges in vec((0..300_i64, 1..40_i64), 0..30), limit in 0..40_usize) {
+            let (mut checkpoint, mut finished) = (Checkpoint::at(0), BTreeSet::new());
+            checkpoint.deliver(0..200, 0);
+            for (start, length) in ranges {
+                checkpoint.finish(start..start + length);
+                finished.extend(start..start + length);
+                assert_eq!(Some(checkpoint.offset()), (0..400).find(|offset| !finished.contains(offset)));
+            }
+            assert_eq!(checkpoint.unfinished_in(&(50..250)), 200 - finished.range(50..250).count() as u64);
+            assert!(checkpoint.write(limit).len() <= limit);
+            let (whole, cut) = (stored(&checkpoint, LONGEST_TEXT), stored(&checkpoint, limit));
+            for offset in 0..400 {
+                assert_eq!(whole.is_finished(offset), finished.contains(&offset));
+                assert!(!cut.is_finished(offset) || finished.contains(&offset));
+            }
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Creates clients of librdkafka, and follows the state of their connections. They reconnect by themselves.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rdkafka::client::{Client, OAuthToken};
+use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, ClientContext};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::LOG;
+use super::errors::{Request, of_connection};
+use super::login::Login;
+use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
+use super::threads::{TICK, Threads, lock};
+use crate::backoff::Backoff;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::dialer::{Dialer, Watch, log_events};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::tls::{Encryption, Trust};
+use crate::drivers::common::url::{Host, invalid};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The time limits for the tries of a request. A client reports a refused login only between two tries.
+const TRIES: Backoff = Backoff::new(Duration::from_millis(500)).with_max(Duration::from_secs(8));
+
+/// The parts that all clients of a broker share.
+pub(super) struct Cluster {
+    pub(super) options: Options,
+    pub(super) dialer: Arc<Dialer>,
+    pub(super) threads: Threads,
+    login: Login,
+}
+
+impl Cluster {
+    pub(super) fn new(mut endpoint: Endpoint) -> Result<Arc<Self>> {
+        let options = Options::take(&mut endpoint)?;
+        // OpenSSL reads the files, too, but its errors name no fix.
+        endpoint.tls.as_ref().map(|tls| Encryption::load(tls, Trust::FileOnly)).transpose()?;
+        let dialer = Dialer::new(&endpoint, log_events!(LOG, "Kafka"));
+        Ok(Arc::new(Self { options, dialer, threads: Threads::default(), login: Login::new(endpoint) }))
+    }
+
+    /// Creates a client. This blocks, and so does dropping it.
+    pub(super) fn client<C: FromClientConfigAndContext<Context<T>>, T: Send + Sync>(
+        self: &Arc<Self>,
+        mut config: ClientConfig,
+        inner: T,
+    ) -> Result<C> {
+        match self.options.sasl {
+            Sasl::None => {}
+            Sasl::Token => drop(self.login.token()?),
+            Sasl::Password => {
+                let (user, password) = self.login.user_and_password()?;
+                config.set("sasl.username", user).set("sasl.password", password);
+            }
+        }
+        let (cluster, outage) = (Arc::clone(self), watch::Sender::default());
+        let context = Context { inner, cluster, outage, connection: Mutex::default() };
+        config.create_with_context(context).map_err(|error| match error {
+            KafkaError::ClientCreation(text) => invalid(format!("librdkafka refuses the settings: {text}")),
+            // The other errors quote a value.
+            _ => invalid("a setting or the login has a null character; remove it"),
+        })
+    }
+}
+
+/// The callbacks of a client. They run while it is polled.
+pub(super) struct Context<T> {
+    pub(super) inner: T,
+    pub(super) cluster: Arc<Cluster>,
+    /// The reason why no broker can be used.
+    outage: watch::Sender<Option<Error>>,
+    connection: Mutex<Connection>,
+}
+
+#[derive(Default)]
+struct Connection {
+    /// The last failure of a single broker.
+    failure: Option<Error>,
+    failed_probes: u32,
+    watch: Option<Watch>,
+}
+
+impl<T: Send + Sync> Context<T> {
+    pub(super) fn outage(&self) -> Option<Error> {
+        self.outage.borrow().clone()
+    }
+
+    pub(super) async fn until_connected(&self) {
+        // This fails only without the sender, which `self` has.
+        drop(self.outage.subscribe().wait_for(Option::is_none).await);
+    }
+
+    fn begin_outage(&self, error: Error) {
+        self.outage.send_replace(Some(error.clone()));
+        let watch = lock(&self.connection).watch.take();
+        watch.inspect(|watch| watch.lose(error));
+    }
+
+    /// Returns true if the client is connected. If that is not known, asks a broker for a topic, or for all of them.
+    pub(super) fn probe(&self, client: &Client<Self>, purpose: &'static str, topic: Option<&str>) -> bool {
+        let tries = {
+            let mut connection = lock(&self.connection);
+            if connection.watch.is_some() {
+                return true;
+            }
+            connection.failed_probes += 1;
+            connection.failed_probes
+        };
+        if let Err(error) = self.renew_login(client) {
+            self.begin_outage(error);
+        }
+        // The callback has the cause of a failure.
+        let Ok(metadata) = client.fetch_metadata(topic, TRIES.delay(tries, 0)) else { return false };
+        // The name has the form `ssl://host:port/id`.
+        let name = metadata.orig_broker_name().rsplit('/').nth(1).unwrap_or_default();
+        let host = Host::parse(name).unwrap_or(Host { name: name.into(), port: None });
+        let watch = Some(self.cluster.dialer.connected(purpose, &host.address(PORT)));
+        *lock(&self.connection) = Connection { watch, ..Connection::default() };
+        self.outage.send_replace(None);
+        true
+    }
+
+    /// Gets the login again, if the broker has refused it.
+    fn renew_login(&self, client: &Client<Self>) -> Result<()> {
+        let Cluster { options, login, .. } = &*self.cluster;
+        if self.outage().is_none_or(|error| error.kind() != ErrorKind::Unauthorized) {
+            return Ok(());
+        }
+        login.forget_token();
+        if options.sasl != Sasl::Password {
+            return Ok(());
+        }
+        let (user, password) = login.user_and_password()?;
+        client.sasl_set_credentials(&user, &password).map_err(|_| invalid("the login has a null character"))
+    }
+}
+
+impl<T: Send + Sync> ClientContext for Context<T> {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        Ok(self.cluster.login.token()?)
+    }
+
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32;
+        match facility {
+            // Each client gets all settings, also those for the other kinds. `error` reports failed logins.
+            "CONFWARN" => {}
+            "FAIL" if text.contains("SASL authentication error") => {}
+            "FAIL" => {
+                lock(&self.connection).failure.get_or_insert_with(|| disconnected(text));
+                tracing::debug!(target: LOG, facility, "{text}");
+            }
+            "OFFSET" if is_warning && text.contains("offset reset") => {
+                let warning =
+                    "Kafka has deleted records before the group read them; raise `retention.ms` of the topic";
+                tracing::warn!(target: LOG, detail = text, "{warning}");
+            }
+            _ if is_warning && facility != "COMMITFAIL" => tracing::warn!(target: LOG, facility, "{text}"),
+            _ => tracing::debug!(target: LOG, facility, "{text}"),
+        }
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
+        match of_connection(code, reason) {
+            Some(error) => {
+                lock(&self.connection).failure = Some(error.clone());
+                if !error.is_transient() {
+                    self.begin_outage(error);
+                }
+            }
+            None if code == Code::AllBrokersDown => {
+                let failure = lock(&self.connection).failure.clone();
+                self.begin_outage(failure.unwrap_or_else(|| disconnected(reason)));
+            }
+            // The poll or the send returns these errors, too.
+            None => tracing::debug!(target: LOG, %error, "{reason}"),
+        }
+    }
+}
+
+fn disconnected(reason: &str) -> Error {
+    Error::new(ErrorKind::Disconnected, "connect").with_message(reason)
+}
+
+/// Repeats a request while the cluster elects leaders or does not answer. Each try gets its time limit.
+pub(super) fn persist<T>(
+    stop: &CancellationToken,
+    mut request: impl FnMut(Duration) -> Result<T>,
+) -> Result<T> {
+    let (end, mut tries) = (after(SystemClock.now(), REQUEST_LIMIT), 0);
+    loop {
+        tries += 1;
+        let left = end.saturating_duration_since(SystemClock.now());
+        let is_last = || end <= after(SystemClock.now(), TICK) || stop.is_cancelled();
+        match request(TRIES.delay(tries, 0).min(left)) {
+            Err(error) if error.is_transient() && error.kind() != ErrorKind::NotFound && !is_last() => {
+                std::thread::park_timeout(TICK / 4);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Returns the number of partitions of a topic.
+pub(super) fn partitions<C: ClientContext>(
+    client: &Client<C>,
+    request: Request<'_>,
+    limit: Duration,
+) -> Result<i32> {
+    let count = || -> KafkaResult<i32> {
+        let metadata = client.fetch_metadata(Some(request.topic), limit)?;
+        match metadata.topics().first().map(|topic| (topic.error(), topic.partitions().len())) {
+            Some((Some(error), _)) => Err(KafkaError::MetadataFetch(error.into())),
+            Some((None, count @ 1..)) => Ok(count as i32),
+            _ => Err(KafkaError::MetadataFetch(Code::LeaderNotAvailable)),
+        }
+    };
+    count().map_err(|error| request.failed(error))
+}

@@ -1,0 +1,71 @@
+//! Writes retries and dead letters.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::client::Cluster;
+use super::message::Outgoing;
+use super::names::{Role, Topic};
+use super::producer::Producer;
+use crate::clock::{Clock, SystemClock};
+use crate::error::Result;
+use crate::message::Message;
+
+/// The time limit for a copy. The engine gives up after 10 s.
+const LIMIT: Duration = Duration::from_secs(9);
+
+pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(7 * 86_400);
+
+/// The longest delay of each class except the last, in seconds.
+///
+/// A source reads only so far past records that are not due. So each class has its own partitions.
+const CLASS_LIMITS: [u64; 7] = [1, 4, 15, 60, 300, 1_800, 14_400];
+pub(super) const CLASSES: i32 = CLASS_LIMITS.len() as i32 + 1;
+
+pub(super) struct Copies {
+    pub(super) producer: Producer,
+    turn: AtomicU32,
+}
+
+impl Copies {
+    pub(super) fn new(cluster: &Arc<Cluster>) -> Self {
+        // The original may have fitted only because it was compressed.
+        Self { producer: Producer::new(cluster, "retry", LIMIT, "zstd"), turn: AtomicU32::new(0) }
+    }
+
+    pub(super) async fn write(&self, topic: &Topic, message: &Message, delay: Duration) -> Result<()> {
+        let due = (!delay.is_zero()).then(|| SystemClock.wall() + delay.min(LONGEST_DELAY));
+        let choose = |partitions| match topic.role {
+            Role::Retries => Some(partition(delay, partitions, self.turn.fetch_add(1, Ordering::Relaxed))),
+            // One partition keeps the dead letters in order.
+            Role::Main | Role::DeadLetters => Some(0),
+        };
+        self.producer.send(&topic.name, topic.role, &Outgoing::copy(message, topic, due)?, choose).await
+    }
+
+    pub(super) async fn delete(&self, topic: &Topic, partition: i32, identity: Uuid) -> Result<()> {
+        self.producer.send(&topic.name, topic.role, &Outgoing::deletion(identity), |_| Some(partition)).await
+    }
+}
+
+/// Returns a partition of the class of a delay. With few partitions, adjacent classes share one.
+fn partition(delay: Duration, partitions: i32, turn: u32) -> i32 {
+    let class = CLASS_LIMITS.partition_point(|seconds| Duration::from_secs(*seconds) < delay) as i32;
+    match partitions / CLASSES {
+        0 => class * partitions / CLASSES,
+        per_class => class + CLASSES * turn.cast_signed().rem_euclid(per_class),
+    }
+}
+
+#[test]
+fn each_class_of_delays_has_its_partitions() {
+    let chosen =
+        |count, turn| [0, 1, 2, 60, u64::MAX].map(|delay| partition(Duration::from_secs(delay), count, turn));
+    assert_eq!(chosen(1, 5), [0; 5]);
+    assert_eq!(chosen(4, 5), [0, 0, 0, 1, 3]);
+    assert_eq!(chosen(8, u32::MAX), [0, 0, 1, 3, 7]);
+    assert_eq!((chosen(17, 0), chosen(17, 1)), ([0, 0, 1, 3, 7], [8, 8, 9, 11, 15]));
+}

@@ -1,0 +1,127 @@
+//! Maps the errors of librdkafka to kinds and fixes.
+
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+
+use super::names::{Role, Topic};
+use super::options::STRATEGY;
+use crate::error::{Error, ErrorKind};
+use crate::queue::missing;
+
+/// The subject of a request, for its errors.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub(super) operation: &'static str,
+    pub(super) topic: &'a str,
+    pub(super) role: Role,
+    pub(super) group: &'a str,
+    /// The name of the permission on the topic.
+    pub(super) permission: &'static str,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(operation: &'static str, permission: &'static str, topic: &'a str, role: Role) -> Self {
+        Self { operation, topic, role, group: "", permission }
+    }
+
+    pub(super) fn read(operation: &'static str, topic: &'a Topic) -> Self {
+        Self { group: &topic.group, ..Self::new(operation, "Read", &topic.name, topic.role) }
+    }
+
+    pub(super) fn failed(self, cause: KafkaError) -> Error {
+        let Self { operation, topic, role, group, permission } = self;
+        let error = |kind, text: String| Error::new(kind, operation).with_message(text);
+        let refused = |text| error(ErrorKind::Refused, text).with_transient(false);
+        let forbidden =
+            |needed| refused(format!("a permission is missing; allow {needed}")).for_missing_permission();
+        let plain = |kind| Error::new(kind, operation).with_context("topic", topic);
+        let code =
+            if let KafkaError::AdminOp(code) = cause { Some(code) } else { cause.rdkafka_error_code() };
+        let error = match code.unwrap_or(Code::Unknown) {
+            Code::UnknownTopic
+            | Code::UnknownTopicOrPartition
+            | Code::UnknownPartition
+            | Code::UnknownTopicId => {
+                return missing_topic(operation, topic, role);
+            }
+            Code::TopicAuthorizationFailed => forbidden(format!("`{permission}` on the topic {topic:?}")),
+            Code::GroupAuthorizationFailed => forbidden(format!("`Read` on the group {group:?}")),
+            Code::ClusterAuthorizationFailed => forbidden(format!(
+                "`{permission}` on the topic {topic:?}, and before Kafka 2.8 `IdempotentWrite` on the cluster"
+            )),
+            Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => {
+                refused(format!("the record is too large; raise `max.message.bytes` of the topic {topic:?}"))
+            }
+            Code::InvalidRecord => refused(format!(
+                "the record is invalid; if the topic {topic:?} is compacted, set `kafka::KEY`"
+            )),
+            Code::InvalidTopic => refused(format!(
+                "the name {topic:?} is reserved, or differs from another only in `.` and `_`; choose another one"
+            )),
+            Code::PolicyViolation | Code::InvalidConfig | Code::InvalidReplicationFactor => refused(format!(
+                "the settings of the topic {topic:?} break a rule; create it with your own tools"
+            )),
+            Code::InconsistentGroupProtocol | Code::UnsupportedAssignor => refused(format!(
+                "the group {group:?} assigns partitions in another way; set `{STRATEGY}` as its members do"
+            )),
+            Code::FencedInstanceId | Code::UnreleasedInstanceId => refused(format!(
+                "another member of the group {group:?} has this `group.instance.id`; give each process its own"
+            )),
+            Code::InvalidSessionTimeout => {
+                refused("the broker does not allow this `session.timeout.ms`; use 6000 to 1800000".into())
+            }
+            Code::UnsupportedVersion | Code::UnsupportedFeature => error(
+                ErrorKind::Unsupported,
+                "the broker is too old for a setting; `group.protocol=consumer` needs Kafka 4.0".into(),
+            ),
+            Code::Authentication | Code::SaslAuthenticationFailed => plain(ErrorKind::Unauthorized),
+            Code::QueueFull | Code::GroupMaxSizeReached => plain(ErrorKind::Refused),
+            Code::OperationTimedOut | Code::MessageTimedOut | Code::RequestTimedOut | Code::TimedOutQueue => {
+                plain(ErrorKind::Timeout)
+            }
+            Code::BrokerTransportFailure
+            | Code::AllBrokersDown
+            | Code::Resolve
+            | Code::SSL
+            | Code::WaitingForCoordinator => plain(ErrorKind::Disconnected),
+            _ => plain(ErrorKind::Other),
+        };
+        error.with_source(cause)
+    }
+}
+
+fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
+    let purpose = match role {
+        Role::Main => return missing(operation, topic),
+        Role::Retries => "retries",
+        Role::DeadLetters => "dead letters",
+    };
+    Error::new(ErrorKind::NotFound, operation).with_message(format!(
+        "the topic {topic:?} for {purpose} does not exist; call `create_queue` with the group in the URL, or create it \
+         as `windlass::kafka` describes"
+    ))
+}
+
+/// Returns the error for a failed connection, or `None` if the code is about something else.
+pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
+    let error = |kind, fix: &str| Error::new(kind, "connect").with_message(format!("{reason}{fix}"));
+    let permanent = |fix| error(ErrorKind::Disconnected, fix).with_transient(false);
+    Some(match code {
+        Code::Authentication if reason.contains("supported mechanisms") => {
+            error(ErrorKind::Unauthorized, "; set `sasl.mechanism`")
+        }
+        // The text of the broker can name the user.
+        Code::Authentication => Error::new(ErrorKind::Unauthorized, "connect"),
+        Code::SSL if reason.contains("certificate verify failed") => {
+            permanent("; set `tls_ca_file`, and `tls_verify=ca` if the certificate has another name")
+        }
+        Code::SSL | Code::BrokerTransportFailure
+            if reason.contains("alert") && reason.contains("certificate") =>
+        {
+            permanent(
+                "; set `tls_certificate_file` and `tls_key_file` to a certificate that the broker accepts",
+            )
+        }
+        Code::SSL | Code::BrokerTransportFailure | Code::Resolve => error(ErrorKind::Disconnected, ""),
+        _ => return None,
+    })
+}

@@ -1,0 +1,102 @@
+//! Checks the topics and the permissions of a source before it joins its group.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::producer::Producer as _;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::LOG;
+use super::admin::{Admin, MAX_BYTES, Settings};
+use super::client::{Cluster, partitions, persist};
+use super::copies::LONGEST_DELAY;
+use super::errors::Request;
+use super::message::Outgoing;
+use super::names::{Role, Topic, Topics};
+use super::options::{REQUEST_LIMIT, Sasl};
+use super::producer::{Client, enqueue};
+use super::reader::with_reader;
+use super::threads::TICK;
+use crate::error::{Error, ErrorKind, Result};
+
+/// Returns one error for everything that is missing, so that the user can fix it in one step.
+pub(super) async fn inspect(cluster: &Arc<Cluster>, topics: &Topics) -> Result<()> {
+    let reads = topics.consumed().into_iter();
+    let reads = reads.map(|topic| with_reader(cluster, "open", topic, |reader| reader.check_permission()));
+    let writes = topics.all().into_iter().filter(|topic| topic.role != Role::Main).map(|topic| {
+        let (shared, topic) = (Arc::clone(cluster), topic.clone());
+        cluster.threads.call(move |stop| check_writing(&shared, &topic, stop))
+    });
+    let (reads, writes) = tokio::join!(join_all(reads), join_all(writes));
+    let errors: Vec<_> = reads.into_iter().chain(writes).filter_map(Result::err).collect();
+    let mut texts: Vec<_> = errors.iter().filter_map(Error::message).collect();
+    texts.dedup();
+    match errors.first() {
+        Some(first) if texts.len() > 1 => Err(first.clone().with_message(texts.join("; also, "))),
+        Some(first) => Err(first.clone()),
+        None => warn_of_settings(cluster, topics).await,
+    }
+}
+
+/// Sends a record with an invalid value of `acks`. Kafka checks the permission first, and stores nothing.
+fn check_writing(cluster: &Arc<Cluster>, topic: &Topic, stop: &CancellationToken) -> Result<()> {
+    let mut config = cluster.options.producer(REQUEST_LIMIT, "none");
+    config.set("acks", "2").set("enable.idempotence", "false").remove("enable.gapless.guarantee");
+    let client: Client = cluster.client(config, ())?;
+    let request = Request::new("open", "Write", &topic.name, topic.role);
+    persist(stop, |limit| {
+        client.poll(TICK / 20);
+        partitions(client.client(), request, limit)
+    })?;
+    // If a compatible broker stores this record after all, it deletes nothing.
+    let sent = enqueue(&client, &topic.name, Some(0), &Outgoing::deletion(Uuid::max()), None);
+    let mut outcome = sent.map_err(|error| request.failed(error))?;
+    while !stop.is_cancelled() {
+        match outcome.try_recv() {
+            Ok(Ok(()) | Err(KafkaError::MessageProduction(Code::InvalidRequiredAcks))) => return Ok(()),
+            Ok(Err(error)) => return Err(request.failed(error)),
+            Err(_) => client.poll(TICK / 20),
+        }
+    }
+    Err(Error::new(ErrorKind::Closed, "open"))
+}
+
+async fn warn_of_settings(cluster: &Arc<Cluster>, topics: &Topics) -> Result<()> {
+    let (Topics::Queue { main, retries, dead_letters }, Sasl::None | Sasl::Password) =
+        (topics, cluster.options.sasl)
+    else {
+        return Ok(());
+    };
+    let admin = Admin::open(cluster).await?;
+    let main = admin.settings(&main.name).await;
+    for topic in [retries, dead_letters] {
+        for risk in risks(topic.role, &admin.settings(&topic.name).await, &main) {
+            tracing::warn!(target: LOG, topic = topic.name, "{risk}");
+        }
+    }
+    Ok(())
+}
+
+fn risks(role: Role, settings: &Settings, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
+    let deletes = settings.0.get("cleanup.policy").is_some_and(|policy| policy.contains("delete"));
+    let limit = |name| settings.number(name).filter(|limit| deletes && *limit >= 0);
+    let (age, size) = (limit("retention.ms"), limit("retention.bytes"));
+    let risks = [
+        (
+            settings.number(MAX_BYTES).zip(main.number(MAX_BYTES)).is_some_and(|(own, main)| own <= main),
+            "the copy of a large record may not fit; raise `max.message.bytes` above that of the queue's topic",
+        ),
+        (
+            role == Role::DeadLetters && age.or(size).is_some(),
+            "Kafka deletes old dead letters; set `retention.ms` and `retention.bytes` to -1",
+        ),
+        (
+            role == Role::Retries
+                && (size.is_some() || age.is_some_and(|age| age <= LONGEST_DELAY.as_millis() as i64)),
+            "Kafka may delete retries that wait; set `retention.ms` to 30 days, and `retention.bytes` to -1",
+        ),
+    ];
+    risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk))
+}

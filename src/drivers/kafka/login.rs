@@ -1,0 +1,106 @@
+//! Gets passwords and tokens for the threads of clients. Each call blocks.
+
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use rdkafka::client::OAuthToken;
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::LOG;
+use super::message::millis;
+use super::threads::lock;
+use crate::clock::{Clock, SystemClock};
+use crate::connection::Credentials;
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::url::invalid;
+use crate::error::{Chain, Error, ErrorKind, Result};
+
+/// The time limit for the runtime. The credentials function has a shorter one.
+const LIMIT: Duration = Duration::from_secs(12);
+
+/// The assumed lifetime of a token that is no JWT.
+const LIFETIME: Duration = Duration::from_secs(300);
+
+/// The longest lifetime that a client is given. It keeps a token for this long, even if the broker refuses it.
+const CLIENT_LIFETIME: Duration = Duration::from_secs(30);
+
+pub(super) struct Login {
+    endpoint: Arc<Endpoint>,
+    runtime: Handle,
+    /// The token that all clients share.
+    token: Mutex<Option<Token>>,
+}
+
+#[derive(Clone)]
+struct Token {
+    text: String,
+    renew_at: SystemTime,
+    expires_at: SystemTime,
+}
+
+impl Login {
+    pub(super) fn new(endpoint: Endpoint) -> Self {
+        Self { endpoint: Arc::new(endpoint), runtime: Handle::current(), token: Mutex::default() }
+    }
+
+    pub(super) fn user_and_password(&self) -> Result<(String, String)> {
+        let Credentials { user, password } = self.credentials()?;
+        user.zip(password).ok_or_else(|| {
+            invalid("the login needs a user and a password; write `kafka://user:password@host`")
+        })
+    }
+
+    /// Returns the token. Renews it after half of its lifetime.
+    pub(super) fn token(&self) -> Result<OAuthToken> {
+        let (mut cached, now) = (lock(&self.token), SystemClock.wall());
+        let token = match cached.take().filter(|token| now < token.expires_at) {
+            Some(token) if now < token.renew_at => token,
+            Some(token) => self.new_token(now).unwrap_or_else(|error| {
+                tracing::warn!(target: LOG, error = %Chain(&error), "cannot renew the token; using the last one");
+                token
+            }),
+            None => self.new_token(now)?,
+        };
+        let Token { text, expires_at, .. } = cached.insert(token).clone();
+        let lifetime_ms = millis(expires_at.min(now + CLIENT_LIFETIME));
+        // The broker takes the principal from the token.
+        Ok(OAuthToken { token: text, principal_name: "windlass".into(), lifetime_ms })
+    }
+
+    pub(super) fn forget_token(&self) {
+        *lock(&self.token) = None;
+    }
+
+    fn new_token(&self, now: SystemTime) -> Result<Token> {
+        let text = self.credentials()?.password.ok_or_else(|| {
+            invalid("OAUTHBEARER needs a token; use `Connector::credentials` or `password_file`")
+        })?;
+        let expires_at = expiry(&text).unwrap_or(now + LIFETIME);
+        let lifetime = expires_at.duration_since(now).map_err(|_| {
+            Error::new(ErrorKind::Unauthorized, "connect")
+                .with_message("the token has expired; get a new one")
+        })?;
+        Ok(Token { text, renew_at: now + lifetime / 2, expires_at })
+    }
+
+    fn credentials(&self) -> Result<Credentials> {
+        let ((sender, result), endpoint) = (mpsc::sync_channel(1), Arc::clone(&self.endpoint));
+        let _task =
+            AbortOnDropHandle::new(self.runtime.spawn(async move { sender.send(endpoint.login().await) }));
+        result.recv_timeout(LIMIT).map_err(|_| {
+            let text =
+                "the credentials function panicked, or the runtime that opened the broker does not run";
+            Error::new(ErrorKind::Other, "connect").with_message(text)
+        })?
+    }
+}
+
+/// Returns the claim `exp` of a JWT.
+fn expiry(token: &str) -> Option<SystemTime> {
+    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+    let seconds = serde_json::from_slice::<serde_json::Value>(&claims).ok()?.get("exp")?.as_f64()?;
+    UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).ok()?)
+}

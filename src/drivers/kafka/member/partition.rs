@@ -1,0 +1,198 @@
+//! The records and the progress of one assigned partition. Does no I/O, and takes the time as an argument.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use super::token::{Entry, Ownership, Token};
+use crate::drivers::kafka::checkpoint::Checkpoint;
+use crate::drivers::kafka::message::{Incoming, Stored};
+use crate::drivers::kafka::names::Role;
+
+/// The memory of a record besides its content.
+const OVERHEAD: usize = 600;
+
+/// The number of fetches after an assignment whose records are committed as in flight before they start.
+///
+/// A record that kills the process does so before the next regular commit. It is among the first that the next owner
+/// delivers, so from then on its crashes count.
+const COUNTED_FETCHES: u32 = 20;
+
+/// The part of a fetch that is still free.
+pub(in crate::drivers::kafka) struct Room {
+    pub(in crate::drivers::kafka) records: usize,
+    pub(in crate::drivers::kafka) bytes: usize,
+}
+
+/// Each record below `position` is finished, in flight, in `ready` or in `delayed`. Dropping this loses its tokens.
+pub(super) struct Partition {
+    pub(super) ownership: Arc<Ownership>,
+    pub(super) checkpoint: Checkpoint,
+    /// The last checkpoint that this member has committed. `None` while the outcome of a commit is unknown.
+    pub(super) committed: Option<Checkpoint>,
+    pub(super) is_paused: bool,
+    position: i64,
+    /// Sorted by offset.
+    ready: VecDeque<Entry>,
+    delayed: BTreeMap<(SystemTime, i64), Entry>,
+    ready_bytes: usize,
+    delayed_bytes: usize,
+    /// The offset from which no record starts, as of the last fetch.
+    barrier: i64,
+    fetches: u32,
+}
+
+/// Returns the memory that a record needs while it waits.
+pub(super) fn weight(incoming: &Incoming) -> usize {
+    OVERHEAD + if let Incoming::Message(stored) = incoming { stored.message.size() } else { 0 }
+}
+
+impl Partition {
+    pub(super) fn new(role: Role, id: i32, checkpoint: Checkpoint) -> Self {
+        Self {
+            ownership: Ownership::new(role, id),
+            position: checkpoint.offset(),
+            checkpoint,
+            committed: None,
+            is_paused: false,
+            ready: VecDeque::new(),
+            delayed: BTreeMap::new(),
+            ready_bytes: 0,
+            delayed_bytes: 0,
+            barrier: i64::MAX,
+            fetches: 0,
+        }
+    }
+
+    fn has_commits(&self) -> bool {
+        self.ownership.role != Role::DeadLetters
+    }
+
+    pub(super) fn is_committed(&self) -> bool {
+        !self.has_commits() || self.committed.as_ref() == Some(&self.checkpoint)
+    }
+
+    pub(super) fn position(&self) -> i64 {
+        self.position
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.ready.len() + self.delayed.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.ready_bytes + self.delayed_bytes
+    }
+
+    /// Returns the size of the records that wait only for a fetch.
+    pub(super) fn available_bytes(&self) -> usize {
+        if self.may_start() { self.ready_bytes } else { 0 }
+    }
+
+    fn may_start(&self) -> bool {
+        self.ready.front().is_some_and(|entry| entry.offsets.start < self.barrier)
+            && !self.ownership.is_revoked()
+    }
+
+    pub(super) fn next_due(&self) -> Option<SystemTime> {
+        self.delayed.first_key_value().map(|((due, _), _)| *due)
+    }
+
+    /// Adds the next record of the partition.
+    pub(super) fn push(&mut self, offset: i64, incoming: Incoming, now: SystemTime) {
+        let stored = match incoming {
+            Incoming::Message(stored) if !self.checkpoint.is_finished(offset) => stored,
+            _ => return self.skip_to(offset + 1),
+        };
+        let (Stored { due, .. }, size) = (&stored, stored.message.size());
+        let due = due.filter(|due| now < *due);
+        let entry = Entry {
+            stored,
+            offsets: self.position..offset + 1,
+            crashes: self.checkpoint.crashes(offset),
+            size,
+        };
+        self.position = offset + 1;
+        match due {
+            Some(due) => {
+                self.delayed_bytes += size + OVERHEAD;
+                self.delayed.insert((due, offset), entry);
+            }
+            None => self.make_ready(entry),
+        }
+    }
+
+    /// Passes offsets that have nothing to handle, such as the marker of a transaction.
+    pub(super) fn skip_to(&mut self, position: i64) {
+        self.checkpoint.finish(self.position..position);
+        self.position = self.position.max(position);
+    }
+
+    fn make_ready(&mut self, entry: Entry) {
+        self.ready_bytes += entry.size + OVERHEAD;
+        let is_earlier = |other: &Entry| other.offsets.start < entry.offsets.start;
+        match self.ready.back().is_none_or(is_earlier) {
+            true => self.ready.push_back(entry),
+            false => self.ready.insert(self.ready.partition_point(is_earlier), entry),
+        }
+    }
+
+    /// Finds the records that may start now. Returns true if there are some.
+    pub(super) fn prepare(&mut self, now: SystemTime) -> bool {
+        while let Some(due) = self.delayed.first_entry().filter(|entry| entry.key().0 <= now) {
+            let entry = due.remove();
+            self.delayed_bytes -= entry.size + OVERHEAD;
+            self.make_ready(entry);
+        }
+        let is_full = self.has_commits() && !self.ready.is_empty() && self.checkpoint.is_full();
+        self.barrier = if is_full { self.checkpoint.end() } else { i64::MAX };
+        self.may_start()
+    }
+
+    /// Puts up to `share` records in flight. Returns true if that must be committed before they start.
+    pub(super) fn take(&mut self, share: usize, room: &mut Room, tokens: &mut Vec<Token>) -> bool {
+        let mut entries = Vec::with_capacity(share.min(self.ready.len()));
+        while entries.len() < share.min(room.records)
+            && room.bytes > 0
+            && self.may_start()
+            && let Some(entry) = self.ready.pop_front()
+        {
+            self.ready_bytes -= entry.size + OVERHEAD;
+            room.bytes = room.bytes.saturating_sub(entry.size);
+            entries.push(entry);
+        }
+        room.records -= entries.len();
+        for run in entries.chunk_by(|a, b| a.offsets.end == b.offsets.start && a.crashes == b.crashes) {
+            self.checkpoint.deliver(run[0].offsets.start..run[run.len() - 1].offsets.end, run[0].crashes);
+        }
+        let must_count = entries.iter().any(|entry| self.fetches < COUNTED_FETCHES || entry.crashes > 0);
+        self.fetches = self.fetches.saturating_add(u32::from(!entries.is_empty()));
+        tokens.extend(entries.into_iter().map(|entry| Token::new(&self.ownership, entry)));
+        must_count && self.has_commits()
+    }
+
+    pub(super) fn finish(&mut self, token: &Token) {
+        if let Some(entry) = token.settle() {
+            self.checkpoint.finish(entry.offsets.clone());
+        }
+    }
+
+    pub(super) fn requeue(&mut self, token: &Token) {
+        if let Some(entry) = token.settle() {
+            self.checkpoint.requeue(entry.offsets.clone(), entry.crashes);
+            self.make_ready(entry.clone());
+        }
+    }
+
+    /// Ends all deliveries, before the last commit.
+    pub(super) fn close(&mut self) {
+        self.ownership.lose();
+        self.checkpoint.requeue_all();
+    }
+}
+
+impl Drop for Partition {
+    fn drop(&mut self) {
+        self.ownership.lose();
+    }
+}

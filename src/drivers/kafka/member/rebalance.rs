@@ -1,0 +1,170 @@
+//! Takes over partitions, and gives them away. This runs inside a poll, and the group waits for it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
+use rdkafka::error::KafkaResult;
+use rdkafka::types::RDKafkaRespErr;
+use rdkafka::{Offset, TopicPartitionList};
+use tokio_util::sync::CancellationToken;
+
+use super::committer::Committer;
+use super::partition::Partition;
+use super::{Shared, Status};
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::kafka::LOG;
+use crate::drivers::kafka::checkpoint::Checkpoint;
+use crate::drivers::kafka::client::{Context, persist};
+use crate::drivers::kafka::errors::Request;
+use crate::drivers::kafka::message::Incoming;
+use crate::drivers::kafka::names::Role;
+use crate::drivers::kafka::offsets::{ByPartition, committed, list};
+use crate::drivers::kafka::reader::Reader;
+use crate::drivers::kafka::threads::{TICK, lock};
+use crate::error::{Chain, Error, Result};
+
+pub(super) type Consumer = BaseConsumer<Context<Group>>;
+
+/// The state that the callbacks of a consumer need.
+pub(super) struct Group {
+    pub(super) shared: Arc<Shared>,
+    pub(super) stop: CancellationToken,
+    pub(super) committer: Mutex<Committer>,
+    /// Records that were polled, and have not reached their partitions, each with its partition and its offset.
+    pub(super) polled: Mutex<Vec<(i32, i64, Incoming)>>,
+    /// The error of a rebalance. The consumer must be replaced.
+    pub(super) failure: Mutex<Option<Error>>,
+}
+
+impl ConsumerContext for Context<Group> {
+    fn rebalance(&self, consumer: &Consumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
+        let (group, ids): (_, Vec<_>) =
+            (&self.inner, partitions.elements().iter().map(|each| each.partition()).collect());
+        group.distribute();
+        let result = match event {
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => group.assign(consumer, &ids),
+            _ => group.revoke(consumer, &ids, self.cluster.options.revoke_limit),
+        };
+        if let Err(error) = result {
+            *lock(&group.failure) = Some(error);
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn new(shared: &Arc<Shared>, stop: &CancellationToken) -> Self {
+        let (shared, committer) = (Arc::clone(shared), Mutex::new(Committer::new()));
+        Self { shared, stop: stop.clone(), committer, polled: Mutex::default(), failure: Mutex::default() }
+    }
+
+    /// Passes the polled records to their partitions.
+    pub(super) fn distribute(&self) {
+        let (mut polled, topic, now) = (lock(&self.polled), &self.shared.topic, SystemClock.wall());
+        if polled.is_empty() {
+            return;
+        }
+        let mut assignment = self.shared.assignment();
+        for (id, offset, incoming) in polled.drain(..) {
+            let Some(partition) = assignment.partitions.get_mut(&id) else { continue };
+            if offset < partition.position() {
+                // These are other records than those that had the offsets before.
+                let text = "the partition was truncated or created again; reading it from an earlier offset";
+                tracing::warn!(target: LOG, topic = topic.name, partition = id, offset, "{text}");
+                *partition = Partition::new(topic.role, id, Checkpoint::at(offset));
+            }
+            partition.push(offset, incoming, now);
+        }
+        drop(assignment);
+        self.shared.arrived.notify_one();
+    }
+
+    fn assign(&self, consumer: &Consumer, ids: &[i32]) -> Result<()> {
+        let (topic, loaded) = (&self.shared.topic, self.load(consumer, ids));
+        // librdkafka needs an answer even after a failure.
+        let start = |id| loaded.as_ref().ok().and_then(|all| all.get(id)).map(Checkpoint::offset);
+        let starts = list(topic, ids.iter().map(|id| (*id, start(id).map_or(Offset::End, Offset::Offset))));
+        self.check(match consumer.rebalance_protocol() {
+            RebalanceProtocol::Cooperative => consumer.incremental_assign(&starts),
+            RebalanceProtocol::Eager | RebalanceProtocol::None => consumer.assign(&starts),
+        })?;
+        let partitions =
+            loaded?.into_iter().map(|(id, checkpoint)| (id, Partition::new(topic.role, id, checkpoint)));
+        self.shared.assignment().partitions.extend(partitions);
+        // A group that starts at the end would skip records if it crashed before its first commit.
+        drop(self.shared.commits.commit());
+        tracing::debug!(target: LOG, topic = topic.name, partitions = ?ids, "partitions are assigned");
+        self.shared.status.send_replace(Status::Joined);
+        Ok(())
+    }
+
+    fn load(&self, consumer: &Consumer, ids: &[i32]) -> Result<ByPartition<Checkpoint>> {
+        let (cluster, topic) = (&consumer.context().cluster, &self.shared.topic);
+        match topic.role {
+            _ if ids.is_empty() || self.stop.is_cancelled() => Ok(ByPartition::new()),
+            Role::DeadLetters => {
+                let mut all = Reader::open(cluster, "receive", topic, &self.stop)?.progress()?;
+                Ok(ids
+                    .iter()
+                    .map(|id| (*id, all.remove(id).map_or(Checkpoint::at(0), |found| found.0)))
+                    .collect())
+            }
+            Role::Main | Role::Retries => persist(&self.stop, |limit| {
+                self.check(committed(consumer, topic, ids, cluster.options.start, limit))
+            }),
+        }
+    }
+
+    fn revoke(&self, consumer: &Consumer, ids: &[i32], limit: Duration) -> Result<()> {
+        let topic = &self.shared.topic;
+        self.each(ids, |partition| partition.ownership.revoke());
+        self.wait_for_handlers(consumer, ids, limit);
+        self.each(ids, Partition::close);
+
+        let mut committer = lock(&self.committer);
+        let commit = |_| {
+            committer.commit(consumer).map_err(|error| match consumer.assignment_lost() {
+                true => error.with_transient(false),
+                false => error,
+            })
+        };
+        if let Err(error) = persist(&self.stop, commit) {
+            let text = "partitions move without a last commit, so some records will be handled again";
+            tracing::warn!(target: LOG, topic = topic.name, partitions = ?ids, error = %Chain(&error), "{text}");
+        }
+        self.shared.assignment().partitions.retain(|id, _| !ids.contains(id));
+        tracing::debug!(target: LOG, topic = topic.name, partitions = ?ids, "partitions are revoked");
+
+        let revoked = list(topic, ids.iter().map(|id| (*id, Offset::Invalid)));
+        // A pause would outlast the assignment.
+        let resumed = consumer.resume(&revoked);
+        self.check(resumed.and(match consumer.rebalance_protocol() {
+            RebalanceProtocol::Cooperative => consumer.incremental_unassign(&revoked),
+            RebalanceProtocol::Eager | RebalanceProtocol::None => consumer.unassign(),
+        }))
+    }
+
+    fn wait_for_handlers(&self, consumer: &Consumer, ids: &[i32], limit: Duration) {
+        let end = after(SystemClock.now(), limit);
+        while self.each(ids, |partition| partition.ownership.is_in_use()).contains(&true)
+            && !consumer.assignment_lost()
+            && !self.stop.is_cancelled()
+        {
+            if end <= SystemClock.now() {
+                let text =
+                    "partitions move while handlers run, so their records repeat; raise `revoke_timeout_ms`";
+                return tracing::warn!(target: LOG, topic = self.shared.topic.name, partitions = ?ids, "{text}");
+            }
+            std::thread::park_timeout(TICK / 20);
+        }
+    }
+
+    fn each<T>(&self, ids: &[i32], visit: impl Fn(&mut Partition) -> T) -> Vec<T> {
+        let mut assignment = self.shared.assignment();
+        ids.iter().filter_map(|id| assignment.partitions.get_mut(id).map(&visit)).collect()
+    }
+
+    pub(super) fn check<T>(&self, result: KafkaResult<T>) -> Result<T> {
+        result.map_err(|error| Request::read("receive", &self.shared.topic).failed(error))
+    }
+}

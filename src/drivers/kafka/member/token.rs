@@ -1,0 +1,125 @@
+//! Ties a delivery to the time in which this member owns its partition.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use uuid::Uuid;
+
+use crate::drivers::kafka::message::Stored;
+use crate::drivers::kafka::names::Role;
+use crate::message::Message;
+
+/// One assignment of a partition. If the partition returns, it gets another one.
+///
+/// After [`revoke`](Self::revoke), no delivery comes into use. So a rebalance can wait for the others.
+pub(super) struct Ownership {
+    pub(super) role: Role,
+    pub(super) partition: i32,
+    is_revoked: AtomicBool,
+    is_lost: AtomicBool,
+    in_use: AtomicUsize,
+}
+
+impl Ownership {
+    pub(super) fn new(role: Role, partition: i32) -> Arc<Self> {
+        Arc::new(Self { role, partition, is_revoked: false.into(), is_lost: false.into(), in_use: 0.into() })
+    }
+
+    pub(super) fn revoke(&self) {
+        self.is_revoked.store(true, SeqCst);
+    }
+
+    pub(super) fn lose(&self) {
+        self.revoke();
+        self.is_lost.store(true, SeqCst);
+    }
+
+    pub(super) fn is_revoked(&self) -> bool {
+        self.is_revoked.load(SeqCst)
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.in_use.load(SeqCst) > 0 && !self.is_lost.load(SeqCst)
+    }
+}
+
+/// An unfinished record.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) stored: Stored,
+    /// The offset of the record, after those that compaction and transactions have left empty. They finish with it.
+    pub(super) offsets: Range<i64>,
+    pub(super) crashes: u8,
+    pub(super) size: usize,
+}
+
+/// One delivery of a record.
+#[derive(Clone)]
+pub(in crate::drivers::kafka) struct Token(Arc<Delivery>);
+
+struct Delivery {
+    ownership: Arc<Ownership>,
+    entry: Entry,
+    is_in_use: AtomicBool,
+    is_settled: AtomicBool,
+}
+
+impl Token {
+    pub(super) fn new(ownership: &Arc<Ownership>, entry: Entry) -> Self {
+        let ownership = Arc::clone(ownership);
+        Self(Arc::new(Delivery { ownership, entry, is_in_use: false.into(), is_settled: false.into() }))
+    }
+
+    /// Returns the record at the first call. The engine can repeat an action, or requeue after an unknown outcome.
+    pub(super) fn settle(&self) -> Option<&Entry> {
+        (!self.0.is_settled.swap(true, SeqCst)).then_some(&self.0.entry)
+    }
+
+    pub(crate) fn message(&self) -> Message {
+        self.0.entry.stored.message.clone().with_unsettled_deliveries(self.0.entry.crashes.into())
+    }
+
+    pub(crate) fn identity(&self) -> Uuid {
+        self.0.entry.stored.identity
+    }
+
+    pub(in crate::drivers::kafka) fn role(&self) -> Role {
+        self.0.ownership.role
+    }
+
+    pub(crate) fn partition(&self) -> i32 {
+        self.0.ownership.partition
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.0.ownership.is_lost.load(SeqCst)
+    }
+
+    pub(crate) fn set_in_use(&self, in_use: bool) -> bool {
+        // Counts first, so that a rebalance either sees this delivery, or is seen here.
+        self.0.count(in_use);
+        let is_revoked = self.0.ownership.is_revoked();
+        if is_revoked {
+            self.0.count(false);
+        }
+        !is_revoked
+    }
+}
+
+impl Delivery {
+    fn count(&self, in_use: bool) {
+        match (self.is_in_use.swap(in_use, SeqCst), in_use) {
+            (false, true) => self.ownership.in_use.fetch_add(1, SeqCst),
+            (true, false) => self.ownership.in_use.fetch_sub(1, SeqCst),
+            _ => return,
+        };
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        self.count(false);
+    }
+}

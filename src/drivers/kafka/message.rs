@@ -1,0 +1,246 @@
+//! Converts between messages and records. Does no I/O.
+
+use std::collections::BTreeMap;
+use std::panic::catch_unwind;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use rdkafka::Message as _;
+use rdkafka::message::{BorrowedMessage, Header, Headers as _};
+use uuid::Uuid;
+
+use super::LOG;
+use super::names::{Role, Topic};
+use super::record::{KEY, Record, TOMBSTONE};
+use crate::engine::json::{read_value, write_value};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Headers, Message};
+
+const CONTENT_TYPE: &str = "content-type";
+const CONTENT_ENCODING: &str = "content-encoding";
+
+const ID: &str = "windlass-id";
+const CORRELATION_ID: &str = "windlass-correlation-id";
+const JSON_HEADERS: &str = "windlass-json-headers";
+const OWNER: &str = "windlass-owner";
+const ATTEMPT: &str = "windlass-attempt";
+const DUE: &str = "windlass-due";
+const ORIGIN: &str = "windlass-origin";
+
+/// The headers that a handler does not see.
+const PRIVATE: [&str; 7] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DUE, ORIGIN];
+
+/// The start of the key of a copy. A UUID follows, so compaction never takes one copy for a newer version of another.
+const COPY_PREFIX: &str = "windlass:";
+
+/// A record to send.
+pub(super) struct Outgoing {
+    pub(super) key: Option<Bytes>,
+    pub(super) value: Option<Bytes>,
+    pub(super) headers: Vec<(String, Option<Bytes>)>,
+}
+
+impl Outgoing {
+    /// Creates the record for a topic that other programs may read.
+    pub(super) fn original(message: &Message) -> Result<Self> {
+        let key = message.headers().get(KEY).map(|key| to_bytes(KEY, key)).transpose()?.flatten();
+        let value = (!message.is_tombstone()).then(|| message.body().clone());
+        Ok(Self { key, value, headers: write_headers(message, &[KEY, TOMBSTONE])? })
+    }
+
+    /// Creates a retry or a dead letter.
+    pub(super) fn copy(message: &Message, topic: &Topic, due: Option<SystemTime>) -> Result<Self> {
+        let origin = message.metadata().map(|Record { partition, offset, timestamp, .. }| {
+            format!("{partition}:{offset}:{}", timestamp.map_or(-1, millis))
+        });
+        let mut headers = write_headers(message, &[])?;
+        headers.extend(present([
+            (OWNER, Some(topic.owner.clone())),
+            (ATTEMPT, Some(message.attempt().to_string())),
+            (DUE, due.map(|due| millis(due).to_string())),
+            (ORIGIN, origin),
+        ]));
+        Ok(Self { value: Some(message.body().clone()), headers, ..Self::deletion(Uuid::new_v4()) })
+    }
+
+    /// Creates the tombstone that deletes a dead letter.
+    pub(super) fn deletion(identity: Uuid) -> Self {
+        Self { key: Some(format!("{COPY_PREFIX}{identity}").into()), value: None, headers: Vec::new() }
+    }
+}
+
+fn write_headers(message: &Message, without: &[&str]) -> Result<Vec<(String, Option<Bytes>)>> {
+    let (mut wanted, mut as_json) = (BTreeMap::new(), Vec::new());
+    for (name, value) in message.headers().iter().filter(|(name, _)| !without.contains(name)) {
+        if PRIVATE.contains(&name) || name.contains('\0') {
+            let text = format!("the header name {name:?} is reserved or has a null character; rename it");
+            return Err(Error::new(ErrorKind::Invalid, "publish").with_message(text));
+        }
+        wanted.insert(name.to_owned(), to_bytes(name, value)?);
+        as_json.extend(plain(value).is_none().then_some(name));
+    }
+    wanted.extend(present([
+        (CONTENT_TYPE, message.content_type().map(Into::into)),
+        (CONTENT_ENCODING, message.content_encoding().map(Into::into)),
+        (ID, Some(message.id().into())),
+        (CORRELATION_ID, message.correlation_property().map(Into::into)),
+        (JSON_HEADERS, (!as_json.is_empty()).then(|| serde_json::json!(as_json).to_string())),
+    ]));
+    // Received headers keep their order and their repetitions, unless the program has changed them.
+    let received = message.metadata::<Record>().map_or(&[][..], |record| &record.headers);
+    let mut unchanged: BTreeMap<_, _> = received.iter().map(|(name, value)| (name, value)).collect();
+    unchanged.retain(|name, last| wanted.get(*name) == Some(last));
+    wanted.retain(|name, _| !unchanged.contains_key(name));
+    Ok(received.iter().filter(|(name, _)| unchanged.contains_key(name)).cloned().chain(wanted).collect())
+}
+
+fn present<const N: usize>(
+    headers: [(&str, Option<String>); N],
+) -> impl Iterator<Item = (String, Option<Bytes>)> {
+    headers.into_iter().filter_map(|(name, text)| Some((name.to_owned(), Some(text?.into()))))
+}
+
+/// Returns the stored form of a value, unless it needs JSON.
+fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
+    match value {
+        HeaderValue::Null => Some(None),
+        HeaderValue::Text(text) => Some(Some(text.as_bytes())),
+        HeaderValue::Bytes(bytes) | HeaderValue::RawText(bytes) => Some(Some(bytes)),
+        _ => None,
+    }
+}
+
+pub(super) fn to_bytes(name: &str, value: &HeaderValue) -> Result<Option<Bytes>> {
+    match plain(value) {
+        Some(bytes) => Ok(bytes.map(Bytes::copy_from_slice)),
+        None => Ok(Some(write_value(name, value)?.to_string().into())),
+    }
+}
+
+/// The meaning of a received record.
+pub(super) enum Incoming {
+    Message(Stored),
+    /// The dead letter with this identity is deleted.
+    Deletion(Uuid),
+    /// A copy of another queue or group.
+    NotOurs,
+}
+
+#[derive(Clone)]
+pub(super) struct Stored {
+    pub(super) message: Message,
+    pub(super) due: Option<SystemTime>,
+    /// Identifies a dead letter in its partition. For a record of another program, this is the offset.
+    pub(super) identity: Uuid,
+}
+
+pub(super) fn read(record: &BorrowedMessage<'_>, topic: &Topic) -> Incoming {
+    let copy =
+        record.key().and_then(|key| Uuid::try_parse_ascii(key.strip_prefix(COPY_PREFIX.as_bytes())?).ok());
+    if let (Some(identity), None) = (copy, record.payload()) {
+        return Incoming::Deletion(identity);
+    }
+    let ([id, correlation_id, as_json, owner, attempt, due, origin], public) = split_headers(record);
+    // Another program may have forwarded these headers to a topic in which they mean nothing.
+    let [owner, attempt, due, origin] =
+        [owner, attempt, due, origin].map(|text| text.filter(|_| topic.role != Role::Main));
+    if owner.is_some_and(|owner| owner != topic.owner) {
+        return Incoming::NotOurs;
+    }
+    let here = || (record.partition(), record.offset(), record.timestamp().to_millis().and_then(time));
+    let (partition, offset, timestamp) = origin.and_then(read_origin).unwrap_or_else(here);
+    let id = id.map_or_else(|| format!("{}-{partition}-{offset}", topic.name), str::to_owned);
+    let mut message = Message::identified(id, Bytes::copy_from_slice(record.payload().unwrap_or_default()));
+    let mut headers = read_headers(&public, as_json);
+    if copy.is_none() {
+        set_key_and_tombstone(&mut headers, record);
+    }
+    message = with_properties(message, headers, correlation_id)
+        .with_attempt(attempt.and_then(|attempt| attempt.parse().ok()).unwrap_or(1));
+    let headers = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE].contains(name));
+    let headers = headers.map(|(name, value)| (name.to_owned(), value.map(Bytes::copy_from_slice))).collect();
+    Incoming::Message(Stored {
+        message: message.with_metadata(Record { partition, offset, timestamp, headers }),
+        due: due.and_then(|due| time(due.parse().ok()?)),
+        identity: copy.unwrap_or(Uuid::from_u64_pair(0, record.offset().unsigned_abs())),
+    })
+}
+
+type RawHeader<'a> = (&'a str, Option<&'a [u8]>);
+
+/// Returns the values of [`PRIVATE`], and the other headers.
+fn split_headers<'a>(
+    record: &'a BorrowedMessage<'_>,
+) -> ([Option<&'a str>; PRIVATE.len()], Vec<RawHeader<'a>>) {
+    let (mut private, mut public) = ([None; PRIVATE.len()], Vec::new());
+    let Some(headers) = record.headers() else { return (private, public) };
+    for index in 0..headers.count() {
+        // rdkafka panics on a name that is not UTF-8.
+        let Ok(Header { key, value }) = catch_unwind(|| headers.get(index)) else {
+            let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
+            tracing::warn!(target: LOG, topic, partition, offset, "a header is left out: its name is not UTF-8");
+            continue;
+        };
+        match PRIVATE.iter().position(|name| *name == key) {
+            Some(place) => private[place] = value.and_then(|value| str::from_utf8(value).ok()),
+            None => public.push((key, value)),
+        }
+    }
+    (private, public)
+}
+
+fn read_headers(raw: &[RawHeader<'_>], as_json: Option<&str>) -> Headers {
+    // Without a valid list, the values stay text.
+    let as_json: Vec<String> = as_json.and_then(|names| serde_json::from_str(names).ok()).unwrap_or_default();
+    let mut headers = Headers::new();
+    for &(name, value) in raw {
+        let json = value.filter(|_| as_json.iter().any(|listed| listed == name));
+        let json = json.and_then(|json| serde_json::from_slice(json).ok());
+        headers.insert(name, json.map_or_else(|| value.map_or(HeaderValue::Null, from_bytes), read_value));
+    }
+    headers
+}
+
+fn set_key_and_tombstone(headers: &mut Headers, record: &BorrowedMessage<'_>) {
+    let tombstone = record.payload().is_none().then_some(HeaderValue::Bool(true));
+    for (name, value) in [(KEY, record.key().map(from_bytes)), (TOMBSTONE, tombstone)] {
+        match value {
+            Some(value) => headers.insert(name, value),
+            None => headers.remove(name),
+        };
+    }
+}
+
+fn with_properties(mut message: Message, mut headers: Headers, correlation_id: Option<&str>) -> Message {
+    if let Some(HeaderValue::Text(text)) = headers.get(CONTENT_TYPE) {
+        message = message.with_content_type(text);
+        headers.remove(CONTENT_TYPE);
+    }
+    if let Some(HeaderValue::Text(text)) = headers.get(CONTENT_ENCODING) {
+        message = message.with_content_encoding(text);
+        headers.remove(CONTENT_ENCODING);
+    }
+    if let Some(id) = correlation_id {
+        message = message.with_correlation_id(id);
+    }
+    if headers.is_empty() { message } else { message.with_headers(headers) }
+}
+
+fn from_bytes(bytes: &[u8]) -> HeaderValue {
+    str::from_utf8(bytes).map_or_else(|_| Bytes::copy_from_slice(bytes).into(), HeaderValue::from)
+}
+
+fn read_origin(text: &str) -> Option<(i32, i64, Option<SystemTime>)> {
+    let mut parts = text.split(':');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, time(parts.next()?.parse().ok()?)))
+}
+
+fn time(millis: i64) -> Option<SystemTime> {
+    UNIX_EPOCH.checked_add(Duration::from_millis(millis.try_into().ok()?))
+}
+
+/// Returns the milliseconds since the Unix epoch. Rounds up, so that no retry is early.
+pub(super) fn millis(time: SystemTime) -> i64 {
+    let nanos = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    nanos.div_ceil(1_000_000).try_into().unwrap_or(i64::MAX)
+}

@@ -1,0 +1,159 @@
+//! Maps the name of a queue to topics and groups. Does no I/O.
+
+use uuid::Uuid;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::{dead_letter_queue, origin_of};
+use crate::source::SourceOptions;
+
+const LONGEST_TOPIC: usize = 249;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Main,
+    Retries,
+    DeadLetters,
+}
+
+/// A topic, as one group uses it.
+#[derive(Debug, Clone)]
+pub(super) struct Topic {
+    pub(super) name: String,
+    pub(super) role: Role,
+    /// The consumer group that reads it.
+    ///
+    /// Retries and dead letters have their own groups. In the user's group, the leader would need permissions for their
+    /// topics, and it may be another program.
+    pub(super) group: String,
+    /// The mark on copies. Several owners can share a topic, because each skips the copies of the others.
+    pub(super) owner: String,
+}
+
+/// The topics behind the name of a queue.
+#[derive(Debug, Clone)]
+pub(super) enum Topics {
+    Queue { main: Topic, retries: Topic, dead_letters: Topic },
+    DeadLetters(Topic),
+}
+
+impl Topics {
+    pub(super) fn all(&self) -> Vec<&Topic> {
+        match self {
+            Self::Queue { main, retries, dead_letters } => vec![main, retries, dead_letters],
+            Self::DeadLetters(topic) => vec![topic],
+        }
+    }
+
+    /// Returns the topics that a source reads.
+    pub(super) fn consumed(&self) -> Vec<&Topic> {
+        match self {
+            Self::Queue { main, retries, .. } => vec![main, retries],
+            Self::DeadLetters(topic) => vec![topic],
+        }
+    }
+
+    pub(super) fn retries(&self) -> &Topic {
+        let (Self::Queue { retries: topic, .. } | Self::DeadLetters(topic)) = self;
+        topic
+    }
+
+    pub(super) fn dead_letters(&self) -> &Topic {
+        let (Self::Queue { dead_letters: topic, .. } | Self::DeadLetters(topic)) = self;
+        topic
+    }
+}
+
+/// The parameters of the URL that decide about names.
+#[derive(Default)]
+pub(super) struct Names {
+    pub(super) group: Option<String>,
+    pub(super) retry_topic: Option<String>,
+}
+
+impl Names {
+    pub(super) fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
+        let (dead_letter_queue, group) = (options.dead_letter_queue.clone(), options.group.clone());
+        options.refuse_beyond(&SourceOptions { dead_letter_queue, group, ..SourceOptions::default() })?;
+        if let Some((topic, group)) =
+            queue.split_once('@').filter(|_| options.dead_letters_of(queue) == queue)
+        {
+            return dead_letters(topic.into(), group).map(Topics::DeadLetters);
+        }
+        let group = options.group.as_deref().or(self.group.as_deref()).ok_or_else(|| {
+            invalid("there is no consumer group; add one to the URL, as in `kafka://host?group=billing`")
+        })?;
+        if let Some(origin) = origin_of(queue) {
+            check_topic(origin)?;
+            return dead_letters(derive(origin, group, "dlq"), group).map(Topics::DeadLetters);
+        }
+        let topic = |name: String, role, reader| {
+            check_topic(&name).map(|()| Topic {
+                name,
+                role,
+                group: reader,
+                owner: format!("{queue}@{group}"),
+            })
+        };
+        let main = topic(queue.into(), Role::Main, group.into())?;
+        let name = self.retry_topic.clone().unwrap_or_else(|| derive(queue, group, "retry"));
+        let retries = topic(name, Role::Retries, format!("{group}.{queue}.retry"))?;
+        let name = options.dead_letter_queue.clone().unwrap_or_else(|| derive(queue, group, "dlq"));
+        if [queue, &name].contains(&&*retries.name) {
+            return Err(invalid(
+                "`retry_topic` names the queue or its dead-letter queue; choose another topic",
+            ));
+        }
+        Ok(Topics::Queue { main, retries, dead_letters: dead_letters(name, group)? })
+    }
+
+    /// Returns a name for the dead letters of a queue that [`topics`](Self::topics) understands without the options.
+    pub(super) fn dead_letter_queue(&self, queue: &str, options: &SourceOptions) -> Result<String> {
+        let topics = self.topics(queue, options)?;
+        let Topic { name, owner, .. } = topics.dead_letters();
+        let is_default = options.dead_letter_queue.is_none() && Some(owner) == self.group.as_ref();
+        Ok(if is_default { dead_letter_queue(queue) } else { format!("{name}@{owner}") })
+    }
+}
+
+fn dead_letters(name: String, group: &str) -> Result<Topic> {
+    check_topic(&name)?;
+    Ok(Topic { group: format!("{group}.{name}"), name, role: Role::DeadLetters, owner: group.into() })
+}
+
+/// Returns `<topic>.<group>.<suffix>`. If Kafka would refuse that name, a hash stands for the parts that are changed.
+fn derive(topic: &str, group: &str, suffix: &str) -> String {
+    let name = format!("{topic}.{group}.{suffix}");
+    if check_topic(&name).is_ok() {
+        return name;
+    }
+    let end = format!("-{:08x}.{suffix}", Uuid::new_v5(&Uuid::nil(), name.as_bytes()).as_fields().0);
+    let mut start = format!("{topic}.{group}").replace(|c| !is_allowed(c), "-");
+    start.truncate(LONGEST_TOPIC - end.len());
+    start + &end
+}
+
+fn is_allowed(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "._-".contains(character)
+}
+
+pub(super) fn check_topic(name: &str) -> Result<()> {
+    if name.len() <= LONGEST_TOPIC && name.chars().all(is_allowed) && !matches!(name, "" | "." | "..") {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "no topic can have the name {name:?}; use 1 to 249 letters, digits, `.`, `_` and `-`"
+    )))
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, "find topic").with_message(text)
+}
+
+#[test]
+fn any_group_gets_valid_topics_of_its_own() {
+    let groups = ["billing", "my group:1", "my-group-1", "my group;1", &"é".repeat(300), &"é".repeat(301)];
+    let names = groups.map(|group| derive("orders", group, "dlq"));
+    assert_eq!(names[0], "orders.billing.dlq");
+    assert!(names.iter().all(|name| check_topic(name).is_ok()), "{names:?}");
+    assert_eq!(std::collections::BTreeSet::from(names).len(), groups.len());
+}

@@ -1,0 +1,275 @@
+//! Turns the URL and the settings into those of librdkafka. Does no I/O.
+
+use std::time::Duration;
+
+use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::error::KafkaError;
+use rdkafka::types::RDKafkaConfRes;
+
+use super::LOG;
+use super::names::{Names, Role, Topic, check_topic};
+use crate::connection::{Tls, Verify};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::url::{Url, invalid, wrong_value};
+use crate::error::Result;
+use crate::queue::check_name;
+
+pub(super) const PORT: u16 = 9092;
+pub(super) const STRATEGY: &str = "partition.assignment.strategy";
+
+/// The default time limit for requests. It outlasts the election of a new leader, which takes about 13 s.
+pub(super) const REQUEST_LIMIT: Duration = Duration::from_secs(30);
+
+/// The default time for which a rebalance waits for handlers.
+const REVOKE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Second names of settings, and the names that this driver uses. With both, the result would be random.
+const ALIASES: [(&str, &str); 7] = [
+    ("auto.commit.enable", "enable.auto.commit"),
+    ("compression.codec", "compression.type"),
+    ("delivery.timeout.ms", "message.timeout.ms"),
+    ("metadata.broker.list", "bootstrap.servers"),
+    ("queue.buffering.max.ms", "linger.ms"),
+    ("request.required.acks", "acks"),
+    ("sasl.mechanisms", "sasl.mechanism"),
+];
+
+/// Settings on which the guarantees depend.
+const FIXED: [(&str, &str); 6] = [
+    ("acks", "all"),
+    ("allow.auto.create.topics", "false"),
+    ("delivery.report.only.error", "false"),
+    ("enable.auto.commit", "false"),
+    ("enable.auto.offset.store", "false"),
+    ("enable.partition.eof", "false"),
+];
+
+/// Settings that are refused, with the fix.
+const REFUSED: [(&str, &str); 5] = [
+    ("bootstrap.servers", "write the hosts after `kafka://`"),
+    ("group.id", "use `group`"),
+    ("message.timeout.ms", "use `publish_timeout_ms`"),
+    ("sasl.jaas.config", "write `kafka://user:password@host`"),
+    ("transactional.id", "remove it, because windlass does not publish in transactions"),
+];
+
+const PRODUCER: [(&str, &str); 4] = [
+    ("enable.idempotence", "true"),
+    ("linger.ms", "1"),
+    // The broker decides, because its limit applies after compression.
+    ("message.max.bytes", "100000000"),
+    // The hash of the Java client.
+    ("partitioner", "murmur2_random"),
+];
+
+/// Small buffers that are refilled soon. A record needs about 600 bytes besides its content.
+const CONSUMER: [(&str, &str); 4] = [
+    ("fetch.max.bytes", "1048576"),
+    ("fetch.queue.backoff.ms", "10"),
+    ("queued.max.messages.kbytes", "8192"),
+    ("queued.min.messages", "20000"),
+];
+
+/// The first record of a partition in which the group has no offset.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Start {
+    Earliest,
+    Latest,
+}
+
+/// The use of the login.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Sasl {
+    None,
+    Password,
+    Token,
+}
+
+pub(super) struct Options {
+    pub(super) names: Names,
+    pub(super) start: Start,
+    pub(super) sasl: Sasl,
+    pub(super) publish_limit: Duration,
+    pub(super) revoke_limit: Duration,
+    client: ClientConfig,
+}
+
+impl Options {
+    /// Takes all parameters from the URL.
+    pub(super) fn take(endpoint: &mut Endpoint) -> Result<Self> {
+        let url = &mut endpoint.url;
+        if !url.path.is_empty() || url.fragment.is_some() {
+            return Err(invalid(
+                "the URL has a path or a `#`; write `kafka://host?group=billing`, and `%23` for `#`",
+            ));
+        }
+        for (name, _) in &mut url.parameters {
+            if let Some((_, usual)) = ALIASES.iter().find(|(alias, _)| alias == name) {
+                *name = (*usual).into();
+            }
+        }
+        let names = Names { group: url.take("group"), retry_topic: url.take("retry_topic") };
+        let group = names.group.iter().try_for_each(|group| check_name("read settings", group));
+        group.map_err(|error| error.with_context("parameter", "group"))?;
+        names.retry_topic.as_deref().map(check_topic).transpose()?;
+        let revoke_limit = url.take_as("revoke_timeout_ms", "a number of milliseconds")?;
+        let start = match url.take("auto.offset.reset").as_deref() {
+            None | Some("earliest" | "smallest" | "beginning") => Start::Earliest,
+            Some("latest" | "largest" | "end") => Start::Latest,
+            Some(_) => return Err(wrong_value("auto.offset.reset", "`earliest` or `latest`")),
+        };
+        let mut client = ClientConfig::new();
+        client.set_log_level(RDKafkaLogLevel::Debug).set("bootstrap.servers", hosts(url));
+        client.set("client.id", "windlass").set("reconnect.backoff.max.ms", "2000");
+        // By default, a client needs 30 s to believe that a topic is gone.
+        client.set("topic.metadata.propagation.max.ms", "3000");
+        let sasl = take_security(endpoint, &mut client)?;
+        take_client_settings(&mut endpoint.url, &mut client)?;
+        Ok(Self {
+            names,
+            start,
+            sasl,
+            publish_limit: endpoint.publish_timeout.unwrap_or(REQUEST_LIMIT),
+            revoke_limit: revoke_limit.map_or(REVOKE_LIMIT, Duration::from_millis),
+            client,
+        })
+    }
+
+    pub(super) fn admin(&self) -> ClientConfig {
+        self.client.clone()
+    }
+
+    pub(super) fn producer(&self, limit: Duration, compression: &str) -> ClientConfig {
+        let mut config = self.client.clone();
+        config.set("message.timeout.ms", limit.as_millis().clamp(2, i32::MAX as u128).to_string());
+        add_defaults(&mut config, PRODUCER);
+        add_defaults(&mut config, [("compression.type", compression)]);
+        config
+    }
+
+    fn consumer(&self, topic: &Topic) -> ClientConfig {
+        let mut config = self.client.clone();
+        // This applies only after retention has passed an offset. Then `latest` would skip more records.
+        config.set("auto.offset.reset", "earliest");
+        config.set("group.id", &topic.group).remove("message.max.bytes").remove("group.instance.id");
+        add_defaults(&mut config, CONSUMER);
+        config
+    }
+
+    /// Returns the settings of a consumer that joins no group, and stops at the end of a topic.
+    pub(super) fn reader(&self, topic: &Topic) -> ClientConfig {
+        let mut config = self.consumer(topic);
+        config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
+        config
+    }
+
+    /// Returns the settings of a member of a group. It proposes `strategy`, unless the user has chosen one.
+    pub(super) fn member(&self, topic: &Topic, strategy: &str) -> ClientConfig {
+        let mut config = self.consumer(topic);
+        if let Some(instance) = self.client.get("group.instance.id").filter(|_| topic.role == Role::Main) {
+            // The sources of one process are separate members.
+            config.set("group.instance.id", format!("{instance}.{}", topic.name));
+        }
+        if !config.get("group.protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("consumer")) {
+            // A member learns of a rebalance from its heartbeat.
+            add_defaults(&mut config, [(STRATEGY, strategy), ("heartbeat.interval.ms", "1000")]);
+        }
+        config
+    }
+}
+
+fn add_defaults<const N: usize>(config: &mut ClientConfig, defaults: [(&str, &str); N]) {
+    for (name, value) in defaults {
+        if config.get(name).is_none() {
+            config.set(name, value);
+        }
+    }
+}
+
+fn hosts(url: &Url) -> String {
+    let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(PORT).to_string()).collect();
+    if hosts.is_empty() { format!("localhost:{PORT}") } else { hosts.join(",") }
+}
+
+fn take_security(endpoint: &mut Endpoint, config: &mut ClientConfig) -> Result<Sasl> {
+    let url = &mut endpoint.url;
+    url.user = url.user.take().or(url.take("sasl.username"));
+    url.password = url.password.take().or(url.take("sasl.password"));
+    let has_secret =
+        url.password.is_some() || endpoint.password_file.is_some() || endpoint.credentials.is_some();
+    let mechanism = url.take("sasl.mechanism").map(|mechanism| mechanism.to_ascii_uppercase());
+    let protocol = url.take("security.protocol").unwrap_or("plaintext".into()).to_ascii_lowercase();
+    if !["plaintext", "ssl", "sasl_plaintext", "sasl_ssl"].contains(&&*protocol) {
+        return Err(wrong_value("security.protocol", "`PLAINTEXT`, `SSL`, `SASL_PLAINTEXT` or `SASL_SSL`"));
+    }
+    let sasl = match mechanism.as_deref() {
+        None if !has_secret && url.user.is_none() && !protocol.starts_with("sasl") => Sasl::None,
+        None | Some("PLAIN" | "SCRAM-SHA-256" | "SCRAM-SHA-512") => Sasl::Password,
+        Some("OAUTHBEARER") => Sasl::Token,
+        Some(_) => {
+            return Err(wrong_value(
+                "sasl.mechanism",
+                "`PLAIN`, `SCRAM-SHA-256`, `SCRAM-SHA-512` or `OAUTHBEARER`",
+            ));
+        }
+    };
+    if protocol.ends_with("ssl") || url.parameters.iter().any(|(name, _)| name.starts_with("ssl.")) {
+        endpoint.encrypt(Tls::default());
+    }
+    endpoint.tls.iter().try_for_each(|tls| set_tls(tls, config))?;
+    let transport = if endpoint.tls.is_some() { "ssl" } else { "plaintext" };
+    if sasl == Sasl::None {
+        config.set("security.protocol", transport);
+    } else {
+        config.set("security.protocol", format!("sasl_{transport}"));
+        config.set("sasl.mechanism", mechanism.as_deref().unwrap_or("PLAIN"));
+    }
+    Ok(sasl)
+}
+
+fn set_tls(tls: &Tls, config: &mut ClientConfig) -> Result<()> {
+    let Tls { ca_file, certificate_file, key_file, server_name, verify } = tls;
+    if server_name.is_some() {
+        return Err(invalid(
+            "each Kafka broker has its own name; replace `tls_server_name` with `tls_ca_file` and `tls_verify=ca`",
+        ));
+    }
+    for (name, file) in [("ca", ca_file), ("certificate", certificate_file), ("key", key_file)] {
+        if let Some(file) = file {
+            config.set(format!("ssl.{name}.location"), file.to_string_lossy());
+        }
+    }
+    let verify = verify.unwrap_or_default();
+    config.set("enable.ssl.certificate.verification", (verify != Verify::None).to_string());
+    config
+        .set("ssl.endpoint.identification.algorithm", if verify == Verify::Full { "https" } else { "none" });
+    Ok(())
+}
+
+/// Passes the remaining parameters to librdkafka. Its errors are not shown, because they quote the value.
+fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> {
+    if let Some((name, fix)) = REFUSED.into_iter().find(|(name, _)| url.take(name).is_some()) {
+        return Err(invalid(format!("the parameter `{name}` cannot be set; {fix}")));
+    }
+    for (name, value) in FIXED {
+        if url.take(name).is_some_and(|chosen| chosen != value) {
+            return Err(wrong_value(name, &format!("`{value}`, because the guarantees depend on it")));
+        }
+        config.set(name, value);
+    }
+    for (name, value) in url.parameters.clone() {
+        match ClientConfig::new().set(&name, &value).create_native_config() {
+            Ok(_) => config.set(&name, value),
+            Err(KafkaError::ClientConfig(RDKafkaConfRes::RD_KAFKA_CONF_INVALID, ..)) => {
+                return Err(wrong_value(
+                    &name,
+                    "a value that this build of librdkafka accepts; see its CONFIGURATION.md",
+                ));
+            }
+            Err(_) => continue, // refused below
+        };
+        url.take(&name);
+    }
+    url.refuse_unknown(LOG)
+}

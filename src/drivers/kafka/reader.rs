@@ -1,0 +1,201 @@
+//! Looks at a topic without joining its group: counts and browses records, and finds the dead letters that remain.
+
+use std::collections::HashMap;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::{Message as _, Offset};
+use tokio_util::sync::CancellationToken;
+
+use super::checkpoint::Checkpoint;
+use super::client::{Cluster, Context, partitions, persist};
+use super::errors::Request;
+use super::message::{Incoming, read};
+use super::names::{Role, Topic};
+use super::offsets::{ByPartition, bounds, committed, list};
+use super::options::{REQUEST_LIMIT, Start};
+use super::threads::TICK;
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+
+impl ConsumerContext for Context<()> {}
+
+/// A consumer for one task. Each method blocks.
+pub(super) struct Reader<'a> {
+    consumer: BaseConsumer<Context<()>>,
+    topic: &'a Topic,
+    request: Request<'a>,
+    stop: &'a CancellationToken,
+    partitions: Vec<i32>,
+}
+
+/// Runs a task with a reader on its own thread.
+pub(super) async fn with_reader<T: Send + 'static>(
+    cluster: &Arc<Cluster>,
+    operation: &'static str,
+    topic: &Topic,
+    task: impl FnOnce(&Reader<'_>) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let (shared, topic) = (Arc::clone(cluster), topic.clone());
+    let started =
+        cluster.threads.start(move |stop, reply| match Reader::open(&shared, operation, &topic, stop) {
+            Ok(reader) => reply.send(task(&reader)),
+            Err(error) => reply.send(Err(error)),
+        });
+    Ok(started.await?.0)
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn open(
+        cluster: &Arc<Cluster>,
+        operation: &'static str,
+        topic: &'a Topic,
+        stop: &'a CancellationToken,
+    ) -> Result<Self> {
+        let (consumer, request) =
+            (cluster.client(cluster.options.reader(topic), ())?, Request::read(operation, topic));
+        let reader = Self { consumer, topic, request, stop, partitions: Vec::new() };
+        let count = reader.persist(|limit| partitions(reader.consumer.client(), request, limit))?;
+        Ok(Self { partitions: (0..count).collect(), ..reader })
+    }
+
+    /// Returns an error if the user may not read the topic.
+    pub(super) fn check_permission(&self) -> Result<()> {
+        let ends = self.partitions.iter().map(|partition| (*partition, Offset::End));
+        self.consumer.assign(&list(self.topic, ends)).map_err(|error| self.request.failed(error))?;
+        self.next().map(drop)
+    }
+
+    /// Returns the number of unfinished offsets. It is exact for dead letters, and for topics without gaps.
+    pub(super) fn count(&self) -> Result<u64> {
+        Ok(self.progress()?.values().map(|(checkpoint, stored)| checkpoint.unfinished_in(stored)).sum())
+    }
+
+    /// Returns unfinished messages that are due.
+    pub(super) fn browse(&self, limit: usize) -> Result<Vec<Message>> {
+        let (progress, now, mut messages) = (self.progress()?, SystemClock.wall(), Vec::new());
+        let ranges =
+            progress.iter().map(|(id, (checkpoint, all))| (*id, checkpoint.offset().max(all.start)..all.end));
+        self.read(ranges.collect(), |partition, offset, incoming| {
+            if let Incoming::Message(stored) = incoming
+                && stored.due.is_none_or(|due| due <= now)
+                && progress.get(&partition).is_some_and(|(checkpoint, _)| !checkpoint.is_finished(offset))
+            {
+                messages.push(stored.message);
+            }
+            if messages.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        messages.truncate(limit);
+        Ok(messages)
+    }
+
+    /// Returns the finished and the stored offsets of each partition.
+    pub(super) fn progress(&self) -> Result<ByPartition<(Checkpoint, Range<i64>)>> {
+        let Self { consumer, topic, partitions, .. } = self;
+        let side = |side| self.ask(|limit| bounds(consumer, topic, partitions, side, limit));
+        let stored = side(Start::Earliest)?.into_iter().zip(side(Start::Latest)?.into_values());
+        let stored: ByPartition<_> =
+            stored.map(|((partition, start), end)| (partition, start..end)).collect();
+        let start = consumer.context().cluster.options.start;
+        let checkpoints = match topic.role {
+            Role::DeadLetters => self.scan(&stored)?,
+            Role::Main | Role::Retries => {
+                self.ask(|limit| committed(consumer, topic, partitions, start, limit))?
+            }
+        };
+        Ok(stored
+            .into_iter()
+            .zip(checkpoints.into_values())
+            .map(|((id, all), done)| (id, (done, all)))
+            .collect())
+    }
+
+    /// Returns checkpoints in which only the remaining dead letters are unfinished.
+    ///
+    /// Commits cannot do this job: they expire after a week without a member, and deleted letters would return.
+    fn scan(&self, stored: &ByPartition<Range<i64>>) -> Result<ByPartition<Checkpoint>> {
+        let mut remaining = ByPartition::<HashMap<_, _>>::new();
+        self.read(stored.clone(), |partition, offset, incoming| {
+            let letters = remaining.entry(partition).or_default();
+            match incoming {
+                Incoming::Message(letter) => letters.insert(letter.identity, offset),
+                Incoming::Deletion(identity) => letters.remove(&identity),
+                Incoming::NotOurs => None,
+            };
+            ControlFlow::Continue(())
+        })?;
+        let checkpoints = stored.iter().map(|(partition, all)| {
+            let mut offsets: Vec<_> = remaining.remove(partition).unwrap_or_default().into_values().collect();
+            offsets.sort_unstable();
+            let (mut checkpoint, mut start) = (Checkpoint::at(all.start), all.start);
+            for offset in offsets.into_iter().chain([all.end]) {
+                checkpoint.finish(start..offset);
+                start = offset + 1;
+            }
+            (*partition, checkpoint)
+        });
+        Ok(checkpoints.collect())
+    }
+
+    fn read(
+        &self,
+        mut ranges: ByPartition<Range<i64>>,
+        mut visit: impl FnMut(i32, i64, Incoming) -> ControlFlow<()>,
+    ) -> Result<()> {
+        ranges.retain(|_, range| !range.is_empty());
+        let starts = ranges.iter().map(|(partition, range)| (*partition, Offset::Offset(range.start)));
+        self.consumer.assign(&list(self.topic, starts)).map_err(|error| self.request.failed(error))?;
+        while !ranges.is_empty() {
+            match self.next()? {
+                (id, Some((offset, incoming))) if ranges.get(&id).is_some_and(|range| offset < range.end) => {
+                    if visit(id, offset, incoming).is_break() {
+                        break;
+                    }
+                }
+                (id, _) => drop(ranges.remove(&id)),
+            }
+        }
+        self.consumer.unassign().map_err(|error| self.request.failed(error))
+    }
+
+    /// Returns a partition with its next record, or with `None` at its end.
+    fn next(&self) -> Result<(i32, Option<(i64, Incoming)>)> {
+        let end = after(SystemClock.now(), REQUEST_LIMIT);
+        while SystemClock.now() < end && !self.stop.is_cancelled() {
+            match self.consumer.poll(TICK) {
+                Some(Ok(record)) => {
+                    return Ok((record.partition(), Some((record.offset(), read(&record, self.topic)))));
+                }
+                Some(Err(KafkaError::PartitionEOF(partition))) => return Ok((partition, None)),
+                Some(Err(error)) => self.tolerate(error)?,
+                None => {}
+            }
+        }
+        let timeout = || self.request.failed(KafkaError::MessageConsumption(Code::OperationTimedOut));
+        Err(self.consumer.context().outage().unwrap_or_else(timeout))
+    }
+
+    /// Returns the error, unless it is about a connection, which the client opens again.
+    fn tolerate(&self, error: KafkaError) -> Result<()> {
+        let error = self.request.failed(error);
+        if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout) { Ok(()) } else { Err(error) }
+    }
+
+    fn ask<T>(&self, request: impl Fn(Duration) -> KafkaResult<T>) -> Result<T> {
+        self.persist(|limit| request(limit).map_err(|error| self.request.failed(error)))
+    }
+
+    fn persist<T>(&self, request: impl Fn(Duration) -> Result<T>) -> Result<T> {
+        persist(self.stop, |limit| {
+            // The client asks for its token, and reports a missing permission for the group, only in a poll.
+            while let Some(Err(error)) = self.consumer.poll(Duration::from_millis(2)) {
+                self.tolerate(error)?;
+            }
+            request(limit)
+        })
+    }
+}

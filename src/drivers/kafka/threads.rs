@@ -1,0 +1,123 @@
+//! Runs the calls of librdkafka that block, among them the end of each client.
+//!
+//! The pool of tokio does not fit, because a runtime waits for it when it ends, and a broker may be silent.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::clock::{SystemClock, within};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The longest time for which a thread waits before it looks at its stop signal.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
+/// The owner of all threads of a broker.
+#[derive(Default)]
+pub(super) struct Threads {
+    tracker: TaskTracker,
+    closing: CancellationToken,
+}
+
+/// A running thread. Dropping this asks it to stop.
+pub(super) struct Thread {
+    thread: std::thread::Thread,
+    stop: CancellationToken,
+    ended: CancellationToken,
+}
+
+/// The channel for the result of a thread, which can go on after it.
+pub(super) struct Reply<T>(oneshot::Sender<Result<T>>);
+
+impl<T> Reply<T> {
+    pub(super) fn send(self, result: Result<T>) {
+        // Without a receiver, the caller has given up, and reported that.
+        drop(self.0.send(result));
+    }
+}
+
+impl Threads {
+    /// Starts a thread. `work` must end soon after its token is cancelled.
+    pub(super) fn spawn(&self, work: impl FnOnce(&CancellationToken) + Send + 'static) -> Result<Thread> {
+        let (stop, ended) = (self.closing.child_token(), CancellationToken::new());
+        let (signal, guards) = (stop.clone(), (self.tracker.token(), ended.clone().drop_guard()));
+        let spawned = std::thread::Builder::new().name("windlass-kafka".into()).spawn(with_logs(move || {
+            let _guards = guards;
+            work(&signal);
+        }));
+        Ok(Thread { thread: spawned.map_err(cannot_spawn)?.thread().clone(), stop, ended })
+    }
+
+    /// Starts a thread, and waits for its reply.
+    pub(super) async fn start<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancellationToken, Reply<T>) + Send + 'static,
+    ) -> Result<(T, Thread)> {
+        let (sender, reply) = oneshot::channel();
+        let thread = self.spawn(|stop| work(stop, Reply(sender)))?;
+        Ok((reply.await.map_err(|_| panicked())??, thread))
+    }
+
+    /// Runs a call on a thread.
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&CancellationToken) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        Ok(self.start(|stop, reply| reply.send(call(stop))).await?.0)
+    }
+
+    /// Stops all threads. Those that wait for a silent broker end later, with the time limit of their request.
+    pub(super) async fn close(&self) {
+        self.closing.cancel();
+        self.tracker.close();
+        within(&SystemClock, TICK * 7, self.tracker.wait()).await;
+    }
+}
+
+impl Thread {
+    pub(super) fn wake(&self) {
+        self.thread.unpark();
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.is_cancelled()
+    }
+
+    /// Asks the thread to stop, and waits for it.
+    pub(super) async fn stop(&self) {
+        self.stop.cancel();
+        self.wake();
+        self.ended.cancelled().await;
+    }
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        self.wake();
+    }
+}
+
+/// Lets `work` log to the subscriber of the current thread, if there is one yet.
+pub(super) fn with_logs(work: impl FnOnce()) -> impl FnOnce() {
+    let logs = tracing::dispatcher::get_default(Clone::clone);
+    move || match logs.is::<tracing::subscriber::NoSubscriber>() {
+        true => work(),
+        false => tracing::dispatcher::with_default(&logs, work),
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn cannot_spawn(error: std::io::Error) -> Error {
+    Error::new(ErrorKind::Other, "start thread").with_source(error)
+}
+
+pub(super) fn panicked() -> Error {
+    Error::new(ErrorKind::Other, "call Kafka").with_message("the thread of the client panicked")
+}

@@ -1,0 +1,50 @@
+//! The methods of `Broker`.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use windlass::Broker;
+use windlass::dead_letters::DeadLetters;
+use windlass::source::Nack;
+
+use crate::ack_next;
+use crate::support::broker_cases::broker_tests;
+use crate::support::kafka::Kafka;
+use crate::support::receive;
+
+async fn connect() -> Broker {
+    static GROUPS: AtomicU32 = AtomicU32::new(0);
+    Kafka::shared().await.open(&format!("broker-{}", GROUPS.fetch_add(1, Ordering::Relaxed))).await
+}
+
+broker_tests! {
+    connect();
+    a_missing_queue_is_named_with_the_fix,
+    creating_a_queue_again_keeps_its_messages,
+    a_source_reports_a_deleted_queue_until_it_is_back,
+    a_retry_can_have_any_delay,
+    a_delayed_requeue_keeps_the_attempt,
+    claims_and_broadcasts_are_unsupported,
+    a_closed_broker_publishes_nothing,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_is_retried_dead_lettered_and_redriven_with_both_protocols() {
+    for protocol in ["classic", "consumer"] {
+        let queue = &format!("protocol-{protocol}");
+        let url = format!("{}&group.protocol={protocol}", Kafka::shared().await.url(queue));
+        let broker = windlass::open(&url).await.unwrap();
+        broker.create_queue(queue).await.unwrap();
+        broker.publish(queue, "lamp").await.unwrap();
+        let source = broker.source(queue).await.unwrap();
+        for nack in [Nack::retry_after(Duration::from_millis(10), "test"), Nack::dead_letter("test")] {
+            source.nack(receive(&source).await.receipt, nack).await.unwrap();
+        }
+        let letters = DeadLetters::new(&broker, queue);
+        assert_eq!((letters.redrive().await.unwrap().done, letters.count().await.unwrap()), (1, 0));
+        assert_eq!(ack_next(&source).await.body(), "lamp");
+        source.close().await.unwrap();
+        let stats = broker.stats(queue).await.unwrap();
+        assert_eq!((stats.ready, stats.delayed), (0, Some(0)));
+    }
+}
