@@ -14,7 +14,7 @@ use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::{Context, HandlerError, QueueConsumer};
 
-use crate::meter::Meter;
+use crate::meter::{Meter, peak_megabytes};
 use crate::support::bounded;
 use crate::workload::{BAD, SMALL, Workload, number};
 
@@ -107,10 +107,4 @@ pub(crate) async fn run(url: &str, queue: &str, workload: &Workload) {
     };
     consumer.stop().await;
     println!("{}", serde_json::to_string(&measurement).unwrap());
-}
-
-fn peak_megabytes() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("the bench runs on Linux");
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    peak.unwrap().trim().parse::<f64>().unwrap() * 1_024.0 / 1e6
 }

@@ -37,3 +37,10 @@ pub(crate) fn print(name: &str, mut results: Vec<(f64, f64)>) {
     let (lowest, highest) = (results[0].0, results[results.len() - 1].0);
     println!("{name:<34} {rate:>7.0}/s ({lowest:.0} to {highest:.0}), {cpu:>4.1} us of CPU per message");
 }
+
+/// Returns the highest resident memory of this process so far.
+pub(crate) fn peak_megabytes() -> f64 {
+    let status = std::fs::read_to_string("/proc/self/status").expect("the bench runs on Linux");
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    peak.unwrap().trim().parse::<f64>().unwrap() * 1_024.0 / 1e6
+}

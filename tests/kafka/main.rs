@@ -3,6 +3,10 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod broker;
+mod commits;
+mod faults;
+mod rebalances;
+mod retries;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -16,4 +20,16 @@ async fn ack_next(source: &Arc<dyn MessageSource>) -> Message {
     let delivery = receive(source).await;
     source.ack(delivery.receipt).await.unwrap();
     delivery.message
+}
+
+/// Returns the number in the body.
+fn number(message: &Message) -> u64 {
+    str::from_utf8(message.body()).unwrap().parse().unwrap()
+}
+
+/// Checks that exactly these numbers arrive next, and acks them.
+async fn ack_numbers(source: &Arc<dyn MessageSource>, numbers: impl IntoIterator<Item = u64>) {
+    for expected in numbers {
+        assert_eq!(number(&ack_next(source).await), expected);
+    }
 }

@@ -1,0 +1,99 @@
+//! Brokers that refuse commits, freeze and restart.
+
+use std::time::Duration;
+
+use rdkafka::mocking::MockCluster;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use windlass::clock::{Clock, SystemClock, within};
+use windlass::source::Health;
+
+use crate::support::kafka::Kafka;
+use crate::support::{Ports, receive, until, until_some};
+use crate::{ack_numbers, number};
+
+/// Only the mock cluster of librdkafka can refuse a commit on request.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_commit_is_repeated_while_the_consumer_runs_on() {
+    let cluster = MockCluster::new(1).unwrap();
+    for topic in ["orders", "orders.billing.retry", "orders.billing.dlq"] {
+        cluster.create_topic(topic, 1, 1).unwrap();
+    }
+    let broker =
+        windlass::open(&format!("kafka://{}?group=billing", cluster.bootstrap_servers())).await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let refusals = [RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS; 1_000];
+    cluster.request_errors(RDKafkaApiKey::OffsetCommit, &refusals);
+    for number in 0..5 {
+        broker.publish("orders", number.to_string()).await.unwrap();
+        ack_numbers(&source, [number]).await;
+    }
+    assert_eq!((source.health(), broker.stats("orders").await.unwrap().ready), (Health::Ready, 5));
+    cluster.clear_request_errors(RDKafkaApiKey::OffsetCommit);
+    until("the commit arrives", async || broker.stats("orders").await.unwrap().ready == 0).await;
+    broker.close().await.unwrap();
+}
+
+/// The cases share a broker, because its start is slow. The runtime has one thread, so a blocking call would show.
+#[tokio::test]
+async fn a_broker_that_refuses_freezes_and_restarts_loses_nothing() {
+    let kafka = Kafka::start(Ports::claim().unwrap(), &["offset.metadata.max.bytes=20"]).await;
+    refused_metadata_is_shortened(&kafka).await;
+
+    let mut sources = Vec::new();
+    for queue in ["frozen", "killed", "surviving"] {
+        let broker = kafka.queue(queue, 1).await;
+        kafka.fill(queue, 0..1, 1).await;
+        let source = broker.source(queue).await.unwrap();
+        sources.push((receive(&source).await.receipt, source, broker));
+    }
+    let (receipt, survivor, _broker) = sources.pop().unwrap();
+    let faults: [&dyn Fn(); 2] = [&|| kafka.server.freeze(), &|| kafka.server.kill()];
+    for ((receipt, source, broker), fault) in sources.into_iter().zip(faults) {
+        fault();
+        source.ack(receipt).await.unwrap();
+        let (mut closing, mut ticks) = (Box::pin(broker.close()), 0);
+        let started = SystemClock.now();
+        let closed = loop {
+            match within(&SystemClock, Duration::from_millis(100), &mut closing).await {
+                Some(closed) => break closed,
+                None => ticks += 1,
+            }
+        };
+        assert!(closed.is_err(), "the ack was not committed");
+        // A loaded machine has fewer ticks, and a blocked thread has none.
+        assert!((10..80).contains(&ticks), "{ticks} ticks in {:?}", SystemClock.now() - started);
+    }
+
+    let error = until_some("the outage is reported", async || survivor.receive().await.err()).await;
+    assert!(error.is_transient() && survivor.health() != Health::Ready, "{error}");
+    drop(survivor.ack(receipt));
+    kafka.server.restart().await;
+    kafka.fill("surviving", 1..2, 1).await;
+    let is_new = async || survivor.receive().await.is_ok_and(|delivery| number(&delivery.message) == 1);
+    until("the source receives again", is_new).await;
+}
+
+async fn refused_metadata_is_shortened(kafka: &Kafka) {
+    let (queue, mut unfinished) = ("short-metadata", Vec::new());
+    let broker = kafka.queue(queue, 2).await;
+    kafka.fill(queue, 0..200, 200).await;
+    let source = broker.source(queue).await.unwrap();
+    for _ in 0..200 {
+        let delivery = receive(&source).await;
+        let record = delivery.message.metadata::<windlass::kafka::Record>().unwrap();
+        // The commit of partition 1 succeeds, which would hide the error of partition 0.
+        if record.partition == 0 && record.offset >= 10 && record.offset % 2 == 0 {
+            unfinished.push(number(&delivery.message));
+        } else {
+            source.ack(delivery.receipt).await.unwrap();
+        }
+    }
+    source.close().await.unwrap();
+    assert_eq!(kafka.committed(queue, queue, 0).await.unwrap().0, 10);
+    let source = broker.source(queue).await.unwrap();
+    while !unfinished.is_empty() {
+        let arrived = number(&receive(&source).await.message);
+        unfinished.retain(|number| *number != arrived);
+    }
+    broker.close().await.unwrap();
+}

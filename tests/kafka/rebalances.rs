@@ -1,0 +1,131 @@
+//! Partitions that move between the sources of a group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, mpsc};
+use windlass::source::Nack;
+use windlass::{Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer, kafka};
+
+use crate::support::kafka::Kafka;
+use crate::support::{bounded, receive, until};
+use crate::{ack_numbers, number};
+
+const NO_WAIT: u64 = 0;
+const LONG_WAIT: u64 = 250_000;
+
+/// Opens a source. The strategy `range` gives a single partition to the first name in the alphabet.
+async fn member(queue: &str, name: &str, revoke_timeout_ms: u64) -> Arc<dyn MessageSource> {
+    let settings = "partition.assignment.strategy=range&heartbeat.interval.ms=100&fetch.wait.max.ms=50";
+    let url = Kafka::shared().await.url(queue);
+    let url = format!("{url}&{settings}&client.id={name}&revoke_timeout_ms={revoke_timeout_ms}");
+    windlass::open(&url).await.unwrap().source(queue).await.unwrap()
+}
+
+async fn filled(queue: &'static str, count: u64, keys: u64) -> &'static str {
+    let kafka = Kafka::shared().await;
+    kafka.queue(queue, 1).await;
+    kafka.fill(queue, 0..count, keys).await;
+    queue
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_owner_handles_the_records_that_were_fetched_and_not_started() {
+    // The backlog also fills the buffer of the client, behind which the rebalance must not wait.
+    let queue = filled("prefetched", 40_000, 1).await;
+    let old = member(queue, "b", LONG_WAIT).await;
+    ack_numbers(&old, 0..500).await;
+    let new = member(queue, "a", LONG_WAIT).await;
+    let first = receive(&new).await.message;
+    assert_eq!((number(&first), first.unsettled_deliveries()), (500, 0));
+    ack_numbers(&new, 501..2_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record() {
+    let queue = filled("running", 50, 1).await;
+    let (old, proceed) = (member(queue, "b", LONG_WAIT).await, Arc::new(Semaphore::new(0)));
+    let (witness, permits) = (receive(&old).await.receipt, Arc::clone(&proceed));
+    let handle = move |_: u64, _: Context| {
+        let permits = Arc::clone(&permits);
+        async move { permits.acquire().await.map(drop).map_err(HandlerError::failed) }
+    };
+    let consumer = QueueConsumer::new(Arc::clone(&old), handle).max_concurrent(4);
+    let consumer = consumer.ordered_by(kafka::record_key).start().unwrap();
+    until("all records wait for their key", async || consumer.in_flight() == 49).await;
+
+    let joining = tokio::spawn(member(queue, "a", LONG_WAIT));
+    until("the partition is moving", async || !old.set_in_use(&witness, false)).await;
+    proceed.add_permits(1);
+    ack_numbers(&joining.await.unwrap(), [0].into_iter().chain(2..50)).await;
+    until("the old owner has no records", async || consumer.in_flight() == 0).await;
+    let stats = consumer.stop().await.stats;
+    assert_eq!((stats.acked, stats.requeued, stats.not_settled), (1, 48, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebalance_does_not_wait_for_a_retry_in_place() {
+    let queue = filled("resting", 5, 1).await;
+    let consumer = QueueConsumer::new(member(queue, "b", LONG_WAIT).await, |_: u64, _: Context| async {
+        Ok::<_, HandlerError>(())
+    });
+    let consumer = consumer.on_result(|_, _| Nack::retry_after(Duration::from_secs(3_600), "test").into());
+    let consumer = consumer.ordered_by(kafka::record_key).retry_in_place().start().unwrap();
+    until("the first record waits", async || consumer.stats().retried == 1).await;
+    ack_numbers(&member(queue, "a", LONG_WAIT).await, 0..5).await;
+    assert!(consumer.stop().await.error.is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing() {
+    let (queue, (started, mut starts)) = (filled("overdue", 5, 1).await, mpsc::unbounded_channel());
+    let handle = move |number: u64, context: Context| {
+        started.send(number).unwrap();
+        async move {
+            context.cancellation().cancelled().await;
+            Ok::<_, HandlerError>(())
+        }
+    };
+    let consumer = QueueConsumer::new(member(queue, "b", NO_WAIT).await, handle).start().unwrap();
+    assert_eq!(bounded("a handler starts", starts.recv()).await, Some(0));
+    let new = member(queue, "a", NO_WAIT).await;
+    ack_numbers(&new, 0..5).await;
+    new.release().await.unwrap();
+    until("the ack is stale", async || consumer.stats().not_settled == 1).await;
+    consumer.stop().await;
+    assert_eq!(Kafka::shared().await.committed(queue, queue, 0).await, Some((5, String::new())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_partition_delivers_each_time_that_it_returns() {
+    let (kafka, queue) = (Kafka::shared().await, "paused");
+    kafka.create_topic(queue, 1, &[("max.message.bytes", "3000000")]).await;
+    let broker = windlass::open(&format!("{}&compression.type=lz4", kafka.url(queue))).await.unwrap();
+    broker.create_queue(queue).await.unwrap();
+    // Two of these records fill the buffer.
+    for id in 0..26 {
+        broker.publish(queue, Message::new(vec![0; 2_200_000]).with_id(id.to_string())).await.unwrap();
+    }
+    let source = member(queue, "b", NO_WAIT).await;
+    for round in 0..20 {
+        let held = receive(&source).await;
+        let visitor = member(queue, "a", NO_WAIT).await;
+        let again = receive(&visitor).await;
+        assert_eq!([held.message.id(), again.message.id()], [&round.to_string(); 2]);
+        visitor.ack(again.receipt).await.unwrap();
+        visitor.close().await.unwrap();
+        assert_eq!(source.ack(held.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_receives_nothing_stays_in_its_group() {
+    let (kafka, queue) = (Kafka::shared().await, filled("idle-member", 30_000, 1).await);
+    let url = format!("{}&session.timeout.ms=6000&max.poll.interval.ms=6000", kafka.url(queue));
+    let source = windlass::open(&url).await.unwrap().source(queue).await.unwrap();
+    let slow = receive(&source).await;
+    // The time is the input of this test.
+    source.clock().sleep(Duration::from_secs(8)).await;
+    source.ack(slow.receipt).await.unwrap();
+    ack_numbers(&source, 1..30_000).await;
+}
