@@ -8,7 +8,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use windlass::Broker;
 
 use crate::support::kafka::Kafka;
-use crate::support::{Logs, log_to, receive, until};
+use crate::support::{Logs, log_to, receive, until, until_some};
 use crate::{ack_next, ack_numbers, number};
 
 async fn until_committed(kafka: &Kafka, queue: &str, offset: i64, metadata: &str) {
@@ -160,4 +160,22 @@ async fn a_partition_with_too_many_gaps_waits_instead_of_forgetting_finished_rec
     source.close().await.unwrap();
     let unfinished = (0..end).step_by(2).chain(end..10_000);
     ack_numbers(&broker.source(queue).await.unwrap(), unfinished).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_that_is_created_again_at_once_is_read_from_its_start() {
+    let (kafka, queue) = (Kafka::shared().await, "replaced");
+    kafka.queue(queue, 1).await;
+    kafka.fill(queue, 0..5, 1).await;
+    // So the client neither misses the topic, nor finds it shorter than before.
+    let settings = "topic.metadata.propagation.max.ms=60000&fetch.error.backoff.ms=3000";
+    let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    ack_numbers(&source, 0..5).await;
+    source.release().await.unwrap();
+    kafka.admin().delete_topics(&[queue], &AdminOptions::new()).await.unwrap();
+    kafka.create_topic(queue, 1, &[]).await;
+    kafka.fill(queue, 100..110, 1).await;
+    let first = until_some("a record arrives", async || source.receive().await.ok()).await;
+    assert_eq!(number(&first.message), 100);
 }

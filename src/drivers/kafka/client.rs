@@ -58,7 +58,13 @@ impl Cluster {
             }
         }
         let (cluster, outage) = (Arc::clone(self), watch::Sender::default());
-        let context = Context { inner, cluster, outage, connection: Mutex::default() };
+        let context = Context {
+            inner,
+            cluster,
+            topic_is_gone: CancellationToken::new(),
+            outage,
+            connection: Mutex::default(),
+        };
         config.create_with_context(context).map_err(|error| match error {
             KafkaError::ClientCreation(text) => invalid(format!("librdkafka refuses the settings: {text}")),
             // The other errors quote a value.
@@ -71,6 +77,8 @@ impl Cluster {
 pub(super) struct Context<T> {
     pub(super) inner: T,
     pub(super) cluster: Arc<Cluster>,
+    /// Set when a topic is deleted. Its offsets mean nothing in a new one of that name, but librdkafka keeps them.
+    pub(super) topic_is_gone: CancellationToken,
     /// The reason why no broker can be used.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
@@ -155,6 +163,10 @@ impl<T: Send + Sync> ClientContext for Context<T> {
             "FAIL" => {
                 lock(&self.connection).failure.get_or_insert_with(|| disconnected(text));
                 tracing::debug!(target: LOG, facility, "{text}");
+            }
+            // Only this line shows that a topic was created again at once. The id before the first one is zero.
+            "METADATA" if text.contains(" changed id from ") && !text.contains(&"A".repeat(22)) => {
+                self.topic_is_gone.cancel();
             }
             "OFFSET" if is_warning && text.contains("offset reset") => {
                 let warning =

@@ -171,6 +171,8 @@ impl Options {
             // The sources of one process are separate members.
             config.set("group.instance.id", format!("{instance}.{}", topic.name));
         }
+        // For `Context::topic_is_gone`.
+        config.set("debug", format!("metadata,{}", self.client.get("debug").unwrap_or("metadata")));
         if !config.get("group.protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("consumer")) {
             // A member learns of a rebalance from its heartbeat.
             add_defaults(&mut config, [(STRATEGY, strategy), ("heartbeat.interval.ms", "1000")]);

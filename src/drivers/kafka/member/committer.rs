@@ -12,14 +12,14 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::oneshot;
 
-use super::rebalance::Consumer;
+use super::rebalance::{Consumer, is_lost};
 use super::token::Ownership;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::threads::{lock, panicked};
-use crate::error::{Chain, Result};
+use crate::error::{Chain, ErrorKind, Result};
 
 const INTERVAL: Duration = Duration::from_millis(200);
 
@@ -90,6 +90,9 @@ impl Committer {
             self.commit_changes(consumer).map_err(|error| Request::read("commit", topic).failed(error));
         let (now, warn_at) = (SystemClock.now(), self.warn_at.take());
         if let Err(error) = &result {
+            if error.kind() == ErrorKind::NotFound {
+                consumer.context().topic_is_gone.cancel();
+            }
             let (group, error) = (&topic.group, Chain(error));
             if warn_at.is_some_and(|at| at <= now) {
                 tracing::warn!(target: LOG, group, %error, "cannot commit; a restart would repeat records");
@@ -148,7 +151,7 @@ fn send(consumer: &Consumer, commits: Vec<Commit>) -> KafkaResult<()> {
             element.set_metadata(&commit.metadata);
         }
     }
-    if consumer.assignment_lost() {
+    if is_lost(consumer) {
         return Err(KafkaError::ConsumerCommit(Code::AssignmentLost));
     }
     consumer.commit(&list, CommitMode::Sync)?;

@@ -37,6 +37,11 @@ pub(super) struct Group {
     pub(super) failure: Mutex<Option<Error>>,
 }
 
+/// Returns true if the partitions of a consumer must get no further commit.
+pub(super) fn is_lost(consumer: &Consumer) -> bool {
+    consumer.assignment_lost() || consumer.context().topic_is_gone.is_cancelled()
+}
+
 impl ConsumerContext for Context<Group> {
     fn rebalance(&self, consumer: &Consumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
         let (group, ids): (_, Vec<_>) =
@@ -123,7 +128,7 @@ impl Group {
 
         let mut committer = lock(&self.committer);
         let commit = |_| {
-            committer.commit(consumer).map_err(|error| match consumer.assignment_lost() {
+            committer.commit(consumer).map_err(|error| match is_lost(consumer) {
                 true => error.with_transient(false),
                 false => error,
             })
@@ -147,7 +152,7 @@ impl Group {
     fn wait_for_handlers(&self, consumer: &Consumer, ids: &[i32], limit: Duration) {
         let end = after(SystemClock.now(), limit);
         while self.each(ids, |partition| partition.ownership.is_in_use()).contains(&true)
-            && !consumer.assignment_lost()
+            && !is_lost(consumer)
             && !self.stop.is_cancelled()
         {
             if end <= SystemClock.now() {

@@ -107,6 +107,10 @@ impl Session<'_> {
             self.update_pauses()?;
             let has_enough = self.shared.assignment().has_enough();
             let polled = if has_enough { self.poll(1, Duration::ZERO) } else { self.poll(BATCH, TICK) };
+            if self.consumer.context().topic_is_gone.is_cancelled() {
+                self.shared.assignment().close();
+                return Ok(self.group.check(Err(KafkaError::MessageConsumption(Code::UnknownTopic)))?);
+            }
             self.group.distribute();
             if let Some(error) = lock(&self.group.failure).take() {
                 return Err(error.into());
@@ -174,6 +178,9 @@ impl Session<'_> {
             (Some(Code::InconsistentGroupProtocol), _) => return Err(End::WrongStrategy(error)),
             (Some(Code::FencedInstanceId), _) => return Err(End::Replaced(error)),
             _ if is_fatal => return Err(error.into()),
+            (_, ErrorKind::NotFound) if !self.shared.assignment().partitions.is_empty() => {
+                self.consumer.context().topic_is_gone.cancel();
+            }
             // The review reports it if no other broker answers.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
             (_, ErrorKind::Other) => tracing::warn!(target: LOG, error = %Chain(&error), "a request failed"),
