@@ -121,7 +121,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// The errors of [`publish`](Self::publish), and `Unsupported` over AMQP 1.0 and for FIFO queues of SQS.
+    /// The errors of [`publish`](Self::publish), and `Unsupported` over AMQP 1.0, on Kafka and for FIFO queues of SQS.
     pub async fn publish_after(
         &self,
         queue: &str,
@@ -307,7 +307,8 @@ impl Broker {
 
     /// Deletes a queue with its messages. Its dead-letter queue stays. Succeeds if the queue does not exist.
     ///
-    /// On RabbitMQ over `amqp://`, delayed messages stay, too, and arrive if the queue is created again.
+    /// On RabbitMQ over `amqp://`, delayed messages stay, too, and arrive if the queue is created again. **On Kafka,
+    /// this deletes the topic for all groups.**
     ///
     /// # Errors
     ///

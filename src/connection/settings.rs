@@ -59,7 +59,7 @@ pub struct Settings {
     /// 30,000 ms.
     pub startup_timeout_ms: Option<u64>,
     /// The time limit for publishing a message. It starts again while the message waits behind others that the broker
-    /// confirms. Default: 5,000 ms, 8,000 ms on PostgreSQL, and 9,000 ms on SQS.
+    /// confirms. Default: 5,000 ms, 8,000 ms on PostgreSQL, 9,000 ms on SQS, and 30,000 ms on Kafka.
     pub publish_timeout_ms: Option<u64>,
     /// The time after which the messages of a crashed consumer are delivered again, on brokers with leases. Default:
     /// 30,000 ms, and 60,000 ms on SQS.

@@ -87,7 +87,7 @@ impl Context {
     /// Returns a token that is cancelled when the handler must stop.
     ///
     /// This happens when a shutdown takes too long, when a [time limit](super::WithPolicies::timeout) is over, and when
-    /// the [lease](crate::source::Capabilities::lease) of the message is lost. Return
+    /// the [lease](crate::source::Capabilities::lease) or the partition of the message is lost. Return
     /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an attempt, except on SQS.
     pub fn cancellation(&self) -> &CancellationToken {
         &self.cancellation

@@ -28,7 +28,8 @@ pub struct SourceOptions {
     /// `dead_letter_queue` is the queue behind it. The broker can delete messages that the rule does not route, as the
     /// module of each driver explains. Default: false.
     pub native_dead_letters: bool,
-    /// The consumer group, on Redis. Each group receives each message. Default: `windlass`.
+    /// The consumer group, on Redis and Kafka. Each group receives each message. Default: `windlass` on Redis, and the
+    /// group in the URL on Kafka.
     pub group: Option<String>,
     /// The place of the body in a stored message.
     pub body: Body,
