@@ -167,7 +167,9 @@ impl Options {
     /// Returns the settings of a member of a group. It proposes `strategy`, unless the user has chosen one.
     pub(super) fn member(&self, topic: &Topic, strategy: &str) -> ClientConfig {
         let mut config = self.consumer(topic);
-        if let Some(instance) = self.client.get("group.instance.id").filter(|_| topic.role == Role::Main) {
+        if let Some(instance) =
+            self.client.get("group.instance.id").filter(|_| topic.role != Role::DeadLetters)
+        {
             // The sources of one process are separate members.
             config.set("group.instance.id", format!("{instance}.{}", topic.name));
         }
