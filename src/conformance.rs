@@ -72,12 +72,24 @@
 //! is too short to show the difference.
 //!
 //! Implement [`end_leases`](Harness::end_leases) if the broker can refuse a stale delivery.
+//!
+//! # Partitions
+//!
+//! If the broker is [partitioned](Capabilities::partitioned), only one source at a time receives the messages of a
+//! partition. The cases then check that released messages stay with this owner, and that the next owner gets exactly the
+//! unsettled ones. The harness has three more duties:
+//!
+//! - [`set_up`](Harness::set_up) creates a queue with one partition.
+//! - [`source`](Harness::source) returns after the broker has chosen the owner.
+//! - [`cut_connections`](Harness::cut_connections) also takes the partition from its owner, as a long outage would. It
+//!   returns after the owner has noticed that. Any open source may then get the partition.
 
 // A failed case must say what it expected, and then end.
 #![allow(clippy::expect_used)]
 
 mod cases;
 mod lease;
+mod partitions;
 mod skips;
 mod stale;
 mod steps;
@@ -113,7 +125,7 @@ pub trait Harness: Sized + Send + Sync + 'static {
     /// Returns the dead letters of the queue, oldest first, and leaves them there.
     fn dead_letters(&self) -> impl Future<Output = Result<Vec<Message>>> + Send;
 
-    /// Cuts the connections of all sources, as a broken network would.
+    /// Cuts the connections of all sources, as a broken network would. See also [Partitions](self#partitions).
     fn cut_connections(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Ends the leases of all messages in flight, on the broker only. The clock of the sources must not jump.

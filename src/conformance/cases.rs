@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::Harness;
 use super::lease::Lease;
+use super::partitions::{hand_over, open_two, take_turns};
 use super::skips::{reporting_skips, skip, skip_part};
 use super::stale::{
     a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
@@ -40,6 +41,7 @@ macro_rules! __conformance_cases {
             a_waiting_receive_gets_a_later_message,
             messages_arrive_in_order,
             a_message_in_flight_is_not_delivered_again,
+            a_message_that_is_not_in_use_stays_in_flight,
             receivers_of_one_source_share_the_messages,
             two_sources_share_the_messages,
             a_slow_consumer_leaves_messages_to_a_fast_one,
@@ -210,12 +212,13 @@ async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) {
 }
 
 async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &H) {
-    let source = open(harness).await;
+    let (source, other) = open_two(harness).await;
     let waiting = tokio::spawn({
         let source = Arc::clone(&source);
         async move { receive(&source).await.message }
     });
-    expect_nothing(harness, &open(harness).await).await;
+    expect_nothing(harness, &other).await;
+    drop(other);
     publish(harness, ["a"]).await;
     harness.pass(harness.delay_unit()).await;
     assert_eq!(waiting.await.expect("receive").id(), "a");
@@ -231,13 +234,27 @@ async fn messages_arrive_in_order<H: Harness>(harness: &H) {
 }
 
 async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {
-    let (source, other) = (open(harness).await, open(harness).await);
+    let (source, other) = open_two(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
     release(&source).await;
-    expect_empty(harness, &other).await;
-    expect_nothing(harness, &source).await;
+    let (receiver, idle) =
+        if harness.capabilities().partitioned { (&source, &other) } else { (&other, &source) };
+    expect_empty(harness, receiver).await;
+    expect_nothing(harness, idle).await;
     ack(&source, delivery).await;
+}
+
+async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &H) {
+    let source = open(harness).await;
+    publish(harness, ["a"]).await;
+    let delivery = next(&source, "a").await;
+    assert!(source.set_in_use(&delivery.receipt, false), "a message in flight may not wait");
+    expect_empty(harness, &source).await;
+    assert!(source.set_in_use(&delivery.receipt, true), "a message may not start after its wait");
+    ack(&source, delivery).await;
+    close(&source).await;
+    expect_empty(harness, &open(harness).await).await;
 }
 
 async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &H) {
@@ -246,7 +263,12 @@ async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &H) {
 }
 
 async fn two_sources_share_the_messages<H: Harness>(harness: &H) {
-    share(harness, vec![open(harness).await, open(harness).await]).await;
+    let (source, other) = open_two(harness).await;
+    if harness.capabilities().partitioned {
+        take_turns(harness, &source, &other).await;
+    } else {
+        share(harness, vec![source, other]).await;
+    }
 }
 
 /// Checks that each message is received once, and that each of `sources` receives some.
@@ -284,7 +306,9 @@ async fn share<H: Harness>(harness: &H, sources: Vec<Source>) {
 }
 
 async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &H) {
-    let (slow, fast) = (open(harness).await, open(harness).await);
+    let slow = open(harness).await;
+    // Only the receivers of one source can share a partition.
+    let fast = if harness.capabilities().partitioned { Arc::clone(&slow) } else { open(harness).await };
     let mut missing = ids("m", 50);
     publish(harness, &missing).await;
     // By default, the engine requeues a surplus after a while, which would hide that the driver took too many.
@@ -359,11 +383,19 @@ async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H) {
 }
 
 async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H) {
-    let (source, other) = (open(harness).await, open(harness).await);
+    let (source, other) = open_two(harness).await;
     let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     let a = next(&source, "a").await;
     release(&source).await;
+    if harness.capabilities().partitioned {
+        expect_stale("an extension", other.extend(&a.receipt)).await;
+        close(&source).await;
+        // Both deliveries have the same place in the partition.
+        let again = lease.next(&other, "a").await;
+        expect_stale("an ack", other.ack(a.receipt)).await;
+        return ack(&other, again).await;
+    }
     // Both are first deliveries, so the broker may have given them the same number.
     publish(harness, ["b"]).await;
     let b = next(&other, "b").await;
@@ -590,8 +622,12 @@ async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
     cut_connections(harness).await;
+    if harness.capabilities().partitioned {
+        assert!(!source.set_in_use(&delivery.receipt, true), "a message of a lost partition may start");
+    }
     let settled = soon("an ack", source.ack(delivery.receipt)).await;
     expect_lost(&settled.expect_err("an ack over a lost connection fails"));
+    hand_over(&source).await;
     arrives(&open(harness).await, "a").await;
 }
 
@@ -616,13 +652,14 @@ async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harnes
         }
         cut_connections(harness).await;
         pass_lease(harness).await;
+        hand_over(&source).await;
     }
 }
 
 async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
     // Only the release can return the messages of an ordered source. Others also return after a while.
     for ordered in [false, true] {
-        let (source, other) = (open(harness).await, open(harness).await);
+        let (source, other) = open_two(harness).await;
         source.set_prefetch(Prefetch::default().with_ordered(ordered));
         let ids = ids(if ordered { "b" } else { "a" }, 100);
         publish(harness, &ids).await;
@@ -632,7 +669,12 @@ async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
             drop(source.ack(next(&source, id).await.receipt));
         }
         release(&source).await;
-        lease.expect_all(&other, &ids[50..]).await;
+        let (stay, leave) = ids[50..].split_at(if harness.capabilities().partitioned { 25 } else { 0 });
+        for id in stay {
+            ack(&source, lease.next(&source, id).await).await;
+        }
+        hand_over(&source).await;
+        lease.expect_all(&other, leave).await;
         close(&other).await;
     }
 }
@@ -668,7 +710,11 @@ async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
             Err(error) => assert!(error.is_cancelled(), "{error}"),
         }
         release(&source).await;
-        expect_returned(harness, lease, &id).await;
+        if harness.capabilities().partitioned {
+            ack(&source, lease.next(&source, &id).await).await;
+        } else {
+            expect_returned(harness, lease, &id).await;
+        }
     }
 }
 

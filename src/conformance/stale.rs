@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 
 use super::Harness;
 use super::lease::Lease;
+use super::partitions::take_over;
 use super::skips::skip;
 use super::steps::{
     Source, cross_off, cut_connections, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next,
@@ -56,7 +57,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
     }
     let successor = match successor {
         Successor::SameSource => Arc::clone(&source),
-        Successor::OtherSource => open(harness).await,
+        Successor::OtherSource => take_over(harness, &source).await,
     };
     let (mut missing, mut current) = (ids.clone(), Vec::new());
     while !missing.is_empty() {
