@@ -22,6 +22,7 @@ broker_tests! {
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
     a_source_reports_a_deleted_queue_until_it_is_back,
+    messages_are_counted_and_browsed,
     a_retry_can_have_any_delay,
     a_delayed_requeue_keeps_the_attempt,
     claims_and_broadcasts_are_unsupported,

@@ -4,7 +4,10 @@
 
 mod broker;
 mod commits;
+mod conformance;
 mod faults;
+mod ledger;
+mod mixed;
 mod rebalances;
 mod retries;
 #[path = "../support/mod.rs"]

@@ -93,7 +93,11 @@ pub(crate) async fn messages_are_counted_and_browsed(broker: &Broker) {
     }
     until_ready(3).await;
     let source = broker.source(queue).await.unwrap();
-    let _held = receive(&source).await;
+    let held = receive(&source).await;
+    if source.capabilities().partitioned {
+        // The lag of a partition includes the messages in flight.
+        source.ack(held.receipt).await.unwrap();
+    }
     source.release().await.unwrap();
     until_ready(2).await;
     let in_flight = broker.stats(queue).await.unwrap().in_flight;

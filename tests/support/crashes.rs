@@ -1,5 +1,6 @@
 //! Messages that abort the process of their consumer, which is restarted after each crash.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -27,34 +28,60 @@ pub(crate) async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) 
         if context.message().id().starts_with("killer") {
             std::process::abort();
         }
-        // A crash can take this handler down, too.
-        SystemClock.sleep(Duration::from_millis(10)).await;
+        if !context.message().id().starts_with("fast") {
+            // A crash can take this handler down, too.
+            SystemClock.sleep(Duration::from_millis(10)).await;
+        }
         child::send(context.message().id());
         Ok(())
     }
-    let [url, queue] = child::arguments().try_into().unwrap();
+    let [url, queue, key] = child::arguments().try_into().unwrap();
     let broker = connect(&url).await;
-    let consumer = QueueConsumer::with_codec(broker.source(&queue).await.unwrap(), Raw, handle);
+    let mut consumer = QueueConsumer::with_codec(broker.source(&queue).await.unwrap(), Raw, handle);
+    if !key.is_empty() {
+        consumer = consumer
+            .ordered_by(move |message| Some(message.headers().get(&key)?.as_str()?.to_owned()))
+            .retry_in_place();
+    }
     consumer.max_concurrent(4).run(child::stop_signal()).await.unwrap();
+}
+
+/// Returns the ids of the healthy messages, with killers at these positions.
+pub(crate) fn ids(killers: &[usize]) -> Vec<String> {
+    let kind = |position| if killers.contains(&position) { "killer" } else { "healthy" };
+    (0..HEALTHY + killers.len()).map(|position| format!("{}-{position:02}", kind(position))).collect()
 }
 
 /// Checks that each killer is dead-lettered once, and each healthy message is handled. The consumers connect to `url`.
 pub(crate) async fn check(broker: &Broker, url: &str, queue: &str, killers: [usize; 3]) {
     broker.create_queue(queue).await.unwrap();
-    for position in 0..HEALTHY + killers.len() {
-        let kind = if killers.contains(&position) { "killer" } else { "healthy" };
-        broker.publish(queue, Message::new("").with_id(format!("{kind}-{position:02}"))).await.unwrap();
+    let ids = ids(&killers);
+    for id in &ids {
+        broker.publish(queue, Message::new("").with_id(id.clone())).await.unwrap();
     }
+    check_published(broker, url, queue, &ids, None).await;
+}
+
+/// Like [`check`], for a queue that has messages with these ids. `key` names the header that sets the order.
+pub(crate) async fn check_published(
+    broker: &Broker,
+    url: &str,
+    queue: &str,
+    ids: &[String],
+    key: Option<&str>,
+) {
+    let killers: Vec<_> = ids.iter().filter(|id| id.starts_with("killer")).collect();
+    let healthy = ids.len() - killers.len();
     let dlq = format!("{queue}.dlq");
     let count = async |queue: &str| broker.stats(queue).await.unwrap().ready;
 
     let (mut handled, mut crashes) = (BTreeSet::new(), 0);
     loop {
-        let mut child = Child::start("mixed::child_that_aborts", &[url, queue]);
-        let is_done = async |handled| match count(&dlq).await {
-            0..3 => false,
-            3 => handled == HEALTHY && is_empty(broker, queue).await,
-            _ => true,
+        let mut child = Child::start("mixed::child_that_aborts", &[url, queue, key.unwrap_or_default()]);
+        let is_done = async |handled| match count(&dlq).await.cmp(&(killers.len() as u64)) {
+            Ordering::Less => false,
+            Ordering::Equal => handled == healthy && is_empty(broker, queue).await,
+            Ordering::Greater => true,
         };
         // The counts are read only while the child is quiet, and no request for them is cancelled.
         let deadline = SystemClock.now() + LIMIT;
@@ -85,11 +112,11 @@ pub(crate) async fn check(broker: &Broker, url: &str, queue: &str, killers: [usi
     let mut dead = broker.browse(&dlq, 100).await.unwrap();
     dead.sort_by(|a, b| a.id().cmp(b.id()));
     let ids: Vec<_> = dead.iter().map(Message::id).collect();
-    assert_eq!(ids, killers.map(|position| format!("killer-{position:02}")), "{summary}");
+    assert_eq!(ids, killers, "{summary}");
     for message in &dead {
         assert_eq!(DeadLetter::of(message).unwrap().cause.code(), "too_many_deliveries");
     }
-    assert_eq!(handled.len(), HEALTHY, "{summary}");
+    assert_eq!(handled.len(), healthy, "{summary}");
     assert_no_killer_remains(broker, queue).await;
 }
 

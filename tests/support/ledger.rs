@@ -62,7 +62,7 @@ pub(crate) struct Ledger(watch::Sender<Handled>);
 #[derive(Default)]
 struct Handled {
     numbers: BTreeSet<u64>,
-    calls: usize,
+    calls: Vec<u64>,
 }
 
 impl Ledger {
@@ -77,20 +77,33 @@ impl Ledger {
         QueueConsumer::with_codec(source, Raw, handle).max_concurrent(16).start().unwrap()
     }
 
-    /// Adds the messages of a test that calls [`handle_as_child`], and kills its process.
+    /// Adds the messages of a test that sends them, as [`handle_as_child`] does. Kills its process after `count` of them.
     pub(crate) async fn kill_consumer(&self, test: &str, url: &str, queue: &str, count: u64) {
         let mut child = Child::start(test, &[url, queue, &count.to_string()]);
         for _ in 0..count {
             self.add(child.receive().await.expect("the child runs").parse().unwrap());
         }
         child.kill().await;
+        while let Some(number) = child.receive().await {
+            self.add(number.parse().unwrap());
+        }
     }
 
     pub(crate) fn add(&self, number: u64) {
         self.0.send_modify(|handled| {
             handled.numbers.insert(number);
-            handled.calls += 1;
+            handled.calls.push(number);
         });
+    }
+
+    /// Returns the number of different messages that are handled.
+    pub(crate) fn count(&self) -> u64 {
+        self.0.borrow().numbers.len() as u64
+    }
+
+    /// Returns the numbers in the order in which they were added, with repetitions.
+    pub(crate) fn calls(&self) -> Vec<u64> {
+        self.0.borrow().calls.clone()
     }
 
     /// Waits until `count` different messages are handled.
@@ -113,7 +126,7 @@ impl Ledger {
         }
         until("the queue is empty", || is_empty(broker, queue)).await;
         let handled = self.0.borrow();
-        let again = handled.calls - handled.numbers.len();
+        let again = handled.calls.len() - handled.numbers.len();
         println!("{faults}: {} confirmed, 0 lost, {again} handled again", confirmed.len());
     }
 }
