@@ -102,7 +102,8 @@ impl Codec<Bytes> for Raw {
     }
 }
 
-/// Another codec with a content type of your choice. Messages with a different one, or with none, are invalid.
+/// Another codec with a content type of your choice. Messages with a different one, or with none, are invalid. A Kafka
+/// tombstone needs none.
 ///
 /// ```
 /// use windlass::Queue;
@@ -134,6 +135,7 @@ impl<T, C: Codec<T>> Codec<T> for ContentType<C> {
             |text: &str| text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         let expected = &self.content_type;
         match message.content_type() {
+            None if message.is_tombstone() => self.codec.decode(message),
             None => Err(format!("the message has no content type, expected `{expected}`").into()),
             Some(found) if without_parameters(found) != without_parameters(expected) => {
                 Err(format!("the content type is `{found}`, expected `{expected}`").into())

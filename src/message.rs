@@ -91,7 +91,6 @@ impl Message {
         &self.content.body
     }
 
-    #[cfg_attr(not(feature = "json"), allow(dead_code))]
     pub(crate) fn is_tombstone(&self) -> bool {
         self.body().is_empty() && self.headers().get(Self::TOMBSTONE) == Some(&HeaderValue::Bool(true))
     }

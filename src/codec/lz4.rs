@@ -129,6 +129,7 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
         match compression(message) {
+            _ if message.is_tombstone() => self.codec.decode(message),
             None if !self.always => {
                 self.check_size(message.body().len())?;
                 self.codec.decode(message)
