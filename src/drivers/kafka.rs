@@ -123,7 +123,8 @@
 //! `windlass-json-headers` lists their names.
 //!
 //! A retry or a dead letter has the key `windlass:<UUID>`, and is compressed with zstd. A tombstone with that key deletes a
-//! dead letter. For a record of another program, the UUID is its offset. A copy has these further headers:
+//! dead letter. For a record of another program, the UUID is its offset, and the value is empty instead of null. A copy has
+//! these further headers:
 //!
 //! | header | value |
 //! |---|---|
@@ -132,9 +133,9 @@
 //! | `windlass-owner` | `orders@billing` on a retry, `billing` on a dead letter |
 //! | `windlass-attempt`, `windlass-due` | the attempt, and its time in milliseconds since the Unix epoch |
 //!
-//! The group `billing.orders.retry` reads the retries. The group `billing.orders.billing.dlq` commits nothing, and only
-//! keeps two redrives apart. If a group does not fit into the name of a topic, the name has `-` for each forbidden
-//! character, and a hash.
+//! The group `billing.orders.retry` reads the retries. Its name has `_` for each dot in that of the queue. The group
+//! `billing.orders.billing.dlq` commits nothing, and only keeps two redrives apart. If a group does not fit into the name
+//! of a topic, the name has `-` for each forbidden character, and a hash.
 //!
 //! The metadata of a commit is empty, or `windlass1:<offset>:` and runs of offsets. Each run is an optional number *n* and
 //! a letter. `a` to `z` stand for *n* unfinished offsets (default 1) with 0 to 25 crashes. `A` to `Z` stand for 26 *n*

@@ -17,6 +17,7 @@ Exit codes:
 
 Broker URLs:
   amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  sqs://REGION
+  kafka://HOST?group=NAME, if the program was built with `--features cli,kafka`
 
 Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FILE and WINDLASS_TLS_CA_FILE override
 parts of WINDLASS_URL. They do not apply to --url.";
@@ -47,11 +48,12 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options with which the queue is consumed")]
 struct Source {
-    /// The queue that has the dead letters [default: QUEUE.dlq, or the target of the redrive policy on SQS]
+    /// The queue that has the dead letters [default: QUEUE.dlq, the topic QUEUE.GROUP.dlq on Kafka, or the target of the
+    /// redrive policy on SQS]
     #[arg(long, global = true, value_name = "NAME")]
     dead_letter_queue: Option<String>,
 
-    /// The consumer group on Redis [default: windlass]
+    /// The consumer group [default: windlass on Redis, the group in the URL on Kafka]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 

@@ -22,7 +22,7 @@ use crate::drivers::common::endpoint::Endpoint;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
+use crate::queue::{is_dead_letter_queue, origin_of};
 use crate::source::{MessageSource, SourceOptions};
 
 struct Kafka {
@@ -89,7 +89,11 @@ impl Kafka {
         let names = missing.iter().map(|(topic, _)| &**topic).collect::<Vec<_>>().join(", ");
         let admin = Admin::open(&self.cluster).await.map_err(|error| error.with_context("missing", names))?;
         for (topic, role) in missing {
-            let main = if role == Role::Main { Settings::default() } else { admin.settings(queue).await };
+            let main = if role == Role::Main {
+                Settings::default()
+            } else {
+                admin.settings(origin_of(queue).unwrap_or(queue)).await
+            };
             admin.create(&topic, role, &main).await?;
             self.until_exists(&topic, role, true).await?;
         }
@@ -188,7 +192,11 @@ impl Backend for Kafka {
                 Topics::Queue { main, retries, .. } => {
                     (count(main).await?, unless_missing(count(retries).await)?)
                 }
-                Topics::DeadLetters(topic) => (count(topic).await?, None),
+                Topics::DeadLetters(topic) => {
+                    let counted =
+                        with_reader(&self.cluster, "stats", topic, |reader| reader.count_dead_letters());
+                    counted.await.map(|(ready, delayed)| (ready, Some(delayed)))?
+                }
             };
             Ok(QueueStats { ready, delayed, in_flight: None })
         })

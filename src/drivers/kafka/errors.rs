@@ -54,6 +54,10 @@ impl<'a> Request<'a> {
             Code::InvalidRecord => refused(format!(
                 "the record is invalid; if the topic {topic:?} is compacted, set `kafka::KEY`"
             )),
+            Code::InvalidTopic if role != Role::Main => refused(format!(
+                "the name {topic:?} differs from another only in `.` and `_`; set `retry_topic` and the option \
+                 `dead_letter_queue` to topics that exist"
+            )),
             Code::InvalidTopic => refused(format!(
                 "the name {topic:?} is reserved, or differs from another only in `.` and `_`; choose another one"
             )),

@@ -60,13 +60,23 @@ impl Outgoing {
             (DUE, due.map(|due| millis(due).to_string())),
             (ORIGIN, origin),
         ]));
-        Ok(Self { value: Some(message.body().clone()), headers, ..Self::deletion(Uuid::new_v4()) })
+        Ok(Self { key: Some(write_identity(Uuid::new_v4())), value: Some(message.body().clone()), headers })
     }
 
-    /// Creates the tombstone that deletes a dead letter.
+    /// Creates the record that deletes a dead letter.
     pub(super) fn deletion(identity: Uuid) -> Self {
-        Self { key: Some(format!("{COPY_PREFIX}{identity}").into()), value: None, headers: Vec::new() }
+        // A record of another program has another key. Compaction would keep that record, and remove a tombstone.
+        let is_offset = identity.as_u64_pair().0 == 0;
+        Self { key: Some(write_identity(identity)), value: is_offset.then(Bytes::new), headers: Vec::new() }
     }
+}
+
+fn write_identity(identity: Uuid) -> Bytes {
+    format!("{COPY_PREFIX}{identity}").into()
+}
+
+fn read_identity(key: &[u8]) -> Option<Uuid> {
+    Uuid::try_parse_ascii(key.strip_prefix(COPY_PREFIX.as_bytes())?).ok()
 }
 
 fn write_headers(message: &Message, without: &[&str]) -> Result<Vec<(String, Option<Bytes>)>> {
@@ -122,7 +132,7 @@ pub(super) enum Incoming {
     Message(Stored),
     /// The dead letter with this identity is deleted.
     Deletion(Uuid),
-    /// A copy of another queue or group.
+    /// A copy of another queue or group, or a retry of another program.
     NotOurs,
 }
 
@@ -135,22 +145,21 @@ pub(super) struct Stored {
 }
 
 pub(super) fn read(record: &BorrowedMessage<'_>, topic: &Topic) -> Incoming {
-    let copy =
-        record.key().and_then(|key| Uuid::try_parse_ascii(key.strip_prefix(COPY_PREFIX.as_bytes())?).ok());
-    if let (Some(identity), None) = (copy, record.payload()) {
-        return Incoming::Deletion(identity);
-    }
     let ([id, correlation_id, as_json, owner, attempt, due, origin], public) = split_headers(record);
+    let body = record.payload().unwrap_or_default();
+    let copy = match (record.key().and_then(read_identity), owner) {
+        (Some(identity), Some(owner)) if owner == topic.owner || topic.role == Role::Main => Some(identity),
+        (Some(_), Some(_)) => return Incoming::NotOurs,
+        (Some(identity), None) if body.is_empty() && id.is_none() => return Incoming::Deletion(identity),
+        _ if topic.role == Role::Retries => return Incoming::NotOurs,
+        _ => None,
+    };
     // Another program may have forwarded these headers to a topic in which they mean nothing.
-    let [owner, attempt, due, origin] =
-        [owner, attempt, due, origin].map(|text| text.filter(|_| topic.role != Role::Main));
-    if owner.is_some_and(|owner| owner != topic.owner) {
-        return Incoming::NotOurs;
-    }
+    let [attempt, due, origin] = [attempt, due, origin].map(|text| text.filter(|_| topic.role != Role::Main));
     let here = || (record.partition(), record.offset(), record.timestamp().to_millis().and_then(time));
     let (partition, offset, timestamp) = origin.and_then(read_origin).unwrap_or_else(here);
     let id = id.map_or_else(|| format!("{}-{partition}-{offset}", topic.name), str::to_owned);
-    let mut message = Message::identified(id, Bytes::copy_from_slice(record.payload().unwrap_or_default()));
+    let mut message = Message::identified(id, Bytes::copy_from_slice(body));
     let mut headers = read_headers(&public, as_json);
     if copy.is_none() {
         set_key_and_tombstone(&mut headers, record);

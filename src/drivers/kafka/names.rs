@@ -96,7 +96,9 @@ impl Names {
         };
         let main = topic(queue.into(), Role::Main, group.into())?;
         let name = self.retry_topic.clone().unwrap_or_else(|| derive(queue, group, "retry"));
-        let retries = topic(name, Role::Retries, format!("{group}.{queue}.retry"))?;
+        // With its dots, `eu.sales` of `shop` would share commits with `sales` of `shop.eu`. No two topics differ only
+        // in `.` and `_`.
+        let retries = topic(name, Role::Retries, format!("{group}.{}.retry", queue.replace('.', "_")))?;
         let name = options.dead_letter_queue.clone().unwrap_or_else(|| derive(queue, group, "dlq"));
         if [queue, &name].contains(&&*retries.name) {
             return Err(invalid(

@@ -64,11 +64,13 @@ const PRODUCER: [(&str, &str); 4] = [
 ];
 
 /// Small buffers that are refilled soon. A record needs about 600 bytes besides its content.
-const CONSUMER: [(&str, &str); 4] = [
+const CONSUMER: [(&str, &str); 5] = [
     ("fetch.max.bytes", "1048576"),
     ("fetch.queue.backoff.ms", "10"),
     ("queued.max.messages.kbytes", "8192"),
     ("queued.min.messages", "20000"),
+    // The client triples its buffer until a record with zstd fits, and gives up above this size.
+    ("receive.message.max.bytes", "310000000"),
 ];
 
 /// The first record of a partition in which the group has no offset.
@@ -178,6 +180,10 @@ impl Options {
         if !config.get("group.protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("consumer")) {
             // A member learns of a rebalance from its heartbeat.
             add_defaults(&mut config, [(STRATEGY, strategy), ("heartbeat.interval.ms", "1000")]);
+            if topic.role == Role::DeadLetters {
+                // With any other strategy, a second redrive would interrupt the first.
+                config.set(STRATEGY, "cooperative-sticky");
+            }
         }
         config
     }

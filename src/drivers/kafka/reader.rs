@@ -1,9 +1,9 @@
 //! Looks at a topic without joining its group: counts and browses records, and finds the dead letters that remain.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
@@ -23,6 +23,9 @@ use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
 impl ConsumerContext for Context<()> {}
+
+/// The offsets of the dead letters that remain in a partition, with the due times of the delayed ones.
+type Remaining = BTreeMap<i64, Option<SystemTime>>;
 
 /// A consumer for one task. Each method blocks.
 pub(super) struct Reader<'a> {
@@ -67,12 +70,20 @@ impl<'a> Reader<'a> {
     pub(super) fn check_permission(&self) -> Result<()> {
         let ends = self.partitions.iter().map(|partition| (*partition, Offset::End));
         self.consumer.assign(&list(self.topic, ends)).map_err(|error| self.request.failed(error))?;
-        self.next().map(drop)
+        self.next(|_| true).map(drop)
     }
 
-    /// Returns the number of unfinished offsets. It is exact for dead letters, and for topics without gaps.
+    /// Returns the number of unfinished offsets. It is exact for topics without gaps.
     pub(super) fn count(&self) -> Result<u64> {
         Ok(self.progress()?.values().map(|(checkpoint, stored)| checkpoint.unfinished_in(stored)).sum())
+    }
+
+    /// Returns the number of dead letters that are due, and of those that a consumer has delayed.
+    pub(super) fn count_dead_letters(&self) -> Result<(u64, u64)> {
+        let (remaining, now) = (self.scan(&self.stored()?)?, SystemClock.wall());
+        let times = remaining.values().flat_map(Remaining::values);
+        let delayed = times.clone().flatten().filter(|due| now < **due).count() as u64;
+        Ok((times.count() as u64 - delayed, delayed))
     }
 
     /// Returns unfinished messages that are due.
@@ -96,49 +107,42 @@ impl<'a> Reader<'a> {
     /// Returns the finished and the stored offsets of each partition.
     pub(super) fn progress(&self) -> Result<ByPartition<(Checkpoint, Range<i64>)>> {
         let Self { consumer, topic, partitions, .. } = self;
-        let side = |side| self.ask(|limit| bounds(consumer, topic, partitions, side, limit));
-        let stored = side(Start::Earliest)?.into_iter().zip(side(Start::Latest)?.into_values());
-        let stored: ByPartition<_> =
-            stored.map(|((partition, start), end)| (partition, start..end)).collect();
-        let start = consumer.context().cluster.options.start;
-        let checkpoints = match topic.role {
-            Role::DeadLetters => self.scan(&stored)?,
-            Role::Main | Role::Retries => {
-                self.ask(|limit| committed(consumer, topic, partitions, start, limit))?
-            }
+        let (stored, start) = (self.stored()?, consumer.context().cluster.options.start);
+        let checkpoints: Vec<_> = match topic.role {
+            Role::DeadLetters => stored
+                .values()
+                .zip(self.scan(&stored)?.values())
+                .map(|(all, remaining)| finished_except(all, remaining))
+                .collect(),
+            Role::Main | Role::Retries => self
+                .ask(|limit| committed(consumer, topic, partitions, start, limit))?
+                .into_values()
+                .collect(),
         };
-        Ok(stored
-            .into_iter()
-            .zip(checkpoints.into_values())
-            .map(|((id, all), done)| (id, (done, all)))
-            .collect())
+        Ok(stored.into_iter().zip(checkpoints).map(|((id, all), done)| (id, (done, all))).collect())
     }
 
-    /// Returns checkpoints in which only the remaining dead letters are unfinished.
+    fn stored(&self) -> Result<ByPartition<Range<i64>>> {
+        let side = |side| self.ask(|limit| bounds(&self.consumer, self.topic, &self.partitions, side, limit));
+        let sides = side(Start::Earliest)?.into_iter().zip(side(Start::Latest)?.into_values());
+        Ok(sides.map(|((partition, start), end)| (partition, start..end)).collect())
+    }
+
+    /// Finds the dead letters that are not deleted.
     ///
-    /// Commits cannot do this job: they expire after a week without a member, and deleted letters would return.
-    fn scan(&self, stored: &ByPartition<Range<i64>>) -> Result<ByPartition<Checkpoint>> {
-        let mut remaining = ByPartition::<HashMap<_, _>>::new();
+    /// Commits cannot do this job: they expire after a week without a member, and deleted dead letters would return.
+    fn scan(&self, stored: &ByPartition<Range<i64>>) -> Result<ByPartition<Remaining>> {
+        let mut found: ByPartition<_> = stored.keys().map(|id| (*id, HashMap::new())).collect();
         self.read(stored.clone(), |partition, offset, incoming| {
-            let letters = remaining.entry(partition).or_default();
+            let letters = found.entry(partition).or_default();
             match incoming {
-                Incoming::Message(letter) => letters.insert(letter.identity, offset),
+                Incoming::Message(letter) => letters.insert(letter.identity, (offset, letter.due)),
                 Incoming::Deletion(identity) => letters.remove(&identity),
                 Incoming::NotOurs => None,
             };
             ControlFlow::Continue(())
         })?;
-        let checkpoints = stored.iter().map(|(partition, all)| {
-            let mut offsets: Vec<_> = remaining.remove(partition).unwrap_or_default().into_values().collect();
-            offsets.sort_unstable();
-            let (mut checkpoint, mut start) = (Checkpoint::at(all.start), all.start);
-            for offset in offsets.into_iter().chain([all.end]) {
-                checkpoint.finish(start..offset);
-                start = offset + 1;
-            }
-            (*partition, checkpoint)
-        });
-        Ok(checkpoints.collect())
+        Ok(found.into_iter().map(|(id, letters)| (id, letters.into_values().collect())).collect())
     }
 
     fn read(
@@ -150,7 +154,7 @@ impl<'a> Reader<'a> {
         let starts = ranges.iter().map(|(partition, range)| (*partition, Offset::Offset(range.start)));
         self.consumer.assign(&list(self.topic, starts)).map_err(|error| self.request.failed(error))?;
         while !ranges.is_empty() {
-            match self.next()? {
+            match self.next(|id| ranges.contains_key(&id))? {
                 (id, Some((offset, incoming))) if ranges.get(&id).is_some_and(|range| offset < range.end) => {
                     if visit(id, offset, incoming).is_break() {
                         break;
@@ -162,17 +166,17 @@ impl<'a> Reader<'a> {
         self.consumer.unassign().map_err(|error| self.request.failed(error))
     }
 
-    /// Returns a partition with its next record, or with `None` at its end.
-    fn next(&self) -> Result<(i32, Option<(i64, Incoming)>)> {
+    /// Returns a partition with its next record, or with `None` at its end. Other partitions do not extend the wait.
+    fn next(&self, is_wanted: impl Fn(i32) -> bool) -> Result<(i32, Option<(i64, Incoming)>)> {
         let end = after(SystemClock.now(), REQUEST_LIMIT);
         while SystemClock.now() < end && !self.stop.is_cancelled() {
             match self.consumer.poll(TICK) {
-                Some(Ok(record)) => {
+                Some(Ok(record)) if is_wanted(record.partition()) => {
                     return Ok((record.partition(), Some((record.offset(), read(&record, self.topic)))));
                 }
-                Some(Err(KafkaError::PartitionEOF(partition))) => return Ok((partition, None)),
+                Some(Err(KafkaError::PartitionEOF(id))) if is_wanted(id) => return Ok((id, None)),
+                None | Some(Ok(_) | Err(KafkaError::PartitionEOF(_))) => {}
                 Some(Err(error)) => self.tolerate(error)?,
-                None => {}
             }
         }
         let timeout = || self.request.failed(KafkaError::MessageConsumption(Code::OperationTimedOut));
@@ -198,4 +202,13 @@ impl<'a> Reader<'a> {
             request(limit)
         })
     }
+}
+
+fn finished_except(all: &Range<i64>, remaining: &Remaining) -> Checkpoint {
+    let (mut checkpoint, mut start) = (Checkpoint::at(all.start), all.start);
+    for &offset in remaining.keys().chain([&all.end]) {
+        checkpoint.finish(start..offset);
+        start = offset + 1;
+    }
+    checkpoint
 }
