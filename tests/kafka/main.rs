@@ -3,13 +3,22 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod broker;
+#[cfg(feature = "cli")]
+mod cli;
 mod commits;
 mod conformance;
+mod dead_letters;
 mod faults;
+mod foreign;
+mod java;
 mod ledger;
+mod live_groups;
 mod mixed;
+mod ownership;
 mod rebalances;
 mod retries;
+mod steps;
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 
