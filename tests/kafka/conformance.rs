@@ -54,7 +54,7 @@ impl Harness for OnKafka {
         let kafka = Kafka::shared().await;
         let mut url = format!("{}&heartbeat.interval.ms=100&fetch.wait.max.ms=100", kafka.url(name));
         if name == "a_delivery_that_another_source_took_over_is_stale" {
-            // The default strategy would return the partition to its last owner.
+            // A sticky strategy would return the partition to its last owner.
             url += "&partition.assignment.strategy=range";
         }
         let broker = windlass::open(&url).await?;

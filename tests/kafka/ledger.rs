@@ -20,8 +20,12 @@ const KEYS: u64 = 50;
 /// The number of unhandled records from which the publisher slows down.
 const BACKLOG: u64 = 400;
 
+/// The parameters for the default strategy, with quick rebalances.
+const DEFAULT: &str = "heartbeat.interval.ms=200";
+
 /// The name and the parameters of each way to assign partitions.
-const COOPERATIVE: (&str, &str) = ("cooperative", "heartbeat.interval.ms=200");
+const COOPERATIVE: (&str, &str) =
+    ("cooperative", "heartbeat.interval.ms=200&partition.assignment.strategy=cooperative-sticky");
 const RANGE: (&str, &str) = ("range", "heartbeat.interval.ms=200&partition.assignment.strategy=range");
 const NEW_PROTOCOL: (&str, &str) = ("new", "group.protocol=consumer");
 
@@ -67,6 +71,7 @@ async fn consume(
 }
 
 /// Keeps a backlog in the queue until `stop`, and repeats no publish. Returns the number of records.
+#[allow(clippy::print_stdout)]
 async fn publish(broker: Broker, queue: String, ledger: Ledger, stop: CancellationToken) -> u64 {
     let (mut count, mut slowest) = (0, Duration::ZERO);
     while !stop.is_cancelled() {
@@ -156,7 +161,7 @@ async fn child_that_consumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_consumer_loses_no_record() {
-    let traffic = Traffic::start(&[Kafka::shared().await], "ledger", COOPERATIVE.1, Order::Any).await;
+    let traffic = Traffic::start(&[Kafka::shared().await], "ledger", DEFAULT, Order::Any).await;
     let first = traffic.join().await;
     traffic.kill_consumer().await;
     let second = traffic.join().await;
@@ -198,7 +203,7 @@ async fn until_in_sync(server: &Kafka, replicas: usize) {
 #[ignore = "slow; see `tests/run long`"]
 async fn rebalances_with_killed_consumers_and_brokers_lose_no_record_and_fail_no_publish() {
     let cluster = start_cluster().await;
-    let traffic = Traffic::start(&Vec::from_iter(&cluster), "replicated", COOPERATIVE.1, Order::Any).await;
+    let traffic = Traffic::start(&Vec::from_iter(&cluster), "replicated", DEFAULT, Order::Any).await;
     let mut consumer = traffic.join().await;
     for round in 0..15 {
         let (victim, survivor) = (&cluster[round / 5], &cluster[(round / 5 + 1) % 3]);
