@@ -110,7 +110,7 @@ async fn groups_and_queues_can_share_a_topic_for_dead_letters() {
     assert_eq!(counts(letters(&ours, "pooled-b").redrive().await), [1, 0, 0]);
     assert_eq!(bodies(&ours.browse("pooled-b", 10).await.unwrap()), ["pooled-b"]);
     assert_left(&letters(&theirs, "pooled-a"), &["pooled-a"]).await;
-    // As a queue of its own, the topic has each dead letter that ever arrived, and no deletion.
+    // Read as an ordinary queue, the topic has each dead letter that ever arrived, and no deletion.
     assert_eq!(bodies(&ours.browse("pooled", 10).await.unwrap()), ["pooled-a", "pooled-a", "pooled-b"]);
 }
 
