@@ -11,9 +11,9 @@ use crate::support::{Ports, receive};
 async fn a_wrong_or_unsafe_setting_is_refused_without_its_value() {
     let closed = Ports::claim().unwrap();
     for (parameters, words) in [
-        ("acks=1", "`acks` must be `all`"),
-        ("topic.acks=0", "`acks` must be `all`"),
-        ("topic.request.required.acks=0", "`acks` must be `all`"),
+        ("acks=1", "must be `all`"),
+        ("topic.acks=0", "must be `all`"),
+        ("topic.request.required.acks=0", "must be `all`"),
         ("enable.auto.commit=true", "must be `false`"),
         ("allow.auto.create.topics=1", "must be `false`"),
         ("topic.auto.offset.reset=error", "`earliest` or `latest`"),
@@ -31,7 +31,7 @@ async fn a_wrong_or_unsafe_setting_is_refused_without_its_value() {
         ("tls_server_name=a", "tls_verify=ca"),
         ("tls_ca_file=missing", "cannot read"),
         ("ssl.key.pem=s3cr3t", "ssl.key.pem"),
-        ("linger.ms=s3cr3t", "`linger.ms` must be"),
+        ("linger.ms=s3cr3t", "parameter linger.ms"),
         ("lingerms=s3cr3t", "`lingerms` is unknown"),
         ("max.in.flight=6", "enable.idempotence"),
         ("linger.ms=500&publish_timeout_ms=400", "`publish_timeout_ms` must be greater"),

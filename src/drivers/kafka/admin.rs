@@ -12,7 +12,7 @@ use super::copies::CLASSES;
 use super::errors::Request;
 use super::names::Role;
 use super::options::{REQUEST_LIMIT, Sasl};
-use super::threads::{TICK, Thread};
+use super::threads::{Thread, end_here};
 use crate::error::{Error, ErrorKind, Result};
 
 pub(super) const MAX_BYTES: &str = "max.message.bytes";
@@ -48,12 +48,10 @@ impl Admin {
             return Err(Error::new(ErrorKind::Unsupported, "change topics").with_message(text));
         }
         let shared = Arc::clone(cluster);
-        let started = cluster.threads.start(move |stop, reply| {
+        let started = cluster.threads.start(move |_, reply| {
             let client = shared.client(shared.options.admin(), ()).map(Arc::new);
             reply.send(client.clone());
-            while !stop.is_cancelled() {
-                std::thread::park_timeout(TICK);
-            }
+            client.into_iter().for_each(end_here);
         });
         started.await.map(|(client, _thread)| Self { client, _thread })
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::{BoxFuture, ready};
 
 use super::admin::{Admin, Settings};
@@ -34,13 +35,19 @@ struct Kafka {
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     let cluster = Cluster::new(endpoint)?;
-    let publisher = Producer::new(&cluster, "publish", cluster.options.publish_limit, "none");
+    let publisher =
+        Producer::new(&cluster, "publish", cluster.options.publish_limit, cluster.options.publisher());
     cluster.dialer.start(|| publisher.connect()).await?;
     let copies = Arc::new(Copies::new(&cluster));
     Ok(Broker::new(Kafka { cluster, publisher, copies, defaults: SourceOptions::default() }))
 }
 
 impl Kafka {
+    /// Runs a method that sends requests.
+    fn run<'a, T>(&'a self, method: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
+        Box::pin(method.map_err(|error| self.cluster.explain(error)))
+    }
+
     fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
         self.cluster.options.names.topics(queue, options)
     }
@@ -139,7 +146,7 @@ impl Backend for Kafka {
         queue: &'a str,
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
+        self.run(async move {
             let topics = self.topics(queue, options)?;
             tokio::try_join!(inspect(&self.cluster, &topics), self.copies.producer.connect())?;
             let driver = KafkaDriver::join(&self.cluster, queue, topics, Arc::clone(&self.copies)).await?;
@@ -148,7 +155,7 @@ impl Backend for Kafka {
     }
 
     fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
+        self.run(async move {
             self.send(queue, message).await.map_err(|error| match error.kind() {
                 ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
                 _ => error,
@@ -162,17 +169,17 @@ impl Backend for Kafka {
         options: &'a SourceOptions,
         message: Message,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
+        self.run(async move {
             self.copies.write(self.topics(queue, options)?.retries(), &message, Duration::ZERO).await
         })
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.create(queue))
+        self.run(self.create(queue))
     }
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.delete(queue))
+        self.run(self.delete(queue))
     }
 
     fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
@@ -184,7 +191,7 @@ impl Backend for Kafka {
         queue: &'a str,
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
+        self.run(async move {
             let topics = self.topics(queue, options)?;
             let count = |topic| with_reader(&self.cluster, "stats", topic, |reader| reader.count());
             // In this order, a record that becomes a retry meanwhile is not missed.
@@ -212,7 +219,7 @@ impl Backend for Kafka {
         options: &'a SourceOptions,
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move {
+        self.run(async move {
             let mut messages = Vec::new();
             for topic in self.topics(queue, options)?.consumed() {
                 let room = limit - messages.len();

@@ -1,7 +1,7 @@
 //! Creates clients of librdkafka, and follows the state of their connections. They reconnect by themselves.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use rdkafka::client::{Client, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::LOG;
-use super::errors::{Request, of_connection};
+use super::errors::{Request, disconnected, of_connection};
 use super::login::Login;
 use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
 use super::threads::{TICK, Threads, lock};
@@ -26,12 +26,17 @@ use crate::error::{Error, ErrorKind, Result};
 /// The time limits for the tries of a request. A client reports a refused login only between two tries.
 const TRIES: Backoff = Backoff::new(Duration::from_millis(500)).with_max(Duration::from_secs(8));
 
+/// The time for which a failed connection explains other errors. librdkafka repeats its report after 30 s.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(45);
+
 /// The parts that all clients of a broker share.
 pub(super) struct Cluster {
     pub(super) options: Options,
     pub(super) dialer: Arc<Dialer>,
     pub(super) threads: Threads,
     login: Login,
+    /// The last failed connection of any client, and its time.
+    failure: Mutex<Option<(Error, Instant)>>,
 }
 
 impl Cluster {
@@ -40,7 +45,30 @@ impl Cluster {
         // OpenSSL reads the files, too, but its errors name no fix.
         endpoint.tls.as_ref().map(|tls| Encryption::load(tls, Trust::FileOnly)).transpose()?;
         let dialer = Dialer::new(&endpoint, log_events!(LOG, "Kafka"));
-        Ok(Arc::new(Self { options, dialer, threads: Threads::default(), login: Login::new(endpoint) }))
+        let (threads, login) = (Threads::default(), Login::new(endpoint));
+        Ok(Arc::new(Self { options, dialer, threads, login, failure: Mutex::default() }))
+    }
+
+    /// Adds the last failed connection to the error of a request that got no response.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        if !matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unconfirmed) {
+            return error;
+        }
+        let failure =
+            lock(&self.failure).clone().filter(|(_, at)| SystemClock.now() < after(*at, FAILURE_LIFETIME));
+        let fix = "check that the brokers run, and that their `advertised.listeners` can be reached";
+        let cause = match failure {
+            Some((failure, _)) if !failure.is_transient() => failure.to_string(),
+            Some((failure, _)) if error.operation() != failure.operation() => format!("{failure}; {fix}"),
+            _ => fix.into(),
+        };
+        let details = error.message().map(|text| format!("{text}; ")).unwrap_or_default();
+        error.with_message(details + &cause)
+    }
+
+    /// Returns the times at which the certificate files were changed.
+    fn certificate_versions(&self) -> Vec<Option<SystemTime>> {
+        self.options.certificate_files().map(|file| std::fs::metadata(file).ok()?.modified().ok()).collect()
     }
 
     /// Creates a client. This blocks, and so does dropping it.
@@ -64,9 +92,13 @@ impl Cluster {
             topic_is_gone: CancellationToken::new(),
             outage,
             connection: Mutex::default(),
+            certificate_versions: self.certificate_versions(),
         };
         config.create_with_context(context).map_err(|error| match error {
-            KafkaError::ClientCreation(text) => invalid(format!("librdkafka refuses the settings: {text}")),
+            KafkaError::ClientCreation(text) => {
+                let text = text.replace("message.timeout.ms", "publish_timeout_ms");
+                invalid(format!("librdkafka refuses the settings: {text}"))
+            }
             // The other errors quote a value.
             _ => invalid("a setting or the login has a null character; remove it"),
         })
@@ -82,12 +114,14 @@ pub(super) struct Context<T> {
     /// The reason why no broker can be used.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
+    certificate_versions: Vec<Option<SystemTime>>,
 }
 
 #[derive(Default)]
 struct Connection {
     /// The last failure of a single broker.
     failure: Option<Error>,
+    is_login_refused: bool,
     failed_probes: u32,
     watch: Option<Watch>,
 }
@@ -97,9 +131,26 @@ impl<T: Send + Sync> Context<T> {
         self.outage.borrow().clone()
     }
 
+    /// Returns the outage if its cause is a login or a certificate.
+    pub(super) fn refusal(&self) -> Option<Error> {
+        self.outage().filter(|error| !error.is_transient())
+    }
+
+    /// Returns an error if only a new client can connect, because a client reads its certificates once.
+    pub(super) fn check_certificates(&self) -> Result<()> {
+        let refusal =
+            self.refusal().filter(|_| self.certificate_versions != self.cluster.certificate_versions());
+        refusal.map_or(Ok(()), Err)
+    }
+
     pub(super) async fn until_connected(&self) {
         // This fails only without the sender, which `self` has.
         drop(self.outage.subscribe().wait_for(Option::is_none).await);
+    }
+
+    fn note_failure(&self, error: &Error) {
+        lock(&self.connection).failure = Some(error.clone());
+        *lock(&self.cluster.failure) = Some((error.clone(), SystemClock.now()));
     }
 
     fn begin_outage(&self, error: Error) {
@@ -135,12 +186,12 @@ impl<T: Send + Sync> Context<T> {
     /// Gets the login again, if the broker has refused it.
     fn renew_login(&self, client: &Client<Self>) -> Result<()> {
         let Cluster { options, login, .. } = &*self.cluster;
-        if self.outage().is_none_or(|error| error.kind() != ErrorKind::Unauthorized) {
+        if !lock(&self.connection).is_login_refused {
             return Ok(());
         }
-        login.forget_token();
-        if options.sasl != Sasl::Password {
-            return Ok(());
+        if options.sasl == Sasl::Token {
+            // The client takes the token later. This call finds out if its function fails.
+            return login.token().map(drop);
         }
         let (user, password) = login.user_and_password()?;
         client.sasl_set_credentials(&user, &password).map_err(|_| invalid("the login has a null character"))
@@ -157,12 +208,16 @@ impl<T: Send + Sync> ClientContext for Context<T> {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32;
         match facility {
-            // Each client gets all settings, also those for the other kinds. `error` reports failed logins.
+            // Each client gets all settings, also those for the other kinds.
             "CONFWARN" => {}
+            // These lines can name the user. `error` reports failed logins.
+            "SCRAMAUTH" | "OAUTHBEARER" => {}
             "FAIL" if text.contains("SASL authentication error") => {}
-            "FAIL" => {
-                lock(&self.connection).failure.get_or_insert_with(|| disconnected(text));
-                tracing::debug!(target: LOG, facility, "{text}");
+            "FAIL" if level as i32 <= RDKafkaLogLevel::Info as i32 => {
+                // Some failures appear only here. The line starts with the name of a thread.
+                let reason = text.split_once("]: ").map_or(text, |(_, reason)| reason);
+                self.note_failure(&disconnected(reason));
+                tracing::debug!(target: LOG, facility, "{reason}");
             }
             // Only this line shows that a topic was created again at once. The id before the first one is zero.
             "METADATA" if text.contains(" changed id from ") && !text.contains(&"A".repeat(22)) => {
@@ -173,7 +228,10 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                     "Kafka has deleted records before the group read them; raise `retention.ms` of the topic";
                 tracing::warn!(target: LOG, detail = text, "{warning}");
             }
-            _ if is_warning && facility != "COMMITFAIL" => tracing::warn!(target: LOG, facility, "{text}"),
+            // The calls return these errors. The idle producer of a user who may only read has a fatal one.
+            _ if is_warning && !matches!(facility, "COMMITFAIL" | "FATAL") => {
+                tracing::warn!(target: LOG, facility, "{text}")
+            }
             _ => tracing::debug!(target: LOG, facility, "{text}"),
         }
     }
@@ -182,7 +240,11 @@ impl<T: Send + Sync> ClientContext for Context<T> {
         let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
         match of_connection(code, reason) {
             Some(error) => {
-                lock(&self.connection).failure = Some(error.clone());
+                self.note_failure(&error);
+                if error.kind() == ErrorKind::Unauthorized {
+                    lock(&self.connection).is_login_refused = true;
+                    self.cluster.login.forget_token();
+                }
                 if !error.is_transient() {
                     self.begin_outage(error);
                 }
@@ -195,10 +257,6 @@ impl<T: Send + Sync> ClientContext for Context<T> {
             None => tracing::debug!(target: LOG, %error, "{reason}"),
         }
     }
-}
-
-fn disconnected(reason: &str) -> Error {
-    Error::new(ErrorKind::Disconnected, "connect").with_message(reason)
 }
 
 /// Repeats a request while the cluster elects leaders or does not answer. Each try gets its time limit.

@@ -32,8 +32,10 @@ pub(super) struct Copies {
 
 impl Copies {
     pub(super) fn new(cluster: &Arc<Cluster>) -> Self {
-        // The original may have fitted only because it was compressed.
-        Self { producer: Producer::new(cluster, "retry", LIMIT, "zstd"), turn: AtomicU32::new(0) }
+        Self {
+            producer: Producer::new(cluster, "retry", LIMIT, cluster.options.copier()),
+            turn: AtomicU32::new(0),
+        }
     }
 
     pub(super) async fn write(&self, topic: &Topic, message: &Message, delay: Duration) -> Result<()> {

@@ -48,10 +48,13 @@ impl<'a> Request<'a> {
             Code::ClusterAuthorizationFailed => forbidden(format!(
                 "`{permission}` on the topic {topic:?}, and before Kafka 2.8 `IdempotentWrite` on the cluster"
             )),
-            Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => {
-                refused(format!("the record is too large; raise `max.message.bytes` of the topic {topic:?}"))
+            Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => refused(format!(
+                "the record is too large; raise `max.message.bytes` of the topic {topic:?}, or your `message.max.bytes`"
+            )),
+            Code::TopicDeletionDisabled => {
+                refused("the brokers delete no topics; set their `delete.topic.enable`".into())
             }
-            Code::InvalidRecord => refused(format!(
+            Code::InvalidRecord | Code::InvalidDifferentRecord => refused(format!(
                 "the record is invalid; if the topic {topic:?} is compacted, set `kafka::KEY`"
             )),
             Code::InvalidTopic if role != Role::Main => refused(format!(
@@ -110,6 +113,12 @@ pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
     let error = |kind, fix: &str| Error::new(kind, "connect").with_message(format!("{reason}{fix}"));
     let permanent = |fix| error(ErrorKind::Disconnected, fix).with_transient(false);
     Some(match code {
+        // librdkafka also uses this code if the connection ends during the handshake.
+        Code::Authentication if reason.contains("handshake failed: Local:") => disconnected(reason),
+        Code::Authentication if reason.contains("not valid in current SASL state") => {
+            error(ErrorKind::Unauthorized, "; remove the login, or choose a port with SASL")
+        }
+        Code::Authentication if reason.starts_with("Failed to acquire") => error(ErrorKind::Unauthorized, ""),
         Code::Authentication if reason.contains("supported mechanisms") => {
             error(ErrorKind::Unauthorized, "; set `sasl.mechanism`")
         }
@@ -125,7 +134,27 @@ pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
                 "; set `tls_certificate_file` and `tls_key_file` to a certificate that the broker accepts",
             )
         }
-        Code::SSL | Code::BrokerTransportFailure | Code::Resolve => error(ErrorKind::Disconnected, ""),
+        Code::SSL | Code::BrokerTransportFailure | Code::Resolve => disconnected(reason),
         _ => return None,
     })
+}
+
+/// Returns a transient error. A port with another protocol closes a connection just as a broker that stops.
+pub(super) fn disconnected(reason: &str) -> Error {
+    // The reason has the form `<protocol>://<address>: <cause> (after <n>ms in state <state>)`.
+    let has = |words| reason.contains(words);
+    let age = reason.rsplit_once("(after ").and_then(|(_, end)| end.split_once("ms")?.0.parse::<u64>().ok());
+    let is_turned_away = has("Disconnected") && age.is_some_and(|age| age < 5_000);
+    let hint = if has("SSL handshake failed") {
+        "; check that this port has TLS"
+    } else if has("Invalid response size")
+        || is_turned_away && has("plaintext://") && has("state APIVERSION_QUERY")
+    {
+        "; if this port has TLS, set `tls=true`"
+    } else if is_turned_away && has("://") && !has("sasl_") && has("state UP") {
+        "; if this port needs a login, write `kafka://user:password@host`"
+    } else {
+        ""
+    };
+    Error::new(ErrorKind::Disconnected, "connect").with_message(format!("{reason}{hint}"))
 }

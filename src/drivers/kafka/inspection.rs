@@ -1,6 +1,7 @@
 //! Checks the topics and the permissions of a source before it joins its group.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
@@ -19,7 +20,11 @@ use super::options::{REQUEST_LIMIT, Sasl};
 use super::producer::{Client, enqueue};
 use super::reader::with_reader;
 use super::threads::TICK;
+use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
+
+/// The time limit for reading settings. They only cause warnings, and some compatible brokers never send them.
+const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
 
 /// Returns one error for everything that is missing, so that the user can fix it in one step.
 pub(super) async fn inspect(cluster: &Arc<Cluster>, topics: &Topics) -> Result<()> {
@@ -32,6 +37,7 @@ pub(super) async fn inspect(cluster: &Arc<Cluster>, topics: &Topics) -> Result<(
     let (reads, writes) = tokio::join!(join_all(reads), join_all(writes));
     let errors: Vec<_> = reads.into_iter().chain(writes).filter_map(Result::err).collect();
     let mut texts: Vec<_> = errors.iter().filter_map(Error::message).collect();
+    texts.sort_unstable();
     texts.dedup();
     match errors.first() {
         Some(first) if texts.len() > 1 => Err(first.clone().with_message(texts.join("; also, "))),
@@ -42,13 +48,15 @@ pub(super) async fn inspect(cluster: &Arc<Cluster>, topics: &Topics) -> Result<(
 
 /// Sends a record with an invalid value of `acks`. Kafka checks the permission first, and stores nothing.
 fn check_writing(cluster: &Arc<Cluster>, topic: &Topic, stop: &CancellationToken) -> Result<()> {
-    let mut config = cluster.options.producer(REQUEST_LIMIT, "none");
+    let mut config = cluster.options.copier();
+    config.set("message.timeout.ms", REQUEST_LIMIT.as_millis().to_string());
     config.set("acks", "2").set("enable.idempotence", "false").remove("enable.gapless.guarantee");
     let client: Client = cluster.client(config, ())?;
     let request = Request::new("open", "Write", &topic.name, topic.role);
     persist(stop, |limit| {
         client.poll(TICK / 20);
         partitions(client.client(), request, limit)
+            .map_err(|error| client.context().refusal().unwrap_or(error))
     })?;
     // If a compatible broker stores this record after all, it deletes nothing.
     let sent = enqueue(&client, &topic.name, Some(0), &Outgoing::deletion(Uuid::max()), None);
@@ -70,9 +78,11 @@ async fn warn_of_settings(cluster: &Arc<Cluster>, topics: &Topics) -> Result<()>
         return Ok(());
     };
     let admin = Admin::open(cluster).await?;
-    let main = admin.settings(&main.name).await;
-    for topic in [retries, dead_letters] {
-        for risk in risks(topic.role, &admin.settings(&topic.name).await, &main) {
+    let all = join_all([main, retries, dead_letters].map(|topic| admin.settings(&topic.name)));
+    let all = within(&SystemClock, SETTINGS_LIMIT, all).await.unwrap_or_default();
+    let Some((main, others)) = all.split_first() else { return Ok(()) };
+    for (topic, settings) in [retries, dead_letters].into_iter().zip(others) {
+        for risk in risks(topic.role, settings, main) {
             tracing::warn!(target: LOG, topic = topic.name, "{risk}");
         }
     }

@@ -55,23 +55,33 @@ impl Login {
 
     /// Returns the token. Renews it after half of its lifetime.
     pub(super) fn token(&self) -> Result<OAuthToken> {
-        let (mut cached, now) = (lock(&self.token), SystemClock.wall());
-        let token = match cached.take().filter(|token| now < token.expires_at) {
-            Some(token) if now < token.renew_at => token,
-            Some(token) => self.new_token(now).unwrap_or_else(|error| {
-                tracing::warn!(target: LOG, error = %Chain(&error), "cannot renew the token; using the last one");
-                token
-            }),
-            None => self.new_token(now)?,
-        };
-        let Token { text, expires_at, .. } = cached.insert(token).clone();
-        let lifetime_ms = millis(expires_at.min(now + CLIENT_LIFETIME));
+        let Token { text, expires_at, .. } = self.valid_token()?;
+        let lifetime_ms = millis(expires_at.min(SystemClock.wall() + CLIENT_LIFETIME));
         // The broker takes the principal from the token.
         Ok(OAuthToken { token: text, principal_name: "windlass".into(), lifetime_ms })
     }
 
     pub(super) fn forget_token(&self) {
         *lock(&self.token) = None;
+    }
+
+    fn valid_token(&self) -> Result<Token> {
+        let (mut cached, now) = (lock(&self.token), SystemClock.wall());
+        let last = cached.clone().filter(|token| now < token.expires_at);
+        if let Some(token) = last.as_ref().filter(|token| now < token.renew_at) {
+            return Ok(token.clone());
+        }
+        // The other clients go on with the last token, so a slow function holds up only this one.
+        *cached = last.clone().map(|token| Token { renew_at: now + LIMIT, ..token });
+        drop(cached);
+        match (self.new_token(now), last) {
+            (Ok(token), _) => Ok(lock(&self.token).insert(token).clone()),
+            (Err(error), None) => Err(error),
+            (Err(error), Some(last)) => {
+                tracing::warn!(target: LOG, error = %Chain(&error), "cannot renew the token; using the last one");
+                Ok(last)
+            }
+        }
     }
 
     fn new_token(&self, now: SystemTime) -> Result<Token> {

@@ -107,27 +107,28 @@ impl Options {
             ));
         }
         for (name, _) in &mut url.parameters {
-            if let Some((_, usual)) = ALIASES.iter().find(|(alias, _)| alias == name) {
-                *name = (*usual).into();
-            }
+            *name = usual_name(name).into();
         }
         let names = Names { group: url.take("group"), retry_topic: url.take("retry_topic") };
         let group = names.group.iter().try_for_each(|group| check_name("read settings", group));
         group.map_err(|error| error.with_context("parameter", "group"))?;
         names.retry_topic.as_deref().map(check_topic).transpose()?;
         let revoke_limit = url.take_as("revoke_timeout_ms", "a number of milliseconds")?;
-        let start = match url.take("auto.offset.reset").as_deref() {
+        let start = match url.take("auto.offset.reset").map(|start| start.to_ascii_lowercase()).as_deref() {
             None | Some("earliest" | "smallest" | "beginning") => Start::Earliest,
             Some("latest" | "largest" | "end") => Start::Latest,
             Some(_) => return Err(wrong_value("auto.offset.reset", "`earliest` or `latest`")),
         };
         let mut client = ClientConfig::new();
         client.set_log_level(RDKafkaLogLevel::Debug).set("bootstrap.servers", hosts(url));
-        client.set("client.id", "windlass").set("reconnect.backoff.max.ms", "2000");
+        client.set("client.id", "windlass");
         // By default, a client needs 30 s to believe that a topic is gone.
         client.set("topic.metadata.propagation.max.ms", "3000");
         let sasl = take_security(endpoint, &mut client)?;
         take_client_settings(&mut endpoint.url, &mut client)?;
+        if client.get("reconnect.backoff.ms").is_none() {
+            add_defaults(&mut client, [("reconnect.backoff.max.ms", "2000")]);
+        }
         Ok(Self {
             names,
             start,
@@ -142,12 +143,27 @@ impl Options {
         self.client.clone()
     }
 
-    pub(super) fn producer(&self, limit: Duration, compression: &str) -> ClientConfig {
+    /// Returns the settings of the producer for `publish`.
+    pub(super) fn publisher(&self) -> ClientConfig {
         let mut config = self.client.clone();
-        config.set("message.timeout.ms", limit.as_millis().clamp(2, i32::MAX as u128).to_string());
         add_defaults(&mut config, PRODUCER);
-        add_defaults(&mut config, [("compression.type", compression)]);
         config
+    }
+
+    /// Returns the settings of the producer for retries and dead letters.
+    pub(super) fn copier(&self) -> ClientConfig {
+        let mut config = self.client.clone();
+        // A worker waits for each copy, and other programs have chosen its size.
+        config.remove("linger.ms").remove("message.max.bytes");
+        add_defaults(&mut config, PRODUCER);
+        // The original may have fitted only because it was compressed.
+        add_defaults(&mut config, [("compression.type", "zstd")]);
+        config
+    }
+
+    pub(super) fn certificate_files(&self) -> impl Iterator<Item = &str> {
+        let kinds = ["ca", "certificate", "key", "keystore"].into_iter();
+        kinds.filter_map(|kind| self.client.get(&format!("ssl.{kind}.location")))
     }
 
     fn consumer(&self, topic: &Topic) -> ClientConfig {
@@ -187,6 +203,14 @@ impl Options {
         }
         config
     }
+}
+
+fn usual_name(name: &str) -> &str {
+    // librdkafka accepts this prefix before each setting of topics. Only some names have it themselves.
+    let short =
+        name.strip_prefix("topic.").filter(|rest| !rest.starts_with("metadata.") && *rest != "blacklist");
+    let name = short.unwrap_or(name);
+    ALIASES.into_iter().find(|(alias, _)| *alias == name).map_or(name, |(_, usual)| usual)
 }
 
 fn add_defaults<const N: usize>(config: &mut ClientConfig, defaults: [(&str, &str); N]) {
@@ -263,7 +287,8 @@ fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> 
         return Err(invalid(format!("the parameter `{name}` cannot be set; {fix}")));
     }
     for (name, value) in FIXED {
-        if url.take(name).is_some_and(|chosen| chosen != value) {
+        let number = if value == "all" { "-1" } else { "0" };
+        if url.take(name).is_some_and(|chosen| !chosen.eq_ignore_ascii_case(value) && chosen != number) {
             return Err(wrong_value(name, &format!("`{value}`, because the guarantees depend on it")));
         }
         config.set(name, value);

@@ -1,28 +1,34 @@
 //! Sends records, and waits until all replicas have them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 use rdkafka::ClientConfig;
-use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
-use tokio::sync::{RwLock, oneshot};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
 
-use super::LOG;
 use super::client::{Cluster, Context, partitions, persist};
 use super::errors::Request;
 use super::message::Outgoing;
 use super::names::Role;
-use super::threads::{TICK, Thread, lock};
+use super::threads::{TICK, Thread, end_here, lock};
+use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::reconnect::{Link, Reconnecting};
 use crate::drivers::common::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The size of all unconfirmed records, in KiB.
 const WINDOW: u32 = 65_536;
+
+/// The number of records of a topic that may be in flight, for each try of a record.
+///
+/// The broker refuses a whole batch, so the fault may be that of another record. Only the last try can show it.
+const IN_FLIGHT: [u32; 3] = [WINDOW, 64, 1];
 
 pub(super) type Client = BaseProducer<Context<()>>;
 
@@ -41,36 +47,46 @@ pub(super) struct Producer {
     limit: Duration,
 }
 
-/// A client, and the thread that polls it. The fields are dropped in this order, so the thread ends the client.
+/// A client, and the thread that polls it. The thread owns the client, because its end blocks.
 struct Connection {
-    client: Arc<Client>,
+    client: Weak<Client>,
+    context: Arc<Context<()>>,
     thread: Thread,
     topics: Mutex<HashMap<String, Arc<Destination>>>,
 }
 
-#[derive(Default)]
+/// The state of a topic. Its queues are fair, so records keep their order.
 struct Destination {
-    /// The number of partitions, once the topic was found. The lock is fair, so records keep their order.
-    partitions: tokio::sync::Mutex<Option<i32>>,
-    /// Shared by the records that may be in one batch.
-    batch: RwLock<()>,
+    /// Held by the record that looks for the topic. Has the last failure, and the start of its request.
+    search: tokio::sync::Mutex<Option<(Error, Instant)>>,
+    /// The number of partitions, once the topic was found.
+    partitions: Mutex<Option<i32>>,
+    /// Has [`WINDOW`] permits, which the records in flight share.
+    in_flight: Semaphore,
+}
+
+impl Default for Destination {
+    fn default() -> Self {
+        Self { search: None.into(), partitions: None.into(), in_flight: Semaphore::new(WINDOW as usize) }
+    }
 }
 
 impl Link for Connection {
     fn is_usable(&self) -> bool {
-        !self.thread.has_ended() && self.client.client().fatal_error().is_none()
+        self.client().is_ok_and(|client| client.client().fatal_error().is_none())
     }
 }
 
 impl Producer {
-    /// Creates a producer that connects at its first use. The user's `compression.type` overrides `compression`.
+    /// Creates a producer that connects at its first use.
     pub(super) fn new(
         cluster: &Arc<Cluster>,
         purpose: &'static str,
         limit: Duration,
-        compression: &str,
+        mut config: ClientConfig,
     ) -> Self {
-        let (config, shared) = (cluster.options.producer(limit, compression), Arc::clone(cluster));
+        config.set("message.timeout.ms", limit.as_millis().clamp(2, i32::MAX as u128).to_string());
+        let shared = Arc::clone(cluster);
         let connect = move || Connection::open(Arc::clone(&shared), config.clone(), purpose);
         Self { connection: Reconnecting::new(&cluster.dialer, connect), window: Window::new(WINDOW), limit }
     }
@@ -94,23 +110,19 @@ impl Producer {
             Ok((connection, destination, choose(partitions)))
         };
         let send = |(connection, destination, partition): (Arc<Connection>, Arc<Destination>, _), place| async move {
-            let send = || async {
-                let confirmed =
-                    enqueue(&connection.client, topic, partition, record, Some(Arc::clone(&place)))?;
-                confirmed.await.unwrap_or(Err(KafkaError::Canceled))
-            };
-            let together = destination.batch.read().await;
-            let sent = send().await.map_err(|error| request.failed(error));
-            drop(together);
-            if !sent.as_ref().is_err_and(Error::refuses_message) {
-                return sent;
+            let mut sent = Ok(());
+            for records in IN_FLIGHT {
+                let _share = destination.in_flight.acquire_many(WINDOW / records).await;
+                sent = connection.send(request, partition, record, &place).await;
+                if !sent.as_ref().is_err_and(Error::refuses_message) {
+                    break;
+                }
             }
-            // The broker refuses a whole batch, so the fault may be that of another record.
-            let _alone = destination.batch.write().await;
-            send().await.map_err(|error| request.failed(error))
+            sent
         };
         let weight = record.value.as_ref().map_or(0, |value| value.len() / 1024).try_into().unwrap_or(WINDOW);
-        self.window.publish(self.limit, weight, prepare, send).await.inspect_err(|error| {
+        // tokio would make the records of a burst yield before they are in a queue, and wake them in another order.
+        unconstrained(self.window.publish(self.limit, weight, prepare, send)).await.inspect_err(|error| {
             // The client remembers these errors until it is asked for the topic again.
             if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) && !error.refuses_message() {
                 self.forget(topic);
@@ -121,12 +133,12 @@ impl Producer {
     /// Returns the number of partitions that a topic has now.
     pub(super) async fn look_up(&self, topic: &str, role: Role) -> Result<i32> {
         self.forget(topic);
-        self.connection.get().await?.look_up(topic, role).await
+        self.connection.get().await?.look_up(topic, role, "Describe").await
     }
 
     pub(super) fn forget(&self, topic: &str) {
         if let Some(connection) = self.connection.current() {
-            lock(&connection.topics).remove(topic);
+            *lock(&connection.destination(topic).partitions) = None;
         }
     }
 
@@ -141,34 +153,73 @@ impl Connection {
         let started =
             cluster.threads.start(move |stop, reply| match connect(&shared, config, purpose, stop) {
                 Ok(client) => {
-                    reply.send(Ok(Arc::clone(&client)));
+                    reply.send(Ok((Arc::downgrade(&client), Arc::clone(client.context()))));
                     serve(&client, purpose, stop);
+                    end_here(client);
                 }
                 Err(error) => reply.send(Err(error)),
             });
-        let (client, thread) = started.await?;
-        Ok(Self { client, thread, topics: Mutex::default() })
+        let ((client, context), thread) = started.await?;
+        Ok(Self { client, context, thread, topics: Mutex::default() })
+    }
+
+    /// Returns the client, which must not be kept across an `await`.
+    fn client(&self) -> Result<Arc<Client>> {
+        let client = self.client.upgrade().filter(|_| !self.thread.stopping().is_cancelled());
+        client.ok_or_else(|| {
+            Error::new(ErrorKind::Disconnected, "publish").with_message("the client has ended")
+        })
+    }
+
+    fn destination(&self, topic: &str) -> Arc<Destination> {
+        Arc::clone(lock(&self.topics).entry(topic.into()).or_default())
     }
 
     /// Looks for a topic before its first record, because librdkafka would wait for a missing one to appear.
     async fn find(&self, topic: &str, role: Role) -> Result<(Arc<Destination>, i32)> {
-        let destination = Arc::clone(lock(&self.topics).entry(topic.into()).or_default());
-        let mut known = destination.partitions.lock().await;
-        self.client.context().until_connected().await;
-        let partitions = match *known {
-            Some(partitions) => partitions,
-            None => *known.insert(self.look_up(topic, role).await?),
+        let (destination, waits_since) = (self.destination(topic), SystemClock.now());
+        let mut failure = destination.search.lock().await;
+        self.thread.stopping().run_until_cancelled(self.context.until_connected()).await;
+        self.client()?;
+        let known = *lock(&destination.partitions);
+        let partitions = match (known, &*failure) {
+            (Some(partitions), _) => partitions,
+            // One request serves all records that waited before it.
+            (None, Some((error, asked_at))) if waits_since < *asked_at => return Err(error.clone()),
+            (None, _) => {
+                let (asked_at, found) = (SystemClock.now(), self.look_up(topic, role, "Write").await);
+                *failure = found.clone().err().map(|error| (error, asked_at));
+                *lock(&destination.partitions).insert(found?)
+            }
         };
         Ok((Arc::clone(&destination), partitions))
     }
 
-    async fn look_up(&self, topic: &str, role: Role) -> Result<i32> {
-        let (client, topic) = (Arc::clone(&self.client), topic.to_owned());
-        let found = self.client.context().cluster.threads.call(move |stop| {
-            let request = Request::new("find topic", "Write", &topic, role);
+    async fn look_up(&self, topic: &str, role: Role, permission: &'static str) -> Result<i32> {
+        let (client, topic) = (self.client()?, topic.to_owned());
+        let found = self.context.cluster.threads.call(move |stop| {
+            let request = Request::new("find topic", permission, &topic, role);
             persist(stop, |limit| partitions(client.client(), request, limit))
         });
         found.await
+    }
+
+    async fn send(
+        &self,
+        request: Request<'_>,
+        partition: Option<i32>,
+        record: &Outgoing,
+        place: &Arc<Place>,
+    ) -> Result<()> {
+        let confirmed = enqueue(&*self.client()?, request.topic, partition, record, Some(Arc::clone(place)));
+        let sent = async { confirmed?.await.unwrap_or(Err(KafkaError::Canceled)) }.await;
+        sent.map_err(|error| match self.client.upgrade().and_then(|client| client.client().fatal_error()) {
+            // The client of a user who may write to no topic discards its records, with other codes.
+            Some((code @ Code::ClusterAuthorizationFailed, _)) => {
+                request.failed(KafkaError::MessageProduction(code))
+            }
+            _ => request.failed(error),
+        })
     }
 }
 
@@ -192,13 +243,12 @@ fn connect(
     outage.map_or(Ok(Arc::new(client)), Err)
 }
 
+/// Polls a client until it is no longer needed, or must be replaced.
 fn serve(client: &Client, purpose: &'static str, stop: &CancellationToken) {
-    while !stop.is_cancelled() {
+    let _stopped = stop.clone().drop_guard();
+    while !stop.is_cancelled() && client.context().check_certificates().is_ok() {
         client.context().probe(client.client(), purpose, None);
         client.poll(TICK);
-    }
-    if let Some((_, reason)) = client.client().fatal_error() {
-        tracing::debug!(target: LOG, purpose, reason, "a producer has failed");
     }
 }
 

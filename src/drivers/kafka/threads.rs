@@ -2,7 +2,7 @@
 //!
 //! The pool of tokio does not fit, because a runtime waits for it when it ends, and a broker may be silent.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -86,6 +86,11 @@ impl Thread {
         self.ended.is_cancelled()
     }
 
+    /// Returns the signal that asks the thread to stop.
+    pub(super) fn stopping(&self) -> &CancellationToken {
+        &self.stop
+    }
+
     /// Asks the thread to stop, and waits for it.
     pub(super) async fn stop(&self) {
         self.stop.cancel();
@@ -98,6 +103,14 @@ impl Drop for Thread {
     fn drop(&mut self) {
         self.stop.cancel();
         self.wake();
+    }
+}
+
+/// Ends a client on this thread, after the calls that still use it. Each of them has a time limit.
+pub(super) fn end_here<C>(mut client: Arc<C>) {
+    while let Err(shared) = Arc::try_unwrap(client) {
+        client = shared;
+        std::thread::park_timeout(TICK);
     }
 }
 

@@ -17,6 +17,7 @@ use crate::drivers::kafka::client::{Cluster, partitions};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::message::read;
 use crate::drivers::kafka::offsets::list;
+use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, with_logs};
 use crate::error::{Chain, Error, ErrorKind, Result};
 
@@ -29,6 +30,9 @@ const BATCH: usize = 256 << 10;
 /// The time between two reviews, and that before a consumer is replaced.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The time between two checks of a missing permission. Each one needs a new client.
+const PERMISSION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The reason why a consumer cannot go on.
 enum End {
@@ -84,7 +88,9 @@ fn consume(
             .spawn_scoped(scope, commit)
             .map_err(cannot_spawn)?;
         let polling = ended.clone().drop_guard();
-        let result = Session { consumer: &consumer, group, shared, review_at: SystemClock.now() }.run();
+        let result =
+            Session { consumer: &consumer, group, shared, review_at: SystemClock.now(), permission_at: None }
+                .run();
         drop(polling);
         drop(shared.commits.commit()); // wakes the committer
         result
@@ -96,6 +102,8 @@ struct Session<'a> {
     group: &'a Group,
     shared: &'a Shared,
     review_at: Instant,
+    /// The time for the next check of a missing permission on the topic.
+    permission_at: Option<Instant>,
 }
 
 impl Session<'_> {
@@ -122,7 +130,9 @@ impl Session<'_> {
             }
             if self.review_at <= SystemClock.now() {
                 self.pass_markers()?;
+                self.consumer.context().check_certificates()?;
                 self.review_failure();
+                self.review_permission();
                 self.review_at = after(SystemClock.now(), REVIEW_INTERVAL);
             }
         }
@@ -168,12 +178,15 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn note(&self, cause: KafkaError) -> Result<(), End> {
+    fn note(&mut self, cause: KafkaError) -> Result<(), End> {
         let fatal =
             self.consumer.client().fatal_error().map(|(code, _)| KafkaError::MessageConsumptionFatal(code));
         let (is_fatal, cause) = (fatal.is_some(), fatal.unwrap_or(cause));
         let (code, error) =
             (cause.rdkafka_error_code(), Request::read("receive", &self.shared.topic).failed(cause));
+        if code == Some(Code::TopicAuthorizationFailed) {
+            self.permission_at.get_or_insert(after(SystemClock.now(), PERMISSION_INTERVAL));
+        }
         match (code, error.kind()) {
             (Some(Code::InconsistentGroupProtocol), _) => return Err(End::WrongStrategy(error)),
             (Some(Code::FencedInstanceId), _) => return Err(End::Replaced(error)),
@@ -201,6 +214,21 @@ impl Session<'_> {
                 Ok(_) => self.recover(),
                 Err(error) => drop(self.shared.status.send_replace(Status::Failing(error))),
             }
+        }
+    }
+
+    /// Finds out if a permission is back. The consumer shows that only with a record.
+    fn review_permission(&mut self) {
+        if self.permission_at.take_if(|at| *at <= SystemClock.now()).is_none() {
+            return;
+        }
+        let (cluster, topic) = (&self.consumer.context().cluster, &self.shared.topic);
+        // The first request also makes the consumer subscribe to the topic again.
+        let allowed = partitions(self.consumer.client(), Request::read("receive", topic), RESTART_PAUSE)
+            .and_then(|_| Reader::open(cluster, "receive", topic, &self.group.stop)?.check_permission());
+        match allowed {
+            Ok(()) => self.recover(),
+            Err(_) => self.permission_at = Some(after(SystemClock.now(), PERMISSION_INTERVAL)),
         }
     }
 
