@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use futures::FutureExt;
 use windlass::ErrorKind::{Disconnected, Unconfirmed};
 use windlass::connection::{ConnectionEvent, Settings};
 use windlass::{Broker, Connector};
@@ -137,8 +138,11 @@ async fn dropping_or_closing_a_broker_ends_all_clients() {
     let (broker, _, events) = connect("closing", "publish_timeout_ms=3600000").await;
     proxy.swallow(Direction::ToClient, true);
     let mut waiting = Box::pin(broker.publish("closing", "lamp"));
-    assert!(futures::FutureExt::now_or_never(&mut waiting).is_none());
+    assert!((&mut waiting).now_or_never().is_none());
+    let direct = Secured::shared().await.kafka.open("closing").await;
+    until("the record is stored", async || direct.stats("closing").await.unwrap().ready == 3).await;
     broker.close().await.unwrap();
+    proxy.swallow(Direction::ToClient, false);
     // The client ends while this future rests. So the thread of the runtime does not wait for that.
     proxy.until(|counts| counts.open() == 0).await;
     assert_fails(bounded("the publish ends", waiting).await, Unconfirmed, "unknown");

@@ -112,7 +112,7 @@ async fn a_source_reports_a_withdrawn_permission_until_it_is_back() {
         ["Read topic back", "Read topic back.", "Read group back", "Write topic back.", "Read group back."];
     let broker = secured.user("back", "back", &needed).await;
     let source = broker.source("back").await.unwrap();
-    for permission in &needed[..2] {
+    for permission in &needed[..3] {
         secured.run(&format!("withdraw back {permission}"));
         let error =
             assert_fails(bounded("the source fails", source.receive()).await, Refused, "allow `Read`");
@@ -125,7 +125,29 @@ async fn a_source_reports_a_withdrawn_permission_until_it_is_back() {
         .await;
         root.publish("back", *permission).await.unwrap();
         assert_eq!(ack_after_outage(&source).await, permission);
+        until("the ack is committed", async || root.stats("back").await.unwrap().ready == 0).await;
     }
+}
+
+#[tokio::test]
+async fn a_record_stays_while_its_dead_letter_is_forbidden() {
+    let secured = Secured::shared().await;
+    secured.kafka.queue("stays", 1).await.publish("stays", "lamp").await.unwrap();
+    let broker =
+        secured.user("stays", "stays", &["Read topic *", "Read group *", "Write topic stays."]).await;
+    let source = broker.source("stays").await.unwrap();
+    secured.run("withdraw stays Write topic stays.");
+    let settled = source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await;
+    assert_fails(settled, Refused, "allow `Write`");
+    // The source may be trying to store the record as a retry instead.
+    if let closed @ Err(_) = source.close().await {
+        assert_fails(closed, Refused, "allow `Write`");
+    }
+    assert_eq!(broker.stats("stays").await.unwrap().ready, 1);
+    secured.run("allow stays Write topic stays.");
+    let source = broker.source("stays").await.unwrap();
+    source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    assert_eq!(DeadLetters::new(&broker, "stays").count().await.unwrap(), 1);
 }
 
 #[tokio::test]
@@ -159,7 +181,11 @@ async fn topics_for_copies_with_risky_settings_cause_warnings() {
     for topic in ["risky.own.retry", "risky.own.dlq"] {
         kafka.create_topic(topic, 1, &[]).await;
     }
-    kafka.open("own").await.source("risky").await.unwrap();
+    until("the broker sends the settings in time", async || {
+        kafka.open("own").await.source("risky").await.unwrap().close().await.unwrap();
+        !warnings(&logs).is_empty()
+    })
+    .await;
     let count = |words| warnings(&logs).iter().filter(|line| line.contains(words)).count();
     assert_eq!(["`max.message.bytes`", "delete retries", "deletes old dead letters"].map(count), [2, 1, 1]);
 }

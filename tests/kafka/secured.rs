@@ -103,7 +103,7 @@ impl Secured {
     pub(crate) async fn user(&self, name: &str, group: &str, permissions: &[&str]) -> Broker {
         self.run(&format!("password {name} SCRAM-SHA-256 s3cr3t"));
         permissions.iter().for_each(|permission| self.run(&format!("allow {name} {permission}")));
-        let parameters = format!("sasl.mechanism=SCRAM-SHA-256&group={group}");
+        let parameters = format!("sasl.mechanism=SCRAM-SHA-256&session.timeout.ms=6000&group={group}");
         windlass::open(&self.url("login", &format!("{name}:s3cr3t"), &parameters)).await.unwrap()
     }
 }

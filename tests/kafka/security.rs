@@ -109,7 +109,7 @@ async fn each_mechanism_accepts_only_the_right_password_and_logs_no_login() {
 #[tokio::test]
 async fn a_failed_handshake_ends_the_start_only_if_the_broker_has_refused_it() {
     let secured = Secured::shared().await;
-    // One of these cuts falls into each request of the login.
+    // These cuts end the connection at different steps of the login.
     for bytes in (40..=120).step_by(20) {
         secured.proxy("handshake").cut_after(bytes, Direction::ToBroker);
         open(&secured.url("handshake", ROOT, "")).await.unwrap().close().await.unwrap();
@@ -226,8 +226,14 @@ async fn tokens_are_renewed_also_after_their_function_has_failed() {
     let get = move || if seen.load(Ordering::Relaxed) { Err(sealed()) } else { Ok(token(6.0)) };
     let broker = open_with_tokens("renewal", get).await.unwrap();
     let source = broker.source("renewal").await.unwrap();
+    let first_expiry = SystemClock.now() + Duration::from_secs(6);
+    while SystemClock.now() < first_expiry {
+        broker.publish("renewal", "lamp").await.unwrap();
+        assert_eq!(ack_after_outage(&source).await, "lamp");
+    }
     is_sealed.store(true, Ordering::Relaxed);
-    let has_cause = async || source.receive().await.unwrap_err().to_string().contains("the vault is sealed");
+    let has_cause =
+        async || source.receive().await.is_err_and(|error| error.to_string().contains("the vault is sealed"));
     until("the source names the cause", has_cause).await;
     is_sealed.store(false, Ordering::Relaxed);
     until("publishing works", async || broker.publish("renewal", "lamp").await.is_ok()).await;

@@ -141,17 +141,15 @@ pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
 
 /// Returns a transient error. A port with another protocol closes a connection just as a broker that stops.
 pub(super) fn disconnected(reason: &str) -> Error {
-    // The reason has the form `<protocol>://<address>: <cause> (after <n>ms in state <state>)`.
     let has = |words| reason.contains(words);
-    let age = reason.rsplit_once("(after ").and_then(|(_, end)| end.split_once("ms")?.0.parse::<u64>().ok());
-    let is_turned_away = has("Disconnected") && age.is_some_and(|age| age < 5_000);
+    let is_turned_away = has("/bootstrap: Disconnected");
     let hint = if has("SSL handshake failed") {
         "; check that this port has TLS"
     } else if has("Invalid response size")
-        || is_turned_away && has("plaintext://") && has("state APIVERSION_QUERY")
+        || is_turned_away && !has("ssl://") && has("state APIVERSION_QUERY")
     {
         "; if this port has TLS, set `tls=true`"
-    } else if is_turned_away && has("://") && !has("sasl_") && has("state UP") {
+    } else if is_turned_away && !has("sasl_") && has("state UP") {
         "; if this port needs a login, write `kafka://user:password@host`"
     } else {
         ""

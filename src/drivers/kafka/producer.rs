@@ -218,6 +218,10 @@ impl Connection {
             Some((code @ Code::ClusterAuthorizationFailed, _)) => {
                 request.failed(KafkaError::MessageProduction(code))
             }
+            // A refused renewal of the login ends a connection, whose records the broker may have stored.
+            _ if error.rdkafka_error_code() == Some(Code::Authentication) => {
+                Error::new(ErrorKind::Disconnected, "publish").with_source(error)
+            }
             _ => request.failed(error),
         })
     }
