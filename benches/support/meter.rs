@@ -38,9 +38,9 @@ pub(crate) fn print(name: &str, mut results: Vec<(f64, f64)>) {
     println!("{name:<34} {rate:>7.0}/s ({lowest:.0} to {highest:.0}), {cpu:>4.1} us of CPU per message");
 }
 
-/// Returns the highest resident memory of this process so far.
+/// Returns the highest resident memory of this process so far. Needs Linux.
 pub(crate) fn peak_megabytes() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("the bench runs on Linux");
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
     peak.unwrap().trim().parse::<f64>().unwrap() * 1_024.0 / 1e6
 }
