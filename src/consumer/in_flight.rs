@@ -18,7 +18,7 @@ use crate::source::{Capabilities, Delivery, MessageSource, Nack, Receipt, Settle
 const PARTITION_CHECK: Duration = Duration::from_secs(1);
 
 /// The cause for a message that is left to the next owner of its partition.
-pub(super) const PARTITION_MOVED: &str = "partition_moved";
+const PARTITION_MOVED: &str = "partition_moved";
 
 /// The result of a settlement that has started.
 pub(super) type Settled = BoxFuture<'static, Result<()>>;
@@ -105,12 +105,15 @@ impl InFlight {
 
     /// Ends a wait. Returns the cause if the broker has taken the message back meanwhile.
     pub(super) fn resume(&self, now: Instant) -> Option<&'static str> {
-        if !self.lease.set_in_use(true) {
-            return Some(PARTITION_MOVED);
-        }
-        let cause = match self.lease.lock().renewal {
+        let renewal = self.lease.lock().renewal;
+        let cause = match renewal {
             Renewal::Unneeded => "connection_lost",
-            Renewal::Partitioned => PARTITION_MOVED,
+            Renewal::Partitioned if self.lease.set_in_use(true) && !self.lease.is_stale() => return None,
+            Renewal::Partitioned => {
+                // The next owner has the message, whether this requeue is in time or stale.
+                self.requeue(PARTITION_MOVED);
+                return Some(PARTITION_MOVED);
+            }
             Renewal::Due(due) if now < due => return None,
             Renewal::Due(_) => "lease_lost",
             Renewal::Lost => return Some("lease_lost"),
@@ -129,6 +132,13 @@ impl InFlight {
         self.lease.lock().receipt.take()
     }
 
+    /// Requeues the message without waiting for the result, unless it is settled.
+    fn requeue(&self, cause: &'static str) {
+        if let Some(receipt) = self.take_receipt() {
+            drop(self.lease.source.nack(receipt, Nack::requeue_now(cause)));
+        }
+    }
+
     pub(super) fn settle(self, settlement: &Settlement) -> Settled {
         match (self.take_receipt(), settlement) {
             (None, _) => Box::pin(ready(Ok(()))),
@@ -140,9 +150,7 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        if let Some(receipt) = self.take_receipt() {
-            drop(self.lease.source.nack(receipt, Nack::requeue_now("worker_dropped")));
-        }
+        self.requeue("worker_dropped");
     }
 }
 

@@ -1,6 +1,5 @@
 //! The loop of a worker, which takes the steps of the scheduler: receive a message, or handle and settle one.
 
-use std::future::ready;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
@@ -12,8 +11,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::call::{Caller, Decision, is_suspect};
 use super::control::{Control, State};
-use super::event::Outcome;
-use super::in_flight::{InFlight, PARTITION_MOVED, Settled};
+use super::in_flight::{InFlight, Settled};
 use super::reporter::{Report, Reporter};
 use super::scheduler::{Comeback, Order, Profile, Step, Ticket, Verdict};
 use super::status::{PauseReason, Status};
@@ -225,11 +223,6 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
 
     async fn settle(&mut self, in_flight: InFlight, report: Report) {
         let mut settled = in_flight.settle(&report.settlement);
-        if matches!((&report.outcome, &report.settlement), (Outcome::NotCalled, Settlement::Nack(nack)) if nack.cause().code() == PARTITION_MOVED)
-        {
-            // The next owner has the message, whether the requeue is in time or stale.
-            settled = Box::pin(ready(Ok(())));
-        }
         let result = poll!(&mut settled);
         let Duty::Settling(ticket) = self.duty.take() else { return };
         match result {
