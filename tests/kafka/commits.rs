@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rdkafka::admin::AdminOptions;
+use rdkafka::admin::{AdminOptions, NewPartitions};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 use rdkafka::{Offset, TopicPartitionList};
 use windlass::Broker;
@@ -139,6 +139,25 @@ async fn a_group_that_starts_at_the_end_commits_it_without_a_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_starts_at_the_end_reads_an_added_partition_from_its_start() {
+    let (kafka, queue) = (Kafka::shared().await, "grown");
+    kafka.queue(queue, 1).await;
+    kafka.fill(queue, 0..5, 1).await;
+    let settings = "auto.offset.reset=latest&topic.metadata.refresh.interval.ms=3000";
+    let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    kafka.admin().create_partitions([&NewPartitions::new(queue, 2)], &AdminOptions::new()).await.unwrap();
+    let producer: FutureProducer = kafka.config().create().unwrap();
+    let send = async |text| {
+        producer.send(FutureRecord::to(queue).partition(1).key("").payload(text), Duration::ZERO).await
+    };
+    send("5").await.unwrap();
+    until("the partition is assigned", async || kafka.committed(queue, queue, 1).await.is_some()).await;
+    send("6").await.unwrap();
+    ack_numbers(&source, [5, 6]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_partition_with_too_many_gaps_waits_instead_of_forgetting_finished_records() {
     let (kafka, queue) = (Kafka::shared().await, "many-gaps");
     let broker = kafka.queue(queue, 1).await;
@@ -166,11 +185,12 @@ async fn a_partition_with_too_many_gaps_waits_instead_of_forgetting_finished_rec
 async fn a_topic_that_is_created_again_at_once_is_read_from_its_start() {
     let (kafka, queue) = (Kafka::shared().await, "replaced");
     kafka.queue(queue, 1).await;
-    kafka.fill(queue, 0..5, 1).await;
     // So the client neither misses the topic, nor finds it shorter than before.
     let settings = "topic.metadata.propagation.max.ms=60000&fetch.error.backoff.ms=3000";
-    let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
+    let url = format!("{}&{settings}&auto.offset.reset=latest", kafka.url(queue));
+    let broker = windlass::open(&url).await.unwrap();
     let source = broker.source(queue).await.unwrap();
+    kafka.fill(queue, 0..5, 1).await;
     ack_numbers(&source, 0..5).await;
     source.release().await.unwrap();
     kafka.admin().delete_topics(&[queue], &AdminOptions::new()).await.unwrap();

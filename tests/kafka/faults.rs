@@ -1,5 +1,6 @@
-//! Brokers that refuse commits, freeze and restart.
+//! Brokers that refuse commits, freeze, restart and lose records.
 
+use std::fs::File;
 use std::time::Duration;
 
 use rdkafka::mocking::MockCluster;
@@ -7,6 +8,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::source::Health;
 
+use crate::steps::bodies;
 use crate::support::kafka::Kafka;
 use crate::support::{Ports, receive, until, until_some};
 use crate::{ack_numbers, number};
@@ -71,6 +73,38 @@ async fn a_broker_that_refuses_freezes_and_restarts_loses_nothing() {
     kafka.fill("surviving", 1..2, 1).await;
     let is_new = async || survivor.receive().await.is_ok_and(|delivery| number(&delivery.message) == 1);
     until("the source receives again", is_new).await;
+}
+
+/// A broker loses the end of a log if its machine fails, or if a replica that is behind becomes the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_that_loses_its_end_keeps_the_unfinished_records_before_it() {
+    let (kafka, queue) = (Kafka::start(Ports::claim().unwrap(), &[]).await, "cut");
+    let broker = kafka.queue(queue, 1).await;
+    kafka.fill(queue, 0..5, 1).await;
+    let path = kafka.server.data().join("log/cut-0/00000000000000000000.log");
+    let log = File::options().write(true).open(path).unwrap();
+    let length = log.metadata().unwrap().len();
+    kafka.fill(queue, 5..10, 1).await;
+    let source = broker.source(queue).await.unwrap();
+    let _slow = receive(&source).await;
+    ack_numbers(&source, 1..10).await;
+    source.release().await.unwrap();
+
+    kafka.server.kill();
+    log.set_len(length).unwrap();
+    kafka.server.restart().await;
+    kafka.fill(queue, 100..103, 1).await;
+    let mut missing = vec![100, 101, 102];
+    while !missing.is_empty() {
+        let delivery = until_some("a record arrives", async || source.receive().await.ok()).await;
+        let arrived = number(&delivery.message);
+        if arrived != 0 {
+            assert_eq!(arrived, missing.remove(0));
+            source.ack(delivery.receipt).await.unwrap();
+        }
+    }
+    source.close().await.unwrap();
+    assert_eq!(bodies(&broker.browse(queue, 10).await.unwrap()), ["0"]);
 }
 
 async fn refused_metadata_is_shortened(kafka: &Kafka) {

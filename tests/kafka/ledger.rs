@@ -169,6 +169,28 @@ async fn a_killed_consumer_loses_no_record() {
     traffic.finish("a killed consumer", second).await;
 }
 
+/// In each rebalance, librdkafka pauses all partitions. If it does so during a poll, it delivers that record again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
+async fn rebalances_at_full_speed_neither_lose_nor_repeat_a_record() {
+    let (kafka, queue, count, ledger) = (Kafka::shared().await, "full-speed", 1_000_000, Ledger::default());
+    kafka.queue(queue, 1).await;
+    kafka.fill(queue, 0..count, KEYS).await;
+    let url = format!("{}&heartbeat.interval.ms=20&fetch.wait.max.ms=20", kafka.url(queue));
+    let broker = windlass::open(&url).await.unwrap();
+    let owner = ledger.consume(&broker, queue).await;
+    let mut rebalances = 0;
+    while ledger.count() < count && broker.stats(queue).await.unwrap().ready > 0 {
+        for _ in 0..10 {
+            broker.source(queue).await.unwrap().close().await.unwrap();
+            rebalances += 2;
+        }
+    }
+    stop(owner).await;
+    assert_eq!((ledger.count(), ledger.calls().len() as u64), (count, count));
+    ledger.check(&format!("{rebalances} rebalances"), &broker, queue, &(0..count).collect()).await;
+}
+
 /// Starts three brokers, each with a replica of every partition.
 async fn start_cluster() -> Vec<Kafka> {
     let ports = [(); 3].map(|()| Ports::claim().unwrap());

@@ -129,3 +129,36 @@ async fn a_source_that_receives_nothing_stays_in_its_group() {
     source.ack(slow.receipt).await.unwrap();
     ack_numbers(&source, 1..30_000).await;
 }
+
+/// Waits until the group is in this state, with this number of members.
+async fn until_group(group: &str, state: &str, members: usize) {
+    let admin = Kafka::shared().await.admin();
+    until(&format!("{group} is {state} with {members} members"), async || {
+        let found = admin.inner().fetch_group_list(Some(group), Duration::from_secs(30)).unwrap();
+        found.groups().iter().any(|group| (group.state(), group.members().len()) == (state, members))
+    })
+    .await;
+}
+
+/// Otherwise the next rebalance would wait for the end of its session, as in each deploy with a spare process.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_partitions_leaves_its_group_when_it_closes() {
+    let kafka = Kafka::shared().await;
+    for (queue, strategy) in [("spare-cooperative", "cooperative-sticky"), ("spare-range", "range")] {
+        kafka.queue(queue, 1).await;
+        let settings = format!("partition.assignment.strategy={strategy}&session.timeout.ms=300000");
+        let open = async |name: &str, heartbeat_ms: u32| {
+            let url = format!("{}&{settings}&client.id={name}", kafka.url(queue));
+            let broker =
+                windlass::open(&format!("{url}&heartbeat.interval.ms={heartbeat_ms}")).await.unwrap();
+            broker.source(queue).await.unwrap()
+        };
+        // The owner notices each rebalance late, so the second spare member closes in the middle of one.
+        let _owner = open("a", 1_500).await;
+        let (first, second) = tokio::join!(open("b", 50), open("c", 50));
+        until_group(queue, "Stable", 3).await;
+        first.close().await.unwrap();
+        second.close().await.unwrap();
+        until_group(queue, "Stable", 1).await;
+    }
+}

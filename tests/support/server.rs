@@ -1,7 +1,7 @@
 //! Private servers for tests. They end with the test process, even if it is killed.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Server {
             let script = variable.trim_end_matches("_SERVER").to_lowercase();
             panic!("{variable} is not set; run `export {variable}=$(tests/servers/{script})`")
         });
-        let folder = std::env::temp_dir().join(format!("windlass-{}", ports.plain));
+        let folder = folder(ports.plain);
         // An earlier run may have left its data.
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir_all(folder.join("log")).expect("create a folder for the server");
@@ -43,6 +43,11 @@ impl Server {
 
     pub(crate) fn port(&self) -> u16 {
         self.ports.plain
+    }
+
+    /// Returns the folder in which the server stores its data.
+    pub(crate) fn data(&self) -> PathBuf {
+        folder(self.port()).join("data")
     }
 
     /// Kills the server, as `kill -9` does.
@@ -75,4 +80,8 @@ impl Server {
     fn lock(&self) -> MutexGuard<'_, Supervisor> {
         self.supervisor.lock().expect("no call panicked")
     }
+}
+
+fn folder(port: u16) -> PathBuf {
+    std::env::temp_dir().join(format!("windlass-{port}"))
 }

@@ -85,6 +85,13 @@ impl Checkpoint {
         self.set(range, State::Finished);
     }
 
+    /// Returns the progress that still holds after the log has lost the offsets from `end` on.
+    pub(super) fn before(&self, end: i64) -> Self {
+        let mut above = self.above.clone();
+        above.remove(end..i64::MAX);
+        Self { offset: self.offset.min(end), above }
+    }
+
     fn set(&mut self, range: Range<i64>, state: State) {
         let range = range.start.max(self.offset)..range.end;
         match state {

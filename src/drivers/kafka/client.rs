@@ -1,5 +1,6 @@
 //! Creates clients of librdkafka, and follows the state of their connections. They reconnect by themselves.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -90,6 +91,7 @@ impl Cluster {
             inner,
             cluster,
             topic_is_gone: CancellationToken::new(),
+            waits_to_leave: AtomicBool::new(false),
             outage,
             connection: Mutex::default(),
             certificate_versions: self.certificate_versions(),
@@ -111,6 +113,8 @@ pub(super) struct Context<T> {
     pub(super) cluster: Arc<Cluster>,
     /// Set when a topic is deleted. Its offsets mean nothing in a new one of that name, but librdkafka keeps them.
     pub(super) topic_is_gone: CancellationToken,
+    /// True while a consumer has unsubscribed, and must finish a rebalance before it can leave its group.
+    pub(super) waits_to_leave: AtomicBool,
     /// The reason why no broker can be used.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
@@ -222,6 +226,12 @@ impl<T: Send + Sync> ClientContext for Context<T> {
             // Only this line shows that a topic was created again at once. The id before the first one is zero.
             "METADATA" if text.contains(" changed id from ") && !text.contains(&"A".repeat(22)) => {
                 self.topic_is_gone.cancel();
+            }
+            "SUBSCRIBE" if text.contains("postponing") => self.waits_to_leave.store(true, Ordering::Relaxed),
+            "LEAVE" => self.waits_to_leave.store(false, Ordering::Relaxed),
+            // Several lines a second.
+            "COMMIT" | "FETCH" | "FETCHMORE" | "HEARTBEAT" | "OFFSET" if !is_warning => {
+                tracing::trace!(target: LOG, facility, "{text}")
             }
             "OFFSET" if is_warning && text.contains("offset reset") => {
                 let warning =

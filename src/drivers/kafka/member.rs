@@ -10,6 +10,7 @@ mod rebalance;
 mod session;
 mod token;
 
+use std::sync::atomic::AtomicI32;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
@@ -23,6 +24,7 @@ use self::committer::Requests;
 use super::LOG;
 use super::client::Cluster;
 use super::names::{Role, Topic};
+use super::offsets::skipped_partitions;
 use super::threads::{TICK, Thread, lock, panicked};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
@@ -45,6 +47,8 @@ struct Shared {
     assignment: Mutex<Assignment>,
     status: watch::Sender<Status>,
     commits: Requests,
+    /// The number of partitions that begin at their end if the group has no commit.
+    skipped_partitions: AtomicI32,
     /// Wakes the driver when a fetch may find something.
     arrived: Arc<Notify>,
 }
@@ -74,8 +78,14 @@ impl Member {
     /// Starts a member, and waits for its first partitions, which may be none.
     pub(super) async fn join(cluster: &Arc<Cluster>, topic: &Topic, arrived: &Arc<Notify>) -> Result<Self> {
         let (status, mut changes) = watch::channel(Status::Joining);
-        let (assignment, commits, arrived) = (Mutex::default(), Requests::default(), Arc::clone(arrived));
-        let shared = Arc::new(Shared { topic: topic.clone(), assignment, status, commits, arrived });
+        let shared = Arc::new(Shared {
+            topic: topic.clone(),
+            assignment: Mutex::default(),
+            status,
+            commits: Requests::default(),
+            skipped_partitions: skipped_partitions(topic, cluster.options.start).into(),
+            arrived: Arc::clone(arrived),
+        });
         let parts = (Arc::clone(cluster), Arc::clone(&shared));
         let thread = cluster.threads.spawn(move |stop| session::run(&parts.0, &parts.1, stop))?;
         let is_decided = |status: &Status| match status {

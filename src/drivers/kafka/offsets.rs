@@ -21,12 +21,20 @@ pub(super) fn list(topic: &Topic, offsets: impl IntoIterator<Item = (i32, Offset
     offsets.into_iter().map(|(partition, offset)| (topic.name.clone(), partition, offset)).collect()
 }
 
-/// Returns the progress of the group. Partitions without a commit begin at `start`.
+/// Stands for the number of partitions while it is unknown.
+pub(super) const ALL_PARTITIONS: i32 = i32::MAX;
+
+/// Returns the number of partitions in which a new group skips the records that are there.
+pub(super) fn skipped_partitions(topic: &Topic, start: Start) -> i32 {
+    if topic.role == Role::Main && start == Start::Latest { ALL_PARTITIONS } else { 0 }
+}
+
+/// Returns the progress of the group. Without a commit, the first `skipped` partitions begin at their end.
 pub(super) fn committed<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     topic: &Topic,
     partitions: &[i32],
-    start: Start,
+    skipped: i32,
     limit: Duration,
 ) -> KafkaResult<ByPartition<Checkpoint>> {
     let (mut checkpoints, mut new) = (ByPartition::new(), Vec::new());
@@ -41,9 +49,11 @@ pub(super) fn committed<C: ConsumerContext>(
         let metadata = catch_unwind(AssertUnwindSafe(|| commit.metadata())).unwrap_or_default();
         checkpoints.insert(commit.partition(), Checkpoint::read(offset, metadata));
     }
-    let start = if topic.role == Role::Main { start } else { Start::Earliest };
-    let starts = bounds(consumer, topic, &new, start, limit)?;
-    checkpoints.extend(starts.into_iter().map(|(partition, offset)| (partition, Checkpoint::at(offset))));
+    let (from_end, from_start): (Vec<_>, _) = new.into_iter().partition(|partition| *partition < skipped);
+    for (partitions, side) in [(from_end, Start::Latest), (from_start, Start::Earliest)] {
+        let starts = bounds(consumer, topic, &partitions, side, limit)?;
+        checkpoints.extend(starts.into_iter().map(|(partition, offset)| (partition, Checkpoint::at(offset))));
+    }
     Ok(checkpoints)
 }
 

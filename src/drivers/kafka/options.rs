@@ -166,6 +166,19 @@ impl Options {
         kinds.filter_map(|kind| self.client.get(&format!("ssl.{kind}.location")))
     }
 
+    /// Returns true if a member keeps its place in the group while its process restarts.
+    pub(super) fn is_static(&self, topic: &Topic) -> bool {
+        self.instance(topic).is_some()
+    }
+
+    fn instance(&self, topic: &Topic) -> Option<&str> {
+        self.client.get("group.instance.id").filter(|_| topic.role != Role::DeadLetters)
+    }
+
+    pub(super) fn has_classic_protocol(&self) -> bool {
+        !self.client.get("group.protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("consumer"))
+    }
+
     fn consumer(&self, topic: &Topic) -> ClientConfig {
         let mut config = self.client.clone();
         // This applies only after retention has passed an offset. Then `latest` would skip more records.
@@ -185,15 +198,13 @@ impl Options {
     /// Returns the settings of a member of a group. It proposes `strategy`, unless the user has chosen one.
     pub(super) fn member(&self, topic: &Topic, strategy: &str) -> ClientConfig {
         let mut config = self.consumer(topic);
-        if let Some(instance) =
-            self.client.get("group.instance.id").filter(|_| topic.role != Role::DeadLetters)
-        {
+        if let Some(instance) = self.instance(topic) {
             // The sources of one process are separate members.
             config.set("group.instance.id", format!("{instance}.{}", topic.name));
         }
-        // For `Context::topic_is_gone`.
-        config.set("debug", format!("metadata,{}", self.client.get("debug").unwrap_or("metadata")));
-        if !config.get("group.protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("consumer")) {
+        // For `Context::topic_is_gone` and `Context::waits_to_leave`.
+        config.set("debug", format!("consumer,metadata,{}", self.client.get("debug").unwrap_or("metadata")));
+        if self.has_classic_protocol() {
             // A member learns of a rebalance from its heartbeat.
             add_defaults(&mut config, [(STRATEGY, strategy), ("heartbeat.interval.ms", "1000")]);
             if topic.role == Role::DeadLetters {

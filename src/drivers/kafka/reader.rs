@@ -15,7 +15,7 @@ use super::client::{Cluster, Context, partitions, persist};
 use super::errors::Request;
 use super::message::{Incoming, read};
 use super::names::{Role, Topic};
-use super::offsets::{ByPartition, bounds, committed, list};
+use super::offsets::{ByPartition, bounds, committed, list, skipped_partitions};
 use super::options::{REQUEST_LIMIT, Start};
 use super::threads::TICK;
 use crate::clock::{Clock, SystemClock, after};
@@ -107,7 +107,8 @@ impl<'a> Reader<'a> {
     /// Returns the finished and the stored offsets of each partition.
     pub(super) fn progress(&self) -> Result<ByPartition<(Checkpoint, Range<i64>)>> {
         let Self { consumer, topic, partitions, .. } = self;
-        let (stored, start) = (self.stored()?, consumer.context().cluster.options.start);
+        let (stored, skipped) =
+            (self.stored()?, skipped_partitions(topic, consumer.context().cluster.options.start));
         let checkpoints: Vec<_> = match topic.role {
             Role::DeadLetters => stored
                 .values()
@@ -115,7 +116,7 @@ impl<'a> Reader<'a> {
                 .map(|(all, remaining)| finished_except(all, remaining))
                 .collect(),
             Role::Main | Role::Retries => self
-                .ask(|limit| committed(consumer, topic, partitions, start, limit))?
+                .ask(|limit| committed(consumer, topic, partitions, skipped, limit))?
                 .into_values()
                 .collect(),
         };

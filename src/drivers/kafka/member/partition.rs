@@ -24,6 +24,30 @@ pub(in crate::drivers::kafka) struct Room {
     pub(in crate::drivers::kafka) bytes: usize,
 }
 
+/// A record that a poll has returned.
+pub(super) struct Polled {
+    pub(super) offset: i64,
+    pub(super) timestamp: Option<i64>,
+    pub(super) incoming: Incoming,
+}
+
+impl Polled {
+    /// Returns the memory that the record needs while it waits.
+    pub(super) fn weight(&self) -> usize {
+        OVERHEAD + if let Incoming::Message(stored) = &self.incoming { stored.message.size() } else { 0 }
+    }
+}
+
+/// The effect of a polled record on its partition.
+#[derive(Debug, PartialEq)]
+pub(super) enum Arrival {
+    InOrder,
+    /// The log has lost its end, and has new records there. All deliveries are lost.
+    Truncated,
+    /// As `Truncated`, but records before the new ones are unfinished. The partition must be read again from its commit.
+    NeedsRewind,
+}
+
 /// Each record below `position` is finished, in flight, in `ready` or in `delayed`. Dropping this loses its tokens.
 pub(super) struct Partition {
     pub(super) ownership: Arc<Ownership>,
@@ -32,6 +56,8 @@ pub(super) struct Partition {
     pub(super) committed: Option<Checkpoint>,
     pub(super) is_paused: bool,
     position: i64,
+    /// The offset and the timestamp of the last polled record.
+    last: Option<(i64, Option<i64>)>,
     /// Sorted by offset.
     ready: VecDeque<Entry>,
     delayed: BTreeMap<(SystemTime, i64), Entry>,
@@ -42,16 +68,12 @@ pub(super) struct Partition {
     fetches: u32,
 }
 
-/// Returns the memory that a record needs while it waits.
-pub(super) fn weight(incoming: &Incoming) -> usize {
-    OVERHEAD + if let Incoming::Message(stored) = incoming { stored.message.size() } else { 0 }
-}
-
 impl Partition {
     pub(super) fn new(role: Role, id: i32, checkpoint: Checkpoint) -> Self {
         Self {
             ownership: Ownership::new(role, id),
             position: checkpoint.offset(),
+            last: None,
             checkpoint,
             committed: None,
             is_paused: false,
@@ -70,10 +92,6 @@ impl Partition {
 
     pub(super) fn is_committed(&self) -> bool {
         !self.has_commits() || self.committed.as_ref() == Some(&self.checkpoint)
-    }
-
-    pub(super) fn position(&self) -> i64 {
-        self.position
     }
 
     pub(super) fn len(&self) -> usize {
@@ -98,8 +116,33 @@ impl Partition {
         self.delayed.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// Adds the next record of the partition.
-    pub(super) fn push(&mut self, offset: i64, incoming: Incoming, now: SystemTime) {
+    /// Adds the next record that the client has returned.
+    pub(super) fn push(
+        &mut self,
+        Polled { offset, timestamp, incoming }: Polled,
+        now: SystemTime,
+    ) -> Arrival {
+        // A rebalance pauses all partitions. If it does so during a poll, librdkafka returns that record again.
+        if self.last.replace((offset, timestamp)) == Some((offset, timestamp)) {
+            return Arrival::InOrder;
+        }
+        if self.position <= offset {
+            self.append(offset, incoming, now);
+            return Arrival::InOrder;
+        }
+        self.close();
+        let Ownership { role, partition, .. } = *self.ownership;
+        let mut truncated = Self::new(role, partition, self.checkpoint.before(offset));
+        (truncated.last, truncated.is_paused) = (self.last, self.is_paused);
+        *self = truncated;
+        if self.position < offset {
+            return Arrival::NeedsRewind;
+        }
+        self.append(offset, incoming, now);
+        Arrival::Truncated
+    }
+
+    fn append(&mut self, offset: i64, incoming: Incoming, now: SystemTime) {
         let stored = match incoming {
             Incoming::Message(stored) if !self.checkpoint.is_finished(offset) => stored,
             _ => return self.skip_to(offset + 1),
@@ -194,5 +237,61 @@ impl Partition {
 impl Drop for Partition {
     fn drop(&mut self) {
         self.ownership.lose();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use uuid::Uuid;
+
+    use super::{Arrival, Checkpoint, Incoming, Partition, Polled, Role, Room, Stored, Token};
+    use crate::message::Message;
+
+    fn push(partition: &mut Partition, offset: i64, timestamp: i64) -> Arrival {
+        let incoming =
+            Incoming::Message(Stored { message: Message::new(""), due: None, identity: Uuid::nil() });
+        partition.push(Polled { offset, timestamp: Some(timestamp), incoming }, UNIX_EPOCH)
+    }
+
+    fn take(partition: &mut Partition) -> Vec<Token> {
+        let mut tokens = Vec::new();
+        partition.take(usize::MAX, &mut Room { records: usize::MAX, bytes: usize::MAX }, &mut tokens);
+        tokens
+    }
+
+    /// Returns a partition with the offsets 0 to 4, of which only one is still in flight.
+    fn with_unfinished(offset: usize) -> (Partition, Token) {
+        let mut partition = Partition::new(Role::Main, 0, Checkpoint::at(0));
+        assert!((0..5).all(|offset| push(&mut partition, offset, 7) == Arrival::InOrder));
+        let mut tokens = take(&mut partition);
+        let unfinished = tokens.remove(offset);
+        tokens.iter().for_each(|token| partition.finish(token));
+        (partition, unfinished)
+    }
+
+    #[test]
+    fn a_record_that_the_client_repeats_changes_nothing() {
+        let (mut partition, unfinished) = with_unfinished(1);
+        assert_eq!(push(&mut partition, 4, 7), Arrival::InOrder);
+        assert!(take(&mut partition).is_empty() && !unfinished.is_lost());
+        assert_eq!(partition.checkpoint.write(99), "windlass1:1:bD");
+    }
+
+    #[test]
+    fn a_truncation_keeps_the_progress_before_it() {
+        let (mut partition, unfinished) = with_unfinished(1);
+        assert_eq!(push(&mut partition, 4, 8), Arrival::NeedsRewind);
+        assert!(unfinished.is_lost());
+        assert_eq!(partition.checkpoint.write(99), "windlass1:1:aC");
+    }
+
+    #[test]
+    fn an_old_delivery_does_not_finish_the_new_record_at_its_offset() {
+        let (mut partition, unfinished) = with_unfinished(3);
+        assert_eq!(push(&mut partition, 2, 8), Arrival::Truncated);
+        assert_eq!((take(&mut partition).len(), unfinished.is_lost()), (1, true));
+        assert_eq!(partition.checkpoint.write(99), "windlass1:2:b");
     }
 }

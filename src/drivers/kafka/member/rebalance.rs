@@ -1,5 +1,6 @@
 //! Takes over partitions, and gives them away. This runs inside a poll, and the group waits for it.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,19 +11,18 @@ use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
 use super::committer::Committer;
-use super::partition::Partition;
+use super::partition::{Arrival, Partition, Polled};
 use super::{Shared, Status};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::checkpoint::Checkpoint;
-use crate::drivers::kafka::client::{Context, persist};
+use crate::drivers::kafka::client::{Context, partitions, persist};
 use crate::drivers::kafka::errors::Request;
-use crate::drivers::kafka::message::Incoming;
 use crate::drivers::kafka::names::Role;
-use crate::drivers::kafka::offsets::{ByPartition, committed, list};
+use crate::drivers::kafka::offsets::{ALL_PARTITIONS, ByPartition, committed, list};
 use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::threads::{TICK, lock};
-use crate::error::{Chain, Error, Result};
+use crate::error::{Chain, Error, ErrorKind, Result};
 
 pub(super) type Consumer = BaseConsumer<Context<Group>>;
 
@@ -31,9 +31,9 @@ pub(super) struct Group {
     pub(super) shared: Arc<Shared>,
     pub(super) stop: CancellationToken,
     pub(super) committer: Mutex<Committer>,
-    /// Records that were polled, and have not reached their partitions, each with its partition and its offset.
-    pub(super) polled: Mutex<Vec<(i32, i64, Incoming)>>,
-    /// The error of a rebalance. The consumer must be replaced.
+    /// Records that were polled, and have not reached their partitions, each with the number of its partition.
+    pub(super) polled: Mutex<Vec<(i32, Polled)>>,
+    /// The reason why the consumer must be replaced.
     pub(super) failure: Mutex<Option<Error>>,
 }
 
@@ -70,15 +70,18 @@ impl Group {
             return;
         }
         let mut assignment = self.shared.assignment();
-        for (id, offset, incoming) in polled.drain(..) {
+        for (id, record) in polled.drain(..) {
             let Some(partition) = assignment.partitions.get_mut(&id) else { continue };
-            if offset < partition.position() {
-                // These are other records than those that had the offsets before.
-                let text = "the partition was truncated or created again; reading it from an earlier offset";
+            let (offset, arrival) = (record.offset, partition.push(record, now));
+            let text = "the partition was truncated or created again; reading it from an earlier offset";
+            if arrival != Arrival::InOrder {
                 tracing::warn!(target: LOG, topic = topic.name, partition = id, offset, "{text}");
-                *partition = Partition::new(topic.role, id, Checkpoint::at(offset));
             }
-            partition.push(offset, incoming, now);
+            if arrival == Arrival::NeedsRewind {
+                // After a seek, this consumer would still report its old position.
+                *lock(&self.failure) = Some(Error::new(ErrorKind::Other, "receive").with_message(text));
+                break;
+            }
         }
         drop(assignment);
         self.shared.arrived.notify_one();
@@ -105,6 +108,7 @@ impl Group {
 
     fn load(&self, consumer: &Consumer, ids: &[i32]) -> Result<ByPartition<Checkpoint>> {
         let (cluster, topic) = (&consumer.context().cluster, &self.shared.topic);
+        self.count_skipped_partitions(consumer)?;
         match topic.role {
             _ if ids.is_empty() || self.stop.is_cancelled() => Ok(ByPartition::new()),
             Role::DeadLetters => {
@@ -115,9 +119,25 @@ impl Group {
                     .collect())
             }
             Role::Main | Role::Retries => persist(&self.stop, |limit| {
-                self.check(committed(consumer, topic, ids, cluster.options.start, limit))
+                self.check(committed(
+                    consumer,
+                    topic,
+                    ids,
+                    self.shared.skipped_partitions.load(Relaxed),
+                    limit,
+                ))
             }),
         }
+    }
+
+    /// Counts the partitions at the first assignment. Later ones have only new records, so `latest` skips none of them.
+    fn count_skipped_partitions(&self, consumer: &Consumer) -> Result<()> {
+        let Shared { topic, skipped_partitions, .. } = &*self.shared;
+        if skipped_partitions.load(Relaxed) == ALL_PARTITIONS {
+            let count = |limit| partitions(consumer.client(), Request::read("receive", topic), limit);
+            skipped_partitions.store(persist(&self.stop, count)?, Relaxed);
+        }
+        Ok(())
     }
 
     fn revoke(&self, consumer: &Consumer, ids: &[i32], limit: Duration) -> Result<()> {

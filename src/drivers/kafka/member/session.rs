@@ -1,6 +1,7 @@
 //! Polls the consumer of a member, and replaces it if it fails.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::Consumer as _;
@@ -8,7 +9,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
 use tokio_util::sync::CancellationToken;
 
-use super::partition::weight;
+use super::partition::Polled;
 use super::rebalance::{Consumer, Group};
 use super::{Shared, Status, committer};
 use crate::clock::{Clock, SystemClock, after};
@@ -33,6 +34,9 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The time between two checks of a missing permission. Each one needs a new client.
 const PERMISSION_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The longest wait for a rebalance before a member ends. Java consumers notice one within 3 s.
+const LEAVE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The reason why a consumer cannot go on.
 enum End {
@@ -81,7 +85,7 @@ fn consume(
         cluster.client(cluster.options.member(&shared.topic, strategy), Group::new(shared, stop))?;
     let (group, ended) = (&consumer.context().inner, CancellationToken::new());
     group.check(consumer.subscribe(&[&shared.topic.name]))?;
-    std::thread::scope(|scope| {
+    let result = std::thread::scope(|scope| {
         let commit = with_logs(|| committer::run(&consumer, || ended.is_cancelled()));
         std::thread::Builder::new()
             .name("windlass-commit".into())
@@ -94,7 +98,30 @@ fn consume(
         drop(polling);
         drop(shared.commits.commit()); // wakes the committer
         result
-    })
+    });
+    leave_without_partitions(&consumer);
+    result
+}
+
+/// Leaves the group if dropping the consumer would not. The next rebalance would then wait for the end of its session.
+///
+/// With a cooperative strategy, librdkafka leaves only while it gives up a partition, or when it is unsubscribed.
+fn leave_without_partitions(consumer: &Consumer) {
+    let context = consumer.context();
+    let (options, topic) = (&context.cluster.options, &context.inner.shared.topic);
+    let has_partitions = consumer.assignment().is_ok_and(|partitions| partitions.count() > 0);
+    if has_partitions || options.is_static(topic) || !options.has_classic_protocol() {
+        return;
+    }
+    consumer.unsubscribe();
+    let end = after(SystemClock.now(), LEAVE_LIMIT);
+    loop {
+        // The callbacks run in a poll. A record stays uncommitted, and an error no longer matters.
+        drop(consumer.poll(TICK / 10));
+        if !context.waits_to_leave.load(Ordering::Relaxed) || end <= SystemClock.now() {
+            return;
+        }
+    }
 }
 
 struct Session<'a> {
@@ -117,6 +144,8 @@ impl Session<'_> {
             let polled = if has_enough { self.poll(1, Duration::ZERO) } else { self.poll(BATCH, TICK) };
             if self.consumer.context().topic_is_gone.is_cancelled() {
                 self.shared.assignment().close();
+                // If the topic returns, all its records are new.
+                self.shared.skipped_partitions.store(0, Ordering::Relaxed);
                 return Ok(self.group.check(Err(KafkaError::MessageConsumption(Code::UnknownTopic)))?);
             }
             self.group.distribute();
@@ -145,9 +174,10 @@ impl Session<'_> {
         while bytes < limit
             && let Some(record) = self.consumer.poll(wait).transpose()?
         {
-            let incoming = read(&record, &self.shared.topic);
-            (bytes, wait) = (bytes + weight(&incoming), Duration::ZERO);
-            lock(&self.group.polled).push((record.partition(), record.offset(), incoming));
+            let (offset, timestamp) = (record.offset(), record.timestamp().to_millis());
+            let polled = Polled { offset, timestamp, incoming: read(&record, &self.shared.topic) };
+            (bytes, wait) = (bytes + polled.weight(), Duration::ZERO);
+            lock(&self.group.polled).push((record.partition(), polled));
         }
         Ok(bytes)
     }
