@@ -106,7 +106,7 @@
 //! - The list of finished offsets has room for about 1,000 gaps. When it is full, its partition waits for them.
 //! - A retry waits at most 7 days, by the clocks of the consumers. `publish_after` is `Unsupported`.
 //! - Delays of up to 1 s, 4 s, 15 s, 1 min, 5 min, 30 min and 4 h, and longer ones, have separate partitions. Within one,
-//!   a retry can overtake 4 MiB of others, or about 4,000 small ones.
+//!   a retry can overtake 4 MiB of others, or about 6,000 small ones.
 //! - Without `retry_in_place`, a retry loses its place in its key, and may run in another process. So does a redrive.
 //! - Kafka deletes records after their retention, even unread ones, which logs a warning. It forgets the offsets of a group
 //!   after 7 days without members, and then records and retries repeat.
@@ -155,6 +155,7 @@ mod message;
 mod names;
 mod offsets;
 mod options;
+mod packed;
 mod producer;
 mod reader;
 mod record;

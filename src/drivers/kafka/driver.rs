@@ -92,15 +92,15 @@ impl Driver for KafkaDriver {
     }
 
     async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
-        let (mut room, mut tokens) = (Room { records: max, bytes }, Vec::new());
+        let (mut room, mut fetched) = (Room { records: max, bytes }, Vec::new());
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % self.members.len();
         for member in self.members[first..].iter().chain(&self.members[..first]) {
-            member.take(&mut room, &mut tokens).await;
+            member.take(&mut room, &mut fetched).await;
         }
-        if tokens.is_empty() {
+        if fetched.is_empty() {
             self.members.iter().try_for_each(Member::health)?;
         }
-        Ok(tokens.into_iter().map(|token| (token.message(), token)).collect())
+        Ok(fetched)
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {

@@ -28,6 +28,7 @@ use super::offsets::skipped_partitions;
 use super::threads::{TICK, Thread, lock, panicked};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
 
 /// The longest wait for a join. A group waits 45 s for a member that has crashed.
 const JOIN_LIMIT: Duration = Duration::from_secs(60);
@@ -115,11 +116,12 @@ impl Member {
         self.shared.assignment().next_due()
     }
 
-    /// Adds records that may start to `tokens`.
-    pub(super) async fn take(&self, room: &mut Room, tokens: &mut Vec<Token>) {
+    /// Adds records that may start to `fetched`.
+    pub(super) async fn take(&self, room: &mut Room, fetched: &mut Vec<(Message, Token)>) {
+        let mut tokens = Vec::new();
         let (must_count, runs_low) = {
             let mut assignment = self.shared.assignment();
-            (assignment.take(room, tokens, SystemClock.wall()), assignment.runs_low())
+            (assignment.take(room, &mut tokens, SystemClock.wall()), assignment.runs_low())
         };
         if runs_low {
             self.thread.wake();
@@ -128,6 +130,7 @@ impl Member {
             // After a failure, a crash would not count. That is better than to handle nothing. The committer logs it.
             drop(within(&SystemClock, COUNT_LIMIT, self.shared.commits.commit()).await);
         }
+        fetched.extend(tokens.into_iter().map(|token| (token.message(&self.shared.topic), token)));
     }
 
     pub(super) fn finish(&self, token: &Token) -> Result<()> {

@@ -1,16 +1,14 @@
 //! Converts between messages and records. Does no I/O.
 
 use std::collections::BTreeMap;
-use std::panic::catch_unwind;
+use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use rdkafka::Message as _;
-use rdkafka::message::{BorrowedMessage, Header, Headers as _};
 use uuid::Uuid;
 
-use super::LOG;
 use super::names::{Role, Topic};
+use super::packed::{Packed, RawHeader};
 use super::record::{KEY, Record, TOMBSTONE};
 use crate::engine::json::{read_value, write_value};
 use crate::error::{Error, ErrorKind, Result};
@@ -136,66 +134,78 @@ pub(super) enum Incoming {
     NotOurs,
 }
 
-#[derive(Clone)]
+/// A record that is meant for this source.
+#[derive(Clone, Default)]
 pub(super) struct Stored {
-    pub(super) message: Message,
+    record: Packed,
+    is_copy: bool,
     pub(super) due: Option<SystemTime>,
     /// Identifies a dead letter in its partition. For a record of another program, this is the offset.
     pub(super) identity: Uuid,
 }
 
-pub(super) fn read(record: &BorrowedMessage<'_>, topic: &Topic) -> Incoming {
-    let ([id, correlation_id, as_json, owner, attempt, due, origin], public) = split_headers(record);
-    let body = record.payload().unwrap_or_default();
+pub(super) fn read(record: Packed, topic: &Topic) -> Incoming {
+    let [id, _, _, owner, _, due, _] = private_headers(&record, topic);
+    let is_empty = record.value().is_none_or(<[u8]>::is_empty);
     let copy = match (record.key().and_then(read_identity), owner) {
         (Some(identity), Some(owner)) if owner == topic.owner || topic.role == Role::Main => Some(identity),
         (Some(_), Some(_)) => return Incoming::NotOurs,
-        (Some(identity), None) if body.is_empty() && id.is_none() => return Incoming::Deletion(identity),
+        (Some(identity), None) if is_empty && id.is_none() => return Incoming::Deletion(identity),
         _ if topic.role == Role::Retries => return Incoming::NotOurs,
         _ => None,
     };
-    // Another program may have forwarded these headers to a topic in which they mean nothing.
-    let [attempt, due, origin] = [attempt, due, origin].map(|text| text.filter(|_| topic.role != Role::Main));
-    let here = || (record.partition(), record.offset(), record.timestamp().to_millis().and_then(time));
-    let (partition, offset, timestamp) = origin.and_then(read_origin).unwrap_or_else(here);
-    let id = id.map_or_else(|| format!("{}-{partition}-{offset}", topic.name), str::to_owned);
-    let mut message = Message::identified(id, Bytes::copy_from_slice(body));
-    let mut headers = read_headers(&public, as_json);
-    if copy.is_none() {
-        set_key_and_tombstone(&mut headers, record);
-    }
-    message = with_properties(message, headers, correlation_id)
-        .with_attempt(attempt.and_then(|attempt| attempt.parse().ok()).unwrap_or(1));
-    let headers = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE].contains(name));
-    let headers = headers.map(|(name, value)| (name.to_owned(), value.map(Bytes::copy_from_slice))).collect();
     Incoming::Message(Stored {
-        message: message.with_metadata(Record { partition, offset, timestamp, headers }),
+        is_copy: copy.is_some(),
         due: due.and_then(|due| time(due.parse().ok()?)),
-        identity: copy.unwrap_or(Uuid::from_u64_pair(0, record.offset().unsigned_abs())),
+        identity: copy.unwrap_or(Uuid::from_u64_pair(0, record.offset.unsigned_abs())),
+        record,
     })
 }
 
-type RawHeader<'a> = (&'a str, Option<&'a [u8]>);
+impl Stored {
+    pub(super) fn size(&self) -> usize {
+        self.record.size()
+    }
 
-/// Returns the values of [`PRIVATE`], and the other headers.
-fn split_headers<'a>(
-    record: &'a BorrowedMessage<'_>,
-) -> ([Option<&'a str>; PRIVATE.len()], Vec<RawHeader<'a>>) {
-    let (mut private, mut public) = ([None; PRIVATE.len()], Vec::new());
-    let Some(headers) = record.headers() else { return (private, public) };
-    for index in 0..headers.count() {
-        // rdkafka panics on a name that is not UTF-8.
-        let Ok(Header { key, value }) = catch_unwind(|| headers.get(index)) else {
-            let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
-            tracing::warn!(target: LOG, topic, partition, offset, "a header is left out: its name is not UTF-8");
-            continue;
-        };
-        match PRIVATE.iter().position(|name| *name == key) {
-            Some(place) => private[place] = value.and_then(|value| str::from_utf8(value).ok()),
-            None => public.push((key, value)),
+    pub(super) fn message(&self, topic: &Topic) -> Message {
+        let record = &self.record;
+        let [id, correlation_id, as_json, _, attempt, _, origin] = private_headers(record, topic);
+        let here = || (record.partition, record.offset, record.timestamp.and_then(time));
+        let (partition, offset, timestamp) = origin.and_then(read_origin).unwrap_or_else(here);
+        let id = id.map_or_else(|| place(&topic.name, partition, offset), str::to_owned);
+        let message = Message::identified(id, record.share(record.value().unwrap_or_default()));
+        let public: Vec<_> = record.headers().filter(|(name, _)| !PRIVATE.contains(name)).collect();
+        let mut headers = read_headers(&public, as_json);
+        if !self.is_copy {
+            set_key_and_tombstone(&mut headers, record);
+        }
+        let raw = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE].contains(name));
+        let raw = raw.map(|(name, value)| (name.to_owned(), value.map(|value| record.share(value))));
+        with_properties(message, headers, correlation_id)
+            .with_attempt(attempt.and_then(|attempt| attempt.parse().ok()).unwrap_or(1))
+            .with_metadata(Record { partition, offset, timestamp, headers: raw.collect() })
+    }
+}
+
+/// Returns the id of a record that has none.
+fn place(topic: &str, partition: i32, offset: i64) -> String {
+    // `format!` would grow the text several times.
+    let mut id = String::with_capacity(topic.len() + 16);
+    let _ = write!(id, "{topic}-{partition}-{offset}"); // writing to a string cannot fail
+    id
+}
+
+/// Returns the values of [`PRIVATE`].
+fn private_headers<'a>(record: &'a Packed, topic: &Topic) -> [Option<&'a str>; PRIVATE.len()] {
+    let mut values = [None; PRIVATE.len()];
+    for (name, value) in record.headers() {
+        // Another program may have forwarded these headers to a topic in which they mean nothing.
+        let is_void = topic.role == Role::Main && [ATTEMPT, DUE, ORIGIN].contains(&name);
+        if let Some(place) = PRIVATE.iter().position(|private| *private == name).filter(|_| !is_void) {
+            values[place] = value.and_then(|value| str::from_utf8(value).ok());
         }
     }
-    (private, public)
+    values
 }
 
 fn read_headers(raw: &[RawHeader<'_>], as_json: Option<&str>) -> Headers {
@@ -210,8 +220,8 @@ fn read_headers(raw: &[RawHeader<'_>], as_json: Option<&str>) -> Headers {
     headers
 }
 
-fn set_key_and_tombstone(headers: &mut Headers, record: &BorrowedMessage<'_>) {
-    let tombstone = record.payload().is_none().then_some(HeaderValue::Bool(true));
+fn set_key_and_tombstone(headers: &mut Headers, record: &Packed) {
+    let tombstone = record.value().is_none().then_some(HeaderValue::Bool(true));
     for (name, value) in [(KEY, record.key().map(from_bytes)), (TOMBSTONE, tombstone)] {
         match value {
             Some(value) => headers.insert(name, value),

@@ -17,6 +17,7 @@ use super::message::{Incoming, read};
 use super::names::{Role, Topic};
 use super::offsets::{ByPartition, bounds, committed, list, skipped_partitions};
 use super::options::{REQUEST_LIMIT, Start};
+use super::packed::Packed;
 use super::threads::TICK;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
@@ -96,7 +97,7 @@ impl<'a> Reader<'a> {
                 && stored.due.is_none_or(|due| due <= now)
                 && progress.get(&partition).is_some_and(|(checkpoint, _)| !checkpoint.is_finished(offset))
             {
-                messages.push(stored.message);
+                messages.push(stored.message(self.topic));
             }
             if messages.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -173,7 +174,10 @@ impl<'a> Reader<'a> {
         while SystemClock.now() < end && !self.stop.is_cancelled() {
             match self.consumer.poll(TICK) {
                 Some(Ok(record)) if is_wanted(record.partition()) => {
-                    return Ok((record.partition(), Some((record.offset(), read(&record, self.topic)))));
+                    return Ok((
+                        record.partition(),
+                        Some((record.offset(), read(Packed::new(&record), self.topic))),
+                    ));
                 }
                 Some(Err(KafkaError::PartitionEOF(id))) if is_wanted(id) => return Ok((id, None)),
                 None | Some(Ok(_) | Err(KafkaError::PartitionEOF(_))) => {}

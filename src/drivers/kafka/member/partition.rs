@@ -10,7 +10,7 @@ use crate::drivers::kafka::message::{Incoming, Stored};
 use crate::drivers::kafka::names::Role;
 
 /// The memory of a record besides its content.
-const OVERHEAD: usize = 600;
+const OVERHEAD: usize = 300;
 
 /// The number of fetches after an assignment whose records are committed as in flight before they start.
 ///
@@ -34,8 +34,12 @@ pub(super) struct Polled {
 impl Polled {
     /// Returns the memory that the record needs while it waits.
     pub(super) fn weight(&self) -> usize {
-        OVERHEAD + if let Incoming::Message(stored) = &self.incoming { stored.message.size() } else { 0 }
+        if let Incoming::Message(stored) = &self.incoming { weight(stored) } else { OVERHEAD }
     }
+}
+
+fn weight(stored: &Stored) -> usize {
+    OVERHEAD + stored.size()
 }
 
 /// The effect of a polled record on its partition.
@@ -147,18 +151,13 @@ impl Partition {
             Incoming::Message(stored) if !self.checkpoint.is_finished(offset) => stored,
             _ => return self.skip_to(offset + 1),
         };
-        let (Stored { due, .. }, size) = (&stored, stored.message.size());
-        let due = due.filter(|due| now < *due);
-        let entry = Entry {
-            stored,
-            offsets: self.position..offset + 1,
-            crashes: self.checkpoint.crashes(offset),
-            size,
-        };
+        let due = stored.due.filter(|due| now < *due);
+        let entry =
+            Entry { stored, offsets: self.position..offset + 1, crashes: self.checkpoint.crashes(offset) };
         self.position = offset + 1;
         match due {
             Some(due) => {
-                self.delayed_bytes += size + OVERHEAD;
+                self.delayed_bytes += weight(&entry.stored);
                 self.delayed.insert((due, offset), entry);
             }
             None => self.make_ready(entry),
@@ -172,7 +171,7 @@ impl Partition {
     }
 
     fn make_ready(&mut self, entry: Entry) {
-        self.ready_bytes += entry.size + OVERHEAD;
+        self.ready_bytes += weight(&entry.stored);
         let is_earlier = |other: &Entry| other.offsets.start < entry.offsets.start;
         match self.ready.back().is_none_or(is_earlier) {
             true => self.ready.push_back(entry),
@@ -184,7 +183,7 @@ impl Partition {
     pub(super) fn prepare(&mut self, now: SystemTime) -> bool {
         while let Some(due) = self.delayed.first_entry().filter(|entry| entry.key().0 <= now) {
             let entry = due.remove();
-            self.delayed_bytes -= entry.size + OVERHEAD;
+            self.delayed_bytes -= weight(&entry.stored);
             self.make_ready(entry);
         }
         let is_full = self.has_commits() && !self.ready.is_empty() && self.checkpoint.is_full();
@@ -200,8 +199,8 @@ impl Partition {
             && self.may_start()
             && let Some(entry) = self.ready.pop_front()
         {
-            self.ready_bytes -= entry.size + OVERHEAD;
-            room.bytes = room.bytes.saturating_sub(entry.size);
+            self.ready_bytes -= weight(&entry.stored);
+            room.bytes = room.bytes.saturating_sub(entry.stored.size());
             entries.push(entry);
         }
         room.records -= entries.len();
@@ -244,14 +243,10 @@ impl Drop for Partition {
 mod tests {
     use std::time::UNIX_EPOCH;
 
-    use uuid::Uuid;
-
     use super::{Arrival, Checkpoint, Incoming, Partition, Polled, Role, Room, Stored, Token};
-    use crate::message::Message;
 
     fn push(partition: &mut Partition, offset: i64, timestamp: i64) -> Arrival {
-        let incoming =
-            Incoming::Message(Stored { message: Message::new(""), due: None, identity: Uuid::nil() });
+        let incoming = Incoming::Message(Stored::default());
         partition.push(Polled { offset, timestamp: Some(timestamp), incoming }, UNIX_EPOCH)
     }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::{Message as _, Offset};
 use tokio_util::sync::CancellationToken;
 
 use super::partition::Polled;
@@ -18,6 +18,7 @@ use crate::drivers::kafka::client::{Cluster, partitions};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::message::read;
 use crate::drivers::kafka::offsets::list;
+use crate::drivers::kafka::packed::Packed;
 use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, with_logs};
 use crate::error::{Chain, Error, ErrorKind, Result};
@@ -174,10 +175,10 @@ impl Session<'_> {
         while bytes < limit
             && let Some(record) = self.consumer.poll(wait).transpose()?
         {
-            let (offset, timestamp) = (record.offset(), record.timestamp().to_millis());
-            let polled = Polled { offset, timestamp, incoming: read(&record, &self.shared.topic) };
+            let packed @ Packed { partition, offset, timestamp, .. } = Packed::new(&record);
+            let polled = Polled { offset, timestamp, incoming: read(packed, &self.shared.topic) };
             (bytes, wait) = (bytes + polled.weight(), Duration::ZERO);
-            lock(&self.group.polled).push((record.partition(), polled));
+            lock(&self.group.polled).push((partition, polled));
         }
         Ok(bytes)
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use uuid::Uuid;
 
 use crate::drivers::kafka::message::Stored;
-use crate::drivers::kafka::names::Role;
+use crate::drivers::kafka::names::{Role, Topic};
 use crate::message::Message;
 
 /// One assignment of a partition. If the partition returns, it gets another one.
@@ -52,7 +52,6 @@ pub(super) struct Entry {
     /// The offset of the record, after those that compaction and transactions have left empty. They finish with it.
     pub(super) offsets: Range<i64>,
     pub(super) crashes: u8,
-    pub(super) size: usize,
 }
 
 /// One delivery of a record.
@@ -77,8 +76,8 @@ impl Token {
         (!self.0.is_settled.swap(true, SeqCst)).then_some(&self.0.entry)
     }
 
-    pub(crate) fn message(&self) -> Message {
-        self.0.entry.stored.message.clone().with_unsettled_deliveries(self.0.entry.crashes.into())
+    pub(super) fn message(&self, topic: &Topic) -> Message {
+        self.0.entry.stored.message(topic).with_unsettled_deliveries(self.0.entry.crashes.into())
     }
 
     pub(crate) fn identity(&self) -> Uuid {
