@@ -12,7 +12,8 @@ use crate::drivers::kafka::names::Role;
 /// The memory of a record besides its content.
 const OVERHEAD: usize = 300;
 
-/// The number of fetches after an assignment whose records are committed as in flight before they start.
+/// The number of fetches whose records are committed as in flight before they start. They follow an assignment, and each
+/// record that has seen a crash.
 ///
 /// A record that kills the process does so before the next regular commit. It is among the first that the next owner
 /// delivers, so from then on its crashes count.
@@ -207,8 +208,13 @@ impl Partition {
         for run in entries.chunk_by(|a, b| a.offsets.end == b.offsets.start && a.crashes == b.crashes) {
             self.checkpoint.deliver(run[0].offsets.start..run[run.len() - 1].offsets.end, run[0].crashes);
         }
-        let must_count = entries.iter().any(|entry| self.fetches < COUNTED_FETCHES || entry.crashes > 0);
-        self.fetches = self.fetches.saturating_add(u32::from(!entries.is_empty()));
+        let must_count = if entries.iter().any(|entry| entry.crashes > 0) {
+            self.fetches = 0;
+            true
+        } else {
+            self.fetches = self.fetches.saturating_add(u32::from(!entries.is_empty()));
+            !entries.is_empty() && self.fetches <= COUNTED_FETCHES
+        };
         tokens.extend(entries.into_iter().map(|entry| Token::new(&self.ownership, entry)));
         must_count && self.has_commits()
     }
@@ -264,6 +270,16 @@ mod tests {
         let unfinished = tokens.remove(offset);
         tokens.iter().for_each(|token| partition.finish(token));
         (partition, unfinished)
+    }
+
+    #[test]
+    fn a_record_behind_many_that_saw_a_crash_is_committed_before_it_starts() {
+        let mut partition = Partition::new(Role::Main, 0, Checkpoint::read(0, "windlass1:0:100b"));
+        let counted = (0..200).filter(|offset| {
+            push(&mut partition, *offset, 7);
+            partition.take(1, &mut Room { records: 1, bytes: 1 }, &mut Vec::new())
+        });
+        assert!(counted.eq(0..120));
     }
 
     #[test]
