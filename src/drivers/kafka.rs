@@ -31,7 +31,7 @@
 //! |---|---|---|
 //! | `group` | the consumer group; [`SourceOptions::group`](crate::source::SourceOptions::group) overrides it | none, which is enough to publish |
 //! | `sasl.mechanism` | `PLAIN`, `SCRAM-SHA-256`, `SCRAM-SHA-512` or `OAUTHBEARER` | `PLAIN` if there is a login |
-//! | `auto.offset.reset` | the start of a new group: `earliest` or `latest` | `earliest` |
+//! | `auto.offset.reset` | the start of a group without any commit in the topic: `earliest` or `latest` | `earliest` |
 //! | `group.protocol` | `classic`, or `consumer` from Kafka 4.0 on | `classic` |
 //! | `revoke_timeout_ms` | the time for which a rebalance waits for handlers | 30 s |
 //! | `retry_topic` | one topic for the retries of all queues | one for each |
@@ -109,7 +109,9 @@
 //!   a retry can overtake 4 MiB of others, or about 6,000 small ones.
 //! - Without `retry_in_place`, a retry loses its place in its key, and may run in another process. So does a redrive.
 //! - Kafka deletes records after their retention, even unread ones, which logs a warning. It forgets the offsets of a group
-//!   after 7 days without members, and then records and retries repeat.
+//!   after 7 days without members. Then retries repeat, and `auto.offset.reset` applies again.
+//! - If a partition loses its end, as after an unclean election, the source logs a warning and joins its group again. Only
+//!   then does a commit go back. A group that has no member at that time can miss the new records at the lost offsets.
 //! - In `stats`, `ready` is the lag without the finished offsets. It includes records in flight, and the gaps from
 //!   transactions and compaction. `delayed` is the same for retries and redrives.
 //! - Each command on dead letters reads their whole topic. The bytes of deleted ones stay until Kafka compacts it.
@@ -159,6 +161,7 @@ mod packed;
 mod producer;
 mod reader;
 mod record;
+mod signals;
 mod threads;
 
 pub(crate) use backend::connect;

@@ -139,22 +139,27 @@ async fn a_group_that_starts_at_the_end_commits_it_without_a_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_starts_at_the_end_reads_an_added_partition_from_its_start() {
+async fn a_group_that_starts_at_the_end_reads_added_partitions_from_their_start() {
     let (kafka, queue) = (Kafka::shared().await, "grown");
     kafka.queue(queue, 1).await;
     kafka.fill(queue, 0..5, 1).await;
+    let add_partition = async |id: i32| {
+        let partitions = NewPartitions::new(queue, id as usize + 1);
+        kafka.admin().create_partitions([&partitions], &AdminOptions::new()).await.unwrap();
+        let (producer, text): (FutureProducer, _) = (kafka.config().create().unwrap(), id.to_string());
+        let record = FutureRecord::to(queue).partition(id).key("").payload(&text);
+        producer.send(record, Duration::ZERO).await.unwrap();
+    };
     let settings = "auto.offset.reset=latest&topic.metadata.refresh.interval.ms=3000";
     let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
     let source = broker.source(queue).await.unwrap();
-    kafka.admin().create_partitions([&NewPartitions::new(queue, 2)], &AdminOptions::new()).await.unwrap();
-    let producer: FutureProducer = kafka.config().create().unwrap();
-    let send = async |text| {
-        producer.send(FutureRecord::to(queue).partition(1).key("").payload(text), Duration::ZERO).await
-    };
-    send("5").await.unwrap();
-    until("the partition is assigned", async || kafka.committed(queue, queue, 1).await.is_some()).await;
-    send("6").await.unwrap();
-    ack_numbers(&source, [5, 6]).await;
+    add_partition(1).await;
+    ack_numbers(&source, [1]).await;
+    source.close().await.unwrap();
+
+    add_partition(2).await;
+    assert_eq!(broker.stats(queue).await.unwrap().ready, 1);
+    ack_numbers(&broker.source(queue).await.unwrap(), [2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

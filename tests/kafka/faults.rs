@@ -1,5 +1,6 @@
 //! Brokers that refuse commits, freeze, restart and lose records.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use windlass::source::Health;
 
 use crate::steps::bodies;
 use crate::support::kafka::Kafka;
-use crate::support::{Ports, receive, until, until_some};
+use crate::support::{Logs, Ports, log_to, receive, until, until_some};
 use crate::{ack_numbers, number};
 
 /// Only the mock cluster of librdkafka can refuse a commit on request.
@@ -75,36 +76,53 @@ async fn a_broker_that_refuses_freezes_and_restarts_loses_nothing() {
     until("the source receives again", is_new).await;
 }
 
+/// Publishes `kept` records, and then 5 more. Returns the step that removes these 5 from the log.
+async fn fill_to_cut(kafka: &Kafka, queue: &str, kept: u64) -> impl FnOnce() {
+    kafka.queue(queue, 1).await;
+    kafka.fill(queue, 0..kept, 1).await;
+    let path = kafka.server.data().join(format!("log/{queue}-0/00000000000000000000.log"));
+    let log = File::options().write(true).open(path).unwrap();
+    let length = log.metadata().unwrap().len();
+    kafka.fill(queue, kept..kept + 5, 1).await;
+    move || log.set_len(length).unwrap()
+}
+
 /// A broker loses the end of a log if its machine fails, or if a replica that is behind becomes the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_loses_its_end_keeps_the_unfinished_records_before_it() {
-    let (kafka, queue) = (Kafka::start(Ports::claim().unwrap(), &[]).await, "cut");
-    let broker = kafka.queue(queue, 1).await;
-    kafka.fill(queue, 0..5, 1).await;
-    let path = kafka.server.data().join("log/cut-0/00000000000000000000.log");
-    let log = File::options().write(true).open(path).unwrap();
-    let length = log.metadata().unwrap().len();
-    kafka.fill(queue, 5..10, 1).await;
-    let source = broker.source(queue).await.unwrap();
-    let _slow = receive(&source).await;
-    ack_numbers(&source, 1..10).await;
-    source.release().await.unwrap();
-
-    kafka.server.kill();
-    log.set_len(length).unwrap();
-    kafka.server.restart().await;
-    kafka.fill(queue, 100..103, 1).await;
-    let mut missing = vec![100, 101, 102];
-    while !missing.is_empty() {
-        let delivery = until_some("a record arrives", async || source.receive().await.ok()).await;
-        let arrived = number(&delivery.message);
-        if arrived != 0 {
-            assert_eq!(arrived, missing.remove(0));
-            source.ack(delivery.receipt).await.unwrap();
-        }
+    let (kafka, logs) = (Kafka::start(Ports::claim().unwrap(), &[]).await, Logs::default());
+    let _logging = log_to(logs.clone());
+    // One source has passed the cut. In the other one, only the buffer of the client has.
+    let (mut sources, mut cuts) = (Vec::new(), Vec::new());
+    for (queue, kept, finished) in [("passed", 5, 10), ("behind", 15_000, 1)] {
+        cuts.push(fill_to_cut(&kafka, queue, kept).await);
+        let broker = kafka.open(queue).await;
+        let source = broker.source(queue).await.unwrap();
+        let _slow = receive(&source).await;
+        ack_numbers(&source, 1..finished).await;
+        source.release().await.unwrap();
+        sources.push((queue, broker, source, finished..kept));
     }
-    source.close().await.unwrap();
-    assert_eq!(bodies(&broker.browse(queue, 10).await.unwrap()), ["0"]);
+    kafka.server.kill();
+    cuts.into_iter().for_each(|cut| cut());
+    kafka.server.restart().await;
+
+    for (queue, broker, source, unread) in sources {
+        kafka.fill(queue, 20_000..20_003, 1).await;
+        let is_noticed = |line: &str| line.contains("was truncated") && line.contains(queue);
+        until("the cut is noticed", async || logs.text().lines().any(is_noticed)).await;
+        let mut missing: BTreeSet<_> = unread.chain(20_000..20_003).collect();
+        while let Some(&next) = missing.first() {
+            let delivery = until_some("a record arrives", async || source.receive().await.ok()).await;
+            // The first record stays unfinished. An ack is stale if the source has not started again yet.
+            if number(&delivery.message) != 0 && source.ack(delivery.receipt).await.is_ok() {
+                assert!(number(&delivery.message) <= next, "{queue}: {next} was skipped");
+                missing.remove(&number(&delivery.message));
+            }
+        }
+        source.close().await.unwrap();
+        assert_eq!(bodies(&broker.browse(queue, 10).await.unwrap()), ["0"]);
+    }
 }
 
 async fn refused_metadata_is_shortened(kafka: &Kafka) {

@@ -162,3 +162,14 @@ async fn a_member_without_partitions_leaves_its_group_when_it_closes() {
         until_group(queue, "Stable", 1).await;
     }
 }
+
+/// The client serves its log lines before a rebalance. A topic with many partitions causes many, and so does `debug`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_with_a_full_buffer_gives_up_its_partition_despite_many_logs() {
+    let (kafka, queue) = (Kafka::shared().await, filled("talkative", 30_000, 1).await);
+    let settings = "partition.assignment.strategy=range&heartbeat.interval.ms=5&client.id=b&debug=all";
+    let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
+    let old = broker.source(queue).await.unwrap();
+    ack_numbers(&old, 0..1).await;
+    ack_numbers(&member(queue, "a", LONG_WAIT).await, 1..5).await;
+}

@@ -1,6 +1,5 @@
 //! Creates clients of librdkafka, and follows the state of their connections. They reconnect by themselves.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,6 +14,7 @@ use super::LOG;
 use super::errors::{Request, disconnected, of_connection};
 use super::login::Login;
 use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
+use super::signals::Signals;
 use super::threads::{TICK, Threads, lock};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, after};
@@ -90,8 +90,7 @@ impl Cluster {
         let context = Context {
             inner,
             cluster,
-            topic_is_gone: CancellationToken::new(),
-            waits_to_leave: AtomicBool::new(false),
+            signals: Signals::default(),
             outage,
             connection: Mutex::default(),
             certificate_versions: self.certificate_versions(),
@@ -111,10 +110,7 @@ impl Cluster {
 pub(super) struct Context<T> {
     pub(super) inner: T,
     pub(super) cluster: Arc<Cluster>,
-    /// Set when a topic is deleted. Its offsets mean nothing in a new one of that name, but librdkafka keeps them.
-    pub(super) topic_is_gone: CancellationToken,
-    /// True while a consumer has unsubscribed, and must finish a rebalance before it can leave its group.
-    pub(super) waits_to_leave: AtomicBool,
+    pub(super) signals: Signals,
     /// The reason why no broker can be used.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
@@ -210,6 +206,7 @@ impl<T: Send + Sync> ClientContext for Context<T> {
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        self.signals.note(facility, text);
         let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32;
         match facility {
             // Each client gets all settings, also those for the other kinds.
@@ -223,16 +220,6 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                 self.note_failure(&disconnected(reason));
                 tracing::debug!(target: LOG, facility, "{reason}");
             }
-            // Only this line shows that a topic was created again at once. The id before the first one is zero.
-            "METADATA" if text.contains(" changed id from ") && !text.contains(&"A".repeat(22)) => {
-                self.topic_is_gone.cancel();
-            }
-            "SUBSCRIBE" if text.contains("postponing") => self.waits_to_leave.store(true, Ordering::Relaxed),
-            "LEAVE" => self.waits_to_leave.store(false, Ordering::Relaxed),
-            // Several lines a second.
-            "COMMIT" | "FETCH" | "FETCHMORE" | "HEARTBEAT" | "OFFSET" if !is_warning => {
-                tracing::trace!(target: LOG, facility, "{text}")
-            }
             "OFFSET" if is_warning && text.contains("offset reset") => {
                 let warning =
                     "Kafka has deleted records before the group read them; raise `retention.ms` of the topic";
@@ -242,6 +229,8 @@ impl<T: Send + Sync> ClientContext for Context<T> {
             _ if is_warning && !matches!(facility, "COMMITFAIL" | "FATAL") => {
                 tracing::warn!(target: LOG, facility, "{text}")
             }
+            // Unless the user has asked for these lines, they are there only for the signals.
+            _ if matches!(level, RDKafkaLogLevel::Debug) && !self.cluster.options.has_debug_logs() => {}
             _ => tracing::debug!(target: LOG, facility, "{text}"),
         }
     }

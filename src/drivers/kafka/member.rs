@@ -24,7 +24,7 @@ use self::committer::Requests;
 use super::LOG;
 use super::client::Cluster;
 use super::names::{Role, Topic};
-use super::offsets::skipped_partitions;
+use super::reader::with_reader;
 use super::threads::{TICK, Thread, lock, panicked};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
@@ -78,13 +78,17 @@ impl Shared {
 impl Member {
     /// Starts a member, and waits for its first partitions, which may be none.
     pub(super) async fn join(cluster: &Arc<Cluster>, topic: &Topic, arrived: &Arc<Notify>) -> Result<Self> {
+        let skipped = match cluster.options.starts_at_end(topic) {
+            true => with_reader(cluster, "open", topic, |reader| reader.skipped_partitions()).await?,
+            false => 0,
+        };
         let (status, mut changes) = watch::channel(Status::Joining);
         let shared = Arc::new(Shared {
             topic: topic.clone(),
             assignment: Mutex::default(),
             status,
             commits: Requests::default(),
-            skipped_partitions: skipped_partitions(topic, cluster.options.start).into(),
+            skipped_partitions: skipped.into(),
             arrived: Arc::clone(arrived),
         });
         let parts = (Arc::clone(cluster), Arc::clone(&shared));

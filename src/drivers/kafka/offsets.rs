@@ -11,7 +11,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::checkpoint::Checkpoint;
-use super::names::{Role, Topic};
+use super::names::Topic;
 use super::options::Start;
 
 /// A value for each partition.
@@ -21,35 +21,36 @@ pub(super) fn list(topic: &Topic, offsets: impl IntoIterator<Item = (i32, Offset
     offsets.into_iter().map(|(partition, offset)| (topic.name.clone(), partition, offset)).collect()
 }
 
-/// Stands for the number of partitions while it is unknown.
-pub(super) const ALL_PARTITIONS: i32 = i32::MAX;
-
-/// Returns the number of partitions in which a new group skips the records that are there.
-pub(super) fn skipped_partitions(topic: &Topic, start: Start) -> i32 {
-    if topic.role == Role::Main && start == Start::Latest { ALL_PARTITIONS } else { 0 }
+/// Returns the commits of the group.
+pub(super) fn committed<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    topic: &Topic,
+    partitions: &[i32],
+    limit: Duration,
+) -> KafkaResult<ByPartition<Checkpoint>> {
+    let mut checkpoints = ByPartition::new();
+    let asked = list(topic, partitions.iter().map(|partition| (*partition, Offset::Invalid)));
+    for commit in consumer.committed_offsets(asked, limit)?.elements() {
+        commit.error()?;
+        let Offset::Offset(offset @ 0..) = commit.offset() else { continue };
+        // rdkafka panics on metadata that is not UTF-8, which can only be that of another program.
+        let metadata = catch_unwind(AssertUnwindSafe(|| commit.metadata())).unwrap_or_default();
+        checkpoints.insert(commit.partition(), Checkpoint::read(offset, metadata));
+    }
+    Ok(checkpoints)
 }
 
-/// Returns the progress of the group. Without a commit, the first `skipped` partitions begin at their end.
-pub(super) fn committed<C: ConsumerContext>(
+/// Returns the progress of the group. Without a commit, the first `skipped` partitions of the topic begin at their end.
+pub(super) fn progress<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     topic: &Topic,
     partitions: &[i32],
     skipped: i32,
     limit: Duration,
 ) -> KafkaResult<ByPartition<Checkpoint>> {
-    let (mut checkpoints, mut new) = (ByPartition::new(), Vec::new());
-    let asked = list(topic, partitions.iter().map(|partition| (*partition, Offset::Invalid)));
-    for commit in consumer.committed_offsets(asked, limit)?.elements() {
-        commit.error()?;
-        let Offset::Offset(offset @ 0..) = commit.offset() else {
-            new.push(commit.partition());
-            continue;
-        };
-        // rdkafka panics on metadata that is not UTF-8, which can only be that of another program.
-        let metadata = catch_unwind(AssertUnwindSafe(|| commit.metadata())).unwrap_or_default();
-        checkpoints.insert(commit.partition(), Checkpoint::read(offset, metadata));
-    }
-    let (from_end, from_start): (Vec<_>, _) = new.into_iter().partition(|partition| *partition < skipped);
+    let mut checkpoints = committed(consumer, topic, partitions, limit)?;
+    let new = partitions.iter().filter(|partition| !checkpoints.contains_key(partition));
+    let (from_end, from_start): (Vec<i32>, _) = new.partition(|partition| **partition < skipped);
     for (partitions, side) in [(from_end, Start::Latest), (from_start, Start::Earliest)] {
         let starts = bounds(consumer, topic, &partitions, side, limit)?;
         checkpoints.extend(starts.into_iter().map(|(partition, offset)| (partition, Checkpoint::at(offset))));

@@ -7,8 +7,8 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
 use rdkafka::types::RDKafkaConfRes;
 
-use super::LOG;
 use super::names::{Names, Role, Topic, check_topic};
+use super::{LOG, signals};
 use crate::connection::{Tls, Verify};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::{Url, invalid, wrong_value};
@@ -90,7 +90,7 @@ pub(super) enum Sasl {
 
 pub(super) struct Options {
     pub(super) names: Names,
-    pub(super) start: Start,
+    start: Start,
     pub(super) sasl: Sasl,
     pub(super) publish_limit: Duration,
     pub(super) revoke_limit: Duration,
@@ -175,6 +175,15 @@ impl Options {
         self.client.get("group.instance.id").filter(|_| topic.role != Role::DeadLetters)
     }
 
+    /// Returns true if a new group skips the records that are in a topic.
+    pub(super) fn starts_at_end(&self, topic: &Topic) -> bool {
+        topic.role == Role::Main && self.start == Start::Latest
+    }
+
+    pub(super) fn has_debug_logs(&self) -> bool {
+        self.client.get("debug").is_some()
+    }
+
     pub(super) fn has_classic_protocol(&self) -> bool {
         !self.client.get("group.protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("consumer"))
     }
@@ -202,8 +211,7 @@ impl Options {
             // The sources of one process are separate members.
             config.set("group.instance.id", format!("{instance}.{}", topic.name));
         }
-        // For `Context::topic_is_gone` and `Context::waits_to_leave`.
-        config.set("debug", format!("consumer,metadata,{}", self.client.get("debug").unwrap_or("metadata")));
+        config.set("debug", format!("{},{}", signals::CONTEXTS, self.client.get("debug").unwrap_or("topic")));
         if self.has_classic_protocol() {
             // A member learns of a rebalance from its heartbeat.
             add_defaults(&mut config, [(STRATEGY, strategy), ("heartbeat.interval.ms", "1000")]);

@@ -15,7 +15,7 @@ use super::client::{Cluster, Context, partitions, persist};
 use super::errors::Request;
 use super::message::{Incoming, read};
 use super::names::{Role, Topic};
-use super::offsets::{ByPartition, bounds, committed, list, skipped_partitions};
+use super::offsets::{ByPartition, bounds, committed, list, progress};
 use super::options::{REQUEST_LIMIT, Start};
 use super::packed::Packed;
 use super::threads::TICK;
@@ -108,8 +108,7 @@ impl<'a> Reader<'a> {
     /// Returns the finished and the stored offsets of each partition.
     pub(super) fn progress(&self) -> Result<ByPartition<(Checkpoint, Range<i64>)>> {
         let Self { consumer, topic, partitions, .. } = self;
-        let (stored, skipped) =
-            (self.stored()?, skipped_partitions(topic, consumer.context().cluster.options.start));
+        let (stored, skipped) = (self.stored()?, self.skipped_partitions()?);
         let checkpoints: Vec<_> = match topic.role {
             Role::DeadLetters => stored
                 .values()
@@ -117,11 +116,21 @@ impl<'a> Reader<'a> {
                 .map(|(all, remaining)| finished_except(all, remaining))
                 .collect(),
             Role::Main | Role::Retries => self
-                .ask(|limit| committed(consumer, topic, partitions, skipped, limit))?
+                .ask(|limit| progress(consumer, topic, partitions, skipped, limit))?
                 .into_values()
                 .collect(),
         };
         Ok(stored.into_iter().zip(checkpoints).map(|((id, all), done)| (id, (done, all))).collect())
+    }
+
+    /// Returns the number of partitions that begin at their end.
+    ///
+    /// Only a new group skips records. For any other, a partition without a commit was added later, and has only new ones.
+    pub(super) fn skipped_partitions(&self) -> Result<i32> {
+        let Self { consumer, topic, partitions, .. } = self;
+        let skips = consumer.context().cluster.options.starts_at_end(topic)
+            && self.ask(|limit| committed(consumer, topic, partitions, limit))?.is_empty();
+        Ok(if skips { partitions.len() as i32 } else { 0 })
     }
 
     fn stored(&self) -> Result<ByPartition<Range<i64>>> {

@@ -91,7 +91,7 @@ impl Committer {
         let (now, warn_at) = (SystemClock.now(), self.warn_at.take());
         if let Err(error) = &result {
             if error.kind() == ErrorKind::NotFound {
-                consumer.context().topic_is_gone.cancel();
+                consumer.context().signals.topic_is_gone.cancel();
             }
             let (group, error) = (&topic.group, Chain(error));
             if warn_at.is_some_and(|at| at <= now) {

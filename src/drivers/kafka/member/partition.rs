@@ -135,16 +135,21 @@ impl Partition {
             self.append(offset, incoming, now);
             return Arrival::InOrder;
         }
-        self.close();
-        let Ownership { role, partition, .. } = *self.ownership;
-        let mut truncated = Self::new(role, partition, self.checkpoint.before(offset));
-        (truncated.last, truncated.is_paused) = (self.last, self.is_paused);
-        *self = truncated;
+        self.truncate(offset);
         if self.position < offset {
             return Arrival::NeedsRewind;
         }
         self.append(offset, incoming, now);
         Arrival::Truncated
+    }
+
+    /// Ends all deliveries, and forgets the progress from `end` on. Polling must continue at the commit.
+    pub(super) fn truncate(&mut self, end: i64) {
+        self.close();
+        let Ownership { role, partition, .. } = *self.ownership;
+        let mut truncated = Self::new(role, partition, self.checkpoint.before(end));
+        (truncated.last, truncated.is_paused) = (self.last, self.is_paused);
+        *self = truncated;
     }
 
     fn append(&mut self, offset: i64, incoming: Incoming, now: SystemTime) {

@@ -16,13 +16,16 @@ use super::{Shared, Status};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::checkpoint::Checkpoint;
-use crate::drivers::kafka::client::{Context, partitions, persist};
+use crate::drivers::kafka::client::{Context, persist};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::names::Role;
-use crate::drivers::kafka::offsets::{ALL_PARTITIONS, ByPartition, committed, list};
+use crate::drivers::kafka::offsets::{ByPartition, list, progress};
 use crate::drivers::kafka::reader::Reader;
+use crate::drivers::kafka::signals::Signals;
 use crate::drivers::kafka::threads::{TICK, lock};
 use crate::error::{Chain, Error, ErrorKind, Result};
+
+const TRUNCATED: &str = "the partition was truncated or created again; reading it from an earlier offset";
 
 pub(super) type Consumer = BaseConsumer<Context<Group>>;
 
@@ -39,14 +42,14 @@ pub(super) struct Group {
 
 /// Returns true if the partitions of a consumer must get no further commit.
 pub(super) fn is_lost(consumer: &Consumer) -> bool {
-    consumer.assignment_lost() || consumer.context().topic_is_gone.is_cancelled()
+    consumer.assignment_lost() || consumer.context().signals.topic_is_gone.is_cancelled()
 }
 
 impl ConsumerContext for Context<Group> {
     fn rebalance(&self, consumer: &Consumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
         let (group, ids): (_, Vec<_>) =
             (&self.inner, partitions.elements().iter().map(|each| each.partition()).collect());
-        group.distribute();
+        group.distribute(&self.signals);
         let result = match event {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => group.assign(consumer, &ids),
             _ => group.revoke(consumer, &ids, self.cluster.options.revoke_limit),
@@ -63,28 +66,37 @@ impl Group {
         Self { shared, stop: stop.clone(), committer, polled: Mutex::default(), failure: Mutex::default() }
     }
 
-    /// Passes the polled records to their partitions.
-    pub(super) fn distribute(&self) {
-        let (mut polled, topic, now) = (lock(&self.polled), &self.shared.topic, SystemClock.wall());
-        if polled.is_empty() {
-            return;
+    /// Passes the polled records to their partitions, unless the consumer must be replaced.
+    pub(super) fn distribute(&self, signals: &Signals) {
+        let (mut polled, now) = (lock(&self.polled), SystemClock.wall());
+        let (mut assignment, mut must_rewind) = (self.shared.assignment(), false);
+        for (id, end) in signals.take_truncations() {
+            assignment.partitions.entry(id).and_modify(|partition| partition.truncate(end));
+            self.warn_of_truncation(id, end);
+            must_rewind = true;
         }
-        let mut assignment = self.shared.assignment();
+        let has_records = !polled.is_empty();
         for (id, record) in polled.drain(..) {
-            let Some(partition) = assignment.partitions.get_mut(&id) else { continue };
+            let Some(partition) = assignment.partitions.get_mut(&id).filter(|_| !must_rewind) else {
+                continue;
+            };
             let (offset, arrival) = (record.offset, partition.push(record, now));
-            let text = "the partition was truncated or created again; reading it from an earlier offset";
             if arrival != Arrival::InOrder {
-                tracing::warn!(target: LOG, topic = topic.name, partition = id, offset, "{text}");
+                self.warn_of_truncation(id, offset);
             }
-            if arrival == Arrival::NeedsRewind {
-                // After a seek, this consumer would still report its old position.
-                *lock(&self.failure) = Some(Error::new(ErrorKind::Other, "receive").with_message(text));
-                break;
-            }
+            must_rewind = arrival == Arrival::NeedsRewind;
         }
         drop(assignment);
-        self.shared.arrived.notify_one();
+        if must_rewind {
+            // A new consumer starts at the commits. After a seek, this one could report an outdated position.
+            *lock(&self.failure) = Some(Error::new(ErrorKind::Other, "receive").with_message(TRUNCATED));
+        } else if has_records {
+            self.shared.arrived.notify_one();
+        }
+    }
+
+    fn warn_of_truncation(&self, partition: i32, offset: i64) {
+        tracing::warn!(target: LOG, topic = self.shared.topic.name, partition, offset, "{TRUNCATED}");
     }
 
     fn assign(&self, consumer: &Consumer, ids: &[i32]) -> Result<()> {
@@ -108,7 +120,6 @@ impl Group {
 
     fn load(&self, consumer: &Consumer, ids: &[i32]) -> Result<ByPartition<Checkpoint>> {
         let (cluster, topic) = (&consumer.context().cluster, &self.shared.topic);
-        self.count_skipped_partitions(consumer)?;
         match topic.role {
             _ if ids.is_empty() || self.stop.is_cancelled() => Ok(ByPartition::new()),
             Role::DeadLetters => {
@@ -119,7 +130,7 @@ impl Group {
                     .collect())
             }
             Role::Main | Role::Retries => persist(&self.stop, |limit| {
-                self.check(committed(
+                self.check(progress(
                     consumer,
                     topic,
                     ids,
@@ -128,16 +139,6 @@ impl Group {
                 ))
             }),
         }
-    }
-
-    /// Counts the partitions at the first assignment. Later ones have only new records, so `latest` skips none of them.
-    fn count_skipped_partitions(&self, consumer: &Consumer) -> Result<()> {
-        let Shared { topic, skipped_partitions, .. } = &*self.shared;
-        if skipped_partitions.load(Relaxed) == ALL_PARTITIONS {
-            let count = |limit| partitions(consumer.client(), Request::read("receive", topic), limit);
-            skipped_partitions.store(persist(&self.stop, count)?, Relaxed);
-        }
-        Ok(())
     }
 
     fn revoke(&self, consumer: &Consumer, ids: &[i32], limit: Duration) -> Result<()> {

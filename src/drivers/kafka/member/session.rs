@@ -119,7 +119,7 @@ fn leave_without_partitions(consumer: &Consumer) {
     loop {
         // The callbacks run in a poll. A record stays uncommitted, and an error no longer matters.
         drop(consumer.poll(TICK / 10));
-        if !context.waits_to_leave.load(Ordering::Relaxed) || end <= SystemClock.now() {
+        if !context.signals.waits_to_leave() || end <= SystemClock.now() {
             return;
         }
     }
@@ -142,14 +142,15 @@ impl Session<'_> {
             }
             self.update_pauses()?;
             let has_enough = self.shared.assignment().has_enough();
-            let polled = if has_enough { self.poll(1, Duration::ZERO) } else { self.poll(BATCH, TICK) };
-            if self.consumer.context().topic_is_gone.is_cancelled() {
+            // Without a wait, a poll would serve one log line, and a rebalance comes after all of them.
+            let polled = if has_enough { self.poll(1, TICK / 10) } else { self.poll(BATCH, TICK) };
+            if self.consumer.context().signals.topic_is_gone.is_cancelled() {
                 self.shared.assignment().close();
                 // If the topic returns, all its records are new.
                 self.shared.skipped_partitions.store(0, Ordering::Relaxed);
                 return Ok(self.group.check(Err(KafkaError::MessageConsumption(Code::UnknownTopic)))?);
             }
-            self.group.distribute();
+            self.group.distribute(&self.consumer.context().signals);
             if let Some(error) = lock(&self.group.failure).take() {
                 return Err(error.into());
             }
@@ -223,7 +224,7 @@ impl Session<'_> {
             (Some(Code::FencedInstanceId), _) => return Err(End::Replaced(error)),
             _ if is_fatal => return Err(error.into()),
             (_, ErrorKind::NotFound) if !self.shared.assignment().partitions.is_empty() => {
-                self.consumer.context().topic_is_gone.cancel();
+                self.consumer.context().signals.topic_is_gone.cancel();
             }
             // The review reports it if no other broker answers.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
