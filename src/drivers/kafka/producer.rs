@@ -222,6 +222,10 @@ impl Connection {
             _ if error.rdkafka_error_code() == Some(Code::Authentication) => {
                 Error::new(ErrorKind::Disconnected, "publish").with_source(error)
             }
+            // A running client uses this code for the records of a partition that it has just removed.
+            _ if error.rdkafka_error_code() == Some(Code::BrokerDestroy) && self.client().is_ok() => {
+                request.failed(KafkaError::MessageProduction(Code::UnknownPartition))
+            }
             _ => request.failed(error),
         })
     }
