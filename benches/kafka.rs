@@ -184,7 +184,7 @@ async fn memory(kafka: &Kafka) {
     }
 }
 
-/// Consumes a backlog for at most 30 s, in a process of its own.
+/// Consumes a backlog for at most 30 s, in a separate process.
 async fn child(url: &str, topic: &str, handler: &str) {
     let (work, milliseconds) = (Work::new(BACKLOG.records), if handler == "slow" { u8::MAX } else { 0 });
     let handle = move |_: Bytes, _: Context| work.handle(milliseconds);

@@ -111,7 +111,7 @@
 //! - Kafka deletes records after their retention, even unread ones, which logs a warning. It forgets the offsets of a group
 //!   after 7 days without members. Then retries repeat, and `auto.offset.reset` applies again.
 //! - If a partition loses its end, as after an unclean election, the source logs a warning and joins its group again. Only
-//!   then does a commit go back. A group that has no member at that time can miss the new records at the lost offsets.
+//!   then can a commit decrease. A group that has no member at that time can miss the new records at the lost offsets.
 //! - In `stats`, `ready` is the lag without the finished offsets. It includes records in flight, and the gaps from
 //!   transactions and compaction. `delayed` is the same for retries and redrives.
 //! - Each command on dead letters reads their whole topic. The bytes of deleted ones stay until Kafka compacts it.
