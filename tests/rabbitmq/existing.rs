@@ -101,11 +101,14 @@ async fn stops_of_a_single_active_consumer_never_reach_a_delivery_limit() {
     let arguments =
         json!({"x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": 2});
     let queue = Foreign::new("single-stopped", arguments).await;
-    queue.fill(0..10, 10).await;
+    queue.fill(0..200, 10).await;
     let broker = queue.connect(ALL).await;
-    for left in (5..10).rev() {
+    // In a few of these stops, the other messages are still on their way.
+    for left in (5..200).rev() {
         let source = broker.source(&queue.name).await.unwrap();
-        source.ack(receive(&source).await.receipt).await.unwrap();
+        let delivery = receive(&source).await;
+        assert!(delivery.message.unsettled_deliveries() <= 1, "a stop came too close to the limit");
+        source.ack(delivery.receipt).await.unwrap();
         source.close().await.unwrap();
         queue.until_counts(left, 0).await;
     }

@@ -67,6 +67,8 @@ pub(super) struct Subscription {
     /// Has the tags of `pushed`, too.
     pub(super) acks: Acks,
     pub(super) pushed: Pushed<Token>,
+    /// The unsettled deliveries of the last message that arrived.
+    last_failures: Option<u32>,
     /// The time of the last fetch.
     pub(super) fetched_at: Instant,
     pub(super) reading: Reading,
@@ -116,6 +118,7 @@ impl Subscription {
             channel,
             acks: Acks::default(),
             pushed: Pushed::new(),
+            last_failures: None,
             fetched_at: SystemClock.now(),
             reading,
             burst: Burst::default(),
@@ -224,11 +227,19 @@ impl Subscription {
         arrived.len() > before
     }
 
+    /// Returns the most unsettled deliveries that a pushed message can have, or `None` before the first one arrives.
+    ///
+    /// Returned messages come first, so those that are still on their way have no more than the last one.
+    pub(super) fn failures(&self) -> Option<u32> {
+        self.pushed.first().map(Message::unsettled_deliveries).max(self.last_failures)
+    }
+
     pub(super) fn accept(&mut self, delivery: Delivery) {
         let Reading { tenure, safe_requeues, has_dead_letters } = self.reading;
         self.may_have_returns = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let mut message = received(delivery, has_dead_letters);
+        self.last_failures = Some(message.unsettled_deliveries());
         // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
         if tenure == Tenure::Fixed && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {
             message = message.with_unsettled_deliveries(SHARED_BLAME);

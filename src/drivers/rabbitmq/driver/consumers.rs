@@ -9,7 +9,6 @@ use lapin::{Channel, Consumer, ExchangeKind};
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
 use crate::rabbitmq::acks::SETTLING_TIME;
 use crate::rabbitmq::client::count_until;
 use crate::rabbitmq::connection::classify;
@@ -156,15 +155,13 @@ impl RabbitDriver {
     async fn leave_quorum_queue(&self) -> Result<()> {
         let (channel, tenure, failures) = self.on_open(|open| {
             open.resume_acks();
-            (
-                open.channel.clone(),
-                open.reading.tenure,
-                open.pushed.first().map_or(0, Message::unsettled_deliveries),
-            )
+            (open.channel.clone(), open.reading.tenure, open.failures())
         })?;
         // After a cancel, the next active consumer would overtake the pushed messages. Closing returns them first, so a
         // fixed consumer does that while the delivery limit allows it.
-        if tenure != Tenure::Fixed || failures >= self.profile.spare_deliveries() {
+        if tenure != Tenure::Fixed
+            || failures.is_none_or(|failures| failures >= self.profile.spare_deliveries())
+        {
             self.cancel_except(None, 0).await?;
             self.on_open(|open| open.reading.tenure = Tenure::Free)?;
             self.requeue_pushed(0).await?;
