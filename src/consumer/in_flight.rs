@@ -106,14 +106,14 @@ impl InFlight {
     /// Ends a wait. Returns the cause if the broker has taken the message back meanwhile.
     pub(super) fn resume(&self, now: Instant) -> Option<&'static str> {
         let renewal = self.lease.lock().renewal;
+        if !self.lease.set_in_use(true) || matches!(renewal, Renewal::Partitioned) && self.lease.is_stale() {
+            // The next owner has the message, whether this requeue is in time or stale.
+            self.requeue(PARTITION_MOVED);
+            return Some(PARTITION_MOVED);
+        }
         let cause = match renewal {
             Renewal::Unneeded => "connection_lost",
-            Renewal::Partitioned if self.lease.set_in_use(true) && !self.lease.is_stale() => return None,
-            Renewal::Partitioned => {
-                // The next owner has the message, whether this requeue is in time or stale.
-                self.requeue(PARTITION_MOVED);
-                return Some(PARTITION_MOVED);
-            }
+            Renewal::Partitioned => return None,
             Renewal::Due(due) if now < due => return None,
             Renewal::Due(_) => "lease_lost",
             Renewal::Lost => return Some("lease_lost"),
