@@ -28,7 +28,8 @@
 //! # Guarantees
 //!
 //! [`redrive`](DeadLetters::redrive) and [`purge`](DeadLetters::purge) look at each dead letter once, and end when they
-//! have seen as many as the queue had at the start. So a message that fails again at once is redriven only once.
+//! have seen as many as the queue had at the start. So a message that fails again at once is redriven only once. SQS
+//! updates its counts with a delay, so a run there can leave recent dead letters for the next one.
 //!
 //! They [end early](Summary::ended_early) if no dead letter arrives for 10 s, or for a quarter of the lease if that is
 //! shorter, because another consumer has the rest. They can be stopped at any time, and started again. A redriven

@@ -89,6 +89,8 @@
 //!   deliver a message with a decimal header over AMQP 1.0.
 //! - `publish_to` returns `Unconfirmed` if a bound queue is full, because other queues may have the message.
 //! - During a memory or disk alarm, the broker describes no queue. Then a source opens without its checks.
+//! - [`stats`](crate::Broker::stats) and `browse` return `Timeout` if a queue is too slow to count its messages for 10 s. A
+//!   queue that has no leader can appear empty.
 //!
 //! # Stored format
 //!

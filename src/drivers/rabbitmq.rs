@@ -85,6 +85,8 @@
 //! - Policies with `expires` or `message-ttl` must not match the queues `*.wait.*` and `*.dlq`. `expires` deletes these
 //!   queues **with their messages**, because they have no consumers. `message-ttl` ends delays early, and deletes dead
 //!   letters. An expiry that a source cannot see also deletes its queue during a long pause.
+//! - RabbitMQ reports a quorum queue as empty if it does not answer within 250 ms. [`stats`](crate::Broker::stats) then asks
+//!   again, and returns `Timeout` after 10 s. A queue that has no leader can still appear empty.
 //! - If a queue is full or missing when a retry is due, the broker tries again after 3 minutes. To shorten this, set
 //!   `dead_letter_worker_publisher_confirm_timeout` of the application `rabbit` in `advanced.config`, in milliseconds.
 //! - If a source holds a message for longer than `consumer_timeout`, the broker ends its consumer, and delivers all its

@@ -1,7 +1,7 @@
 //! The methods of `Broker`.
 
 use crate::support::broker_cases::broker_tests;
-use crate::support::rabbit::Node;
+use crate::support::rabbit::{Node, counts};
 use crate::url;
 
 broker_tests! {
@@ -15,4 +15,22 @@ broker_tests! {
     a_slow_consumer_leaves_messages_to_others,
     claims_and_broadcasts_are_unsupported,
     a_closed_broker_publishes_nothing,
+}
+
+#[tokio::test]
+async fn a_slow_queue_is_not_taken_for_an_empty_one() {
+    let node = Node::shared().await;
+    let broker = windlass::open(&url(&node.uri())).await.unwrap();
+    counts::a_slow_queue_is_not_taken_for_an_empty_one(node, &broker).await;
+}
+
+#[tokio::test]
+async fn an_empty_queue_of_a_distant_broker_is_counted() {
+    let node = Node::shared().await;
+    counts::an_empty_queue_of_a_distant_broker_is_counted(node, |port| url(&node.uri_at(port))).await;
+}
+
+#[tokio::test]
+async fn dead_letters_that_return_to_a_slow_disk_are_counted() {
+    counts::dead_letters_that_return_to_a_slow_disk_are_counted(|node| url(&node.uri())).await;
 }

@@ -19,6 +19,7 @@ broker_tests! {
     creating_a_queue_again_keeps_its_messages,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
+    commands_for_dead_letters_can_follow_each_other_at_once,
     a_retry_can_have_any_delay,
     a_message_is_published_after_its_delay,
     a_claimed_queue_has_one_owner_and_ends_with_it,

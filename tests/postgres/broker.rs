@@ -18,6 +18,7 @@ broker_tests! {
     creating_a_queue_again_keeps_its_messages,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
+    commands_for_dead_letters_can_follow_each_other_at_once,
     a_retry_can_have_any_delay,
     a_delayed_requeue_keeps_the_attempt,
     a_fetch_stops_at_the_limit_in_bytes,

@@ -2,6 +2,7 @@
 
 use crate::broker_with;
 use crate::support::broker_cases::broker_tests;
+use crate::support::rabbit::{Node, counts};
 
 broker_tests! {
     async { broker_with("any").await.1 };
@@ -16,4 +17,21 @@ broker_tests! {
     a_claimed_queue_has_one_owner_and_ends_with_it,
     each_subscriber_gets_a_broadcast,
     a_closed_broker_publishes_nothing,
+}
+
+#[tokio::test]
+async fn a_slow_queue_is_not_taken_for_an_empty_one() {
+    let (node, broker) = broker_with("any").await;
+    counts::a_slow_queue_is_not_taken_for_an_empty_one(node, &broker).await;
+}
+
+#[tokio::test]
+async fn an_empty_queue_of_a_distant_broker_is_counted() {
+    let node = Node::shared().await;
+    counts::an_empty_queue_of_a_distant_broker_is_counted(node, |port| node.uri_at(port)).await;
+}
+
+#[tokio::test]
+async fn dead_letters_that_return_to_a_slow_disk_are_counted() {
+    counts::dead_letters_that_return_to_a_slow_disk_are_counted(Node::uri).await;
 }

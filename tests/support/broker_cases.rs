@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw;
+use windlass::dead_letters::DeadLetters;
 use windlass::source::{Health, Nack, Prefetch};
 use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer, Result};
 
@@ -79,19 +80,18 @@ pub(crate) async fn messages_are_counted_and_browsed(broker: &Broker) {
     for id in ["a", "b", "c"] {
         broker.publish(queue, Message::new("{}").with_id(id)).await.unwrap();
     }
-    // Some brokers return what was browsed a moment later.
     let until_ready = async |count| {
         until(&format!("{count} messages are ready"), async || {
             broker.stats(queue).await.unwrap().ready == count
         })
         .await
     };
+    until_ready(3).await;
     for ids in [&["a", "b", "c"][..], &["a", "b"]] {
-        until_ready(3).await;
         let browsed = broker.browse(queue, ids.len()).await.unwrap();
         assert_eq!(browsed.iter().map(Message::id).collect::<Vec<_>>(), ids);
     }
-    until_ready(3).await;
+    assert_eq!(broker.stats(queue).await.unwrap().ready, 3);
     let source = broker.source(queue).await.unwrap();
     let held = receive(&source).await;
     if source.capabilities().partitioned {
@@ -102,6 +102,30 @@ pub(crate) async fn messages_are_counted_and_browsed(broker: &Broker) {
     until_ready(2).await;
     let in_flight = broker.stats(queue).await.unwrap().in_flight;
     assert!(matches!(in_flight, None | Some(1)), "{in_flight:?}");
+}
+
+/// Each command takes dead letters and returns some, and the next one must find them.
+pub(crate) async fn commands_for_dead_letters_can_follow_each_other_at_once(broker: &Broker) {
+    const COUNT: u64 = 6;
+    let queue = "hurried";
+    broker.create_queue(queue).await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    for number in 0..COUNT {
+        broker.publish(queue, Message::new("{}").with_id(format!("m{number}"))).await.unwrap();
+        source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    }
+    source.close().await.unwrap();
+    let letters = DeadLetters::new(broker, queue);
+    until("all are dead letters", async || letters.count().await.unwrap() == COUNT).await;
+
+    for left in (1..=COUNT).rev() {
+        let listed = letters.list().await.unwrap();
+        assert_eq!((listed.len() as u64, letters.count().await.unwrap()), (left, left), "after `list`");
+        let one = letters.clone().id(listed[0].id());
+        let summary = if left % 2 == 0 { one.redrive().await } else { one.limit(1).purge().await }.unwrap();
+        assert_eq!((summary.total, summary.done), (left, 1));
+        assert_eq!(letters.count().await.unwrap(), left - 1, "after a run");
+    }
 }
 
 pub(crate) async fn a_retry_can_have_any_delay(broker: &Broker) {

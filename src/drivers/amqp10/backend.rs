@@ -17,7 +17,7 @@ use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
 use crate::broker::{Backend, QueueStats};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::InOrder;
+use crate::drivers::common::amqp::{Count, InOrder};
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -115,9 +115,12 @@ impl Amqp10Backend {
     /// Takes messages, and returns them by closing the link. This does not count against a delivery limit.
     async fn look(&self, queue: &str, options: &SourceOptions, limit: usize) -> Result<Vec<Message>> {
         refuse_unsupported(options)?;
-        let described = self.manage("browse").describe(queue).await?;
+        let mut node = self.manage("browse");
+        let described = node.describe(queue).await?;
         described.check_type(options)?;
-        let count = usize::try_from(described.messages).unwrap_or(usize::MAX).min(limit);
+        let Count { messages, has_consumers } = node.count(queue).await?;
+        drop(node);
+        let count = usize::try_from(messages).unwrap_or(usize::MAX).min(limit);
         let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);
         let (driver, mut found) = (self.driver(queue, options, Purpose::Browse), Vec::new());
         while found.len() < count {
@@ -133,7 +136,7 @@ impl Amqp10Backend {
             found.extend(fetched);
         }
         driver.close().await?;
-        if found.is_empty() && count > 0 && described.has_single_consumer() && described.has_consumers {
+        if found.is_empty() && count > 0 && described.has_single_consumer() && has_consumers {
             let text = "only the single active consumer gets messages; pause all consumers first";
             return Err(fail(ErrorKind::Refused).with_message(text));
         }
@@ -216,7 +219,7 @@ impl Backend for Amqp10Backend {
 
     fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move {
-            let ready = self.manage("stats").describe(queue).await?.messages;
+            let ready = self.manage("stats").count(queue).await?.messages;
             Ok(QueueStats { ready, ..QueueStats::default() })
         })
     }

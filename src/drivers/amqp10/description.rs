@@ -3,7 +3,7 @@
 use fe2o3_amqp::types::primitives::Value;
 
 use super::message::read_value;
-use crate::drivers::common::amqp::{DELIVERY_LIMIT, delivery_limit_advice};
+use crate::drivers::common::amqp::{Count, DELIVERY_LIMIT, delivery_limit_advice};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::source::SourceOptions;
@@ -37,8 +37,8 @@ pub(super) enum DeadLetterTarget<'a> {
 /// A queue, as the broker describes it.
 pub(super) struct Description {
     pub(super) name: String,
-    pub(super) messages: u64,
-    pub(super) has_consumers: bool,
+    /// Zero if the queue is slow.
+    pub(super) count: Count,
     kind: String,
     /// True if the queue is deleted with its last consumer or with its connection.
     is_temporary: bool,
@@ -53,8 +53,10 @@ impl Description {
         let mut take = |name: &str| reply.swap_remove(&Value::from(name)).unwrap_or(Value::Null);
         Ok(Self {
             name: name.to_owned(),
-            messages: if let Value::Ulong(count) = take("message_count") { count } else { 0 },
-            has_consumers: matches!(take("consumer_count"), Value::Uint(1..)),
+            count: Count {
+                messages: if let Value::Ulong(count) = take("message_count") { count } else { 0 },
+                has_consumers: matches!(take("consumer_count"), Value::Uint(1..)),
+            },
             kind: if let Value::String(kind) = take("type") { kind } else { "quorum".to_owned() },
             is_temporary: [take("auto_delete"), take("exclusive")].contains(&Value::Bool(true)),
             arguments: match read_value(take("arguments")) {

@@ -1,5 +1,7 @@
 //! Describes, creates, binds and deletes queues, and finds out what the user may do.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use fe2o3_amqp::frames::amqp::FrameBody;
 use fe2o3_amqp::types::definitions::SenderSettleMode;
@@ -14,6 +16,8 @@ use super::connection::{Server, in_time};
 use super::description::{Description, arguments_for};
 use super::error::{ended, forbidden, is_forbidden, lost};
 use super::wire::{REPLY_TO, Session, receiving, sending};
+use crate::clock::{Clock, SystemClock};
+use crate::drivers::common::amqp::{Count, Counter, count_reliably};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
@@ -53,6 +57,16 @@ impl<'a> Management<'a> {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Counts the waiting messages. Asks again if the queue is slow.
+    pub(super) async fn count(&mut self, queue: &str) -> Result<Count> {
+        self.session = Some(self.take_session().await?); // so that connecting is not timed
+        let counted = count_reliably(self, self.operation, queue).await;
+        counted.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => error.with_context("queue", queue),
+            _ => error,
+        })
     }
 
     /// Returns `None` while the broker refuses requests, as in a memory alarm. Consumers must still start, to end it.
@@ -177,6 +191,19 @@ impl<'a> Management<'a> {
         }
         session.queue_flow(1, 0, 100, false)?;
         Ok(session)
+    }
+}
+
+impl Counter for Management<'_> {
+    async fn ask(&mut self, queue: &str) -> Result<Count> {
+        Ok(self.describe(queue).await?.count)
+    }
+
+    async fn round_trip(&mut self) -> Result<Duration> {
+        let start = SystemClock.now();
+        // A link without an address needs no permission. Opening and closing it takes two round trips.
+        self.probe(sending(PROBE, None)).await?;
+        Ok((SystemClock.now() - start) / 2)
     }
 }
 

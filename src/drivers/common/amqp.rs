@@ -1,9 +1,11 @@
 //! The parts that both drivers of RabbitMQ share. The broker converts headers between AMQP 0-9-1 and AMQP 1.0.
 
+mod count;
 mod delivery_limit;
 mod history;
 mod in_order;
 
+pub(crate) use self::count::{Count, Counter, count_reliably};
 pub(crate) use self::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
 pub(crate) use self::history::{Death, record_death, route_headers, take_route};
 use self::history::{EXCHANGE, ROUTING_KEY};

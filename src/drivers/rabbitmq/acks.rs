@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// The number of unanswered commands that a channel sends to a quorum queue. It holds back further settlements, and
 /// forgets them if it closes.
-pub(super) const PIPELINED: usize = 32;
+const PIPELINED: usize = 32;
 
 /// The time that a quorum queue gets to process settlements, if their effect cannot be seen.
 pub(super) const SETTLING_TIME: Duration = Duration::from_secs(1);
@@ -23,10 +23,15 @@ impl Burst {
         (self.frames, self.ends_at) = (earlier.saturating_add(frames), now.checked_add(SETTLING_TIME));
     }
 
-    /// Returns the time for which the channel may still hold back settlements.
+    /// Returns the time for which the queue may still process the settlements.
     pub(super) fn time_left(&self, now: Instant) -> Option<Duration> {
+        self.ends_at?.checked_duration_since(now)
+    }
+
+    /// Returns true if the channel may hold back some of the settlements.
+    pub(super) fn is_long(&self) -> bool {
         // A frame becomes one command for each consumer whose messages it settles.
-        self.ends_at.filter(|_| self.frames >= PIPELINED / 2)?.checked_duration_since(now)
+        self.frames >= PIPELINED / 2
     }
 }
 

@@ -176,7 +176,7 @@ impl Backend for RabbitBackend {
     fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move {
             check("stats", queue)?;
-            let ready = u64::from(self.client.look_up("stats", queue).await?.message_count());
+            let ready = self.client.count("stats", queue).await?.messages;
             Ok(QueueStats { ready, ..QueueStats::default() })
         })
     }

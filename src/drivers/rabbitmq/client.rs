@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
+use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind, Queue};
 
@@ -11,7 +11,7 @@ use super::message::{short, table, text};
 use super::publisher::{Publisher, Target};
 use super::wait::Wait;
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::common::amqp::DELIVERY_LIMIT;
+use crate::drivers::common::amqp::{Count, Counter, DELIVERY_LIMIT, count_reliably};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -65,13 +65,18 @@ impl Client {
         }
     }
 
-    /// Returns the numbers of waiting messages and of consumers.
+    /// Counts the waiting messages. Asks again if the queue is slow.
+    pub(super) async fn count(&self, operation: &'static str, queue: &str) -> Result<Count> {
+        let ask = async |channel: &Channel| {
+            Ok(count_reliably(&mut ChannelCounter { channel, operation }, operation, queue).await)
+        };
+        self.on_channel(operation, ask).await.flatten().map_err(|error| name_queue(error, operation, queue))
+    }
+
+    /// Fails if the queue is missing. The numbers of a slow queue are zero.
     pub(super) async fn look_up(&self, operation: &'static str, queue: &str) -> Result<Queue> {
         let found = self.on_channel(operation, async |channel: &Channel| count(channel, queue).await).await;
-        found.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => missing(operation, queue),
-            _ => error.with_context("queue", queue),
-        })
+        found.map_err(|error| name_queue(error, operation, queue))
     }
 
     /// Returns false only if the queue is known to be missing.
@@ -98,6 +103,32 @@ impl Client {
         };
         let done = within(&SystemClock, COMMAND_LIMIT, work).await;
         done.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
+    }
+}
+
+fn name_queue(error: Error, operation: &'static str, queue: &str) -> Error {
+    match error.kind() {
+        ErrorKind::NotFound => missing(operation, queue),
+        _ => error.with_context("queue", queue),
+    }
+}
+
+struct ChannelCounter<'a> {
+    channel: &'a Channel,
+    operation: &'static str,
+}
+
+impl Counter for ChannelCounter<'_> {
+    async fn ask(&mut self, queue: &str) -> Result<Count> {
+        let found = count(self.channel, queue).await.map_err(|error| classify(self.operation, &error))?;
+        Ok(Count { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 })
+    }
+
+    async fn round_trip(&mut self) -> Result<Duration> {
+        let start = SystemClock.now();
+        let reply = self.channel.basic_qos(1, BasicQosOptions::default()).await;
+        reply.map_err(|error| classify(self.operation, &error))?;
+        Ok(SystemClock.now() - start)
     }
 }
 

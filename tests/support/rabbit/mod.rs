@@ -2,6 +2,7 @@
 //!
 //! `RABBITMQ_BIN` names the folder of the commands of RabbitMQ. Running brokers are not touched.
 
+pub(crate) mod counts;
 mod management;
 mod node;
 mod options;

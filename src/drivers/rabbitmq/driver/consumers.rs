@@ -166,7 +166,12 @@ impl RabbitDriver {
             self.on_open(|open| open.reading.tenure = Tenure::Free)?;
             self.requeue_pushed(0).await?;
         }
-        if let Some(limit) = self.on_open(|open| open.burst.time_left(SystemClock.now()))? {
+        let limit = self.on_open(|open| {
+            // The next redrive or purge ends after the number of dead letters that the queue reports.
+            let must_arrive = open.burst.is_long() || open.reading.has_dead_letters;
+            open.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
+        })?;
+        if let Some(limit) = limit {
             // The queue counts a cancelled consumer until all its messages are settled.
             count_until(&channel, &self.queue, limit, |found| found.consumer_count() == 0).await;
         }

@@ -134,13 +134,13 @@ impl RabbitDriver {
     /// Rejects a message if its arrival can be checked. Returns true if further messages may be rejected.
     async fn reject_first(&self, token: &Token, copy: &Message) -> Result<bool> {
         let queue = &self.dead_letters.queue;
-        let before = match self.client.look_up("settle", queue).await {
+        let before = match self.client.count("settle", queue).await {
             Err(error) if is_out_of_reach(&error) => return Ok(false),
             found => found?,
         };
         let channel = self.client.consuming.channel().await?;
         self.with(token, |open| open.reject(token.tag))?;
-        let has_grown = |found: &lapin::Queue| found.message_count() > before.message_count();
+        let has_grown = |found: &lapin::Queue| u64::from(found.message_count()) > before.messages;
         if count_until(&channel, queue, ARRIVAL_LIMIT, has_grown).await.is_some() {
             return Ok(true);
         }
@@ -151,7 +151,7 @@ impl RabbitDriver {
             "a rejected message was not seen in {queue:?}, and is lost unless a consumer took it; check the \
              dead-letter exchange and its bindings"
         );
-        Ok(before.consumer_count() > 0)
+        Ok(before.has_consumers)
     }
 
     /// Publishes a dead letter as the broker would, or else to the dead-letter queue.

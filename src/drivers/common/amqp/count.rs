@@ -1,0 +1,60 @@
+//! Distinguishes an empty queue from a slow one.
+//!
+//! RabbitMQ reports no messages and no consumers for a quorum queue that does not answer in time, and gives no error.
+//! Only the time of its reply shows the difference.
+
+use std::time::Duration;
+
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The time for which the broker waits for a queue.
+const BROKER_LIMIT: Duration = Duration::from_millis(250);
+
+/// The time for which a slow queue is asked again.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+/// The broker's reply about a queue.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct Count {
+    pub(crate) messages: u64,
+    pub(crate) has_consumers: bool,
+}
+
+/// The requests of one protocol.
+pub(crate) trait Counter {
+    /// Takes one round trip.
+    fn ask(&mut self, queue: &str) -> impl Future<Output = Result<Count>> + Send;
+
+    /// Measures a round trip that involves no queue.
+    fn round_trip(&mut self) -> impl Future<Output = Result<Duration>> + Send;
+}
+
+/// Returns a count that the queue itself has given.
+pub(crate) async fn count_reliably(
+    counter: &mut impl Counter,
+    operation: &'static str,
+    queue: &str,
+) -> Result<Count> {
+    let end = after(SystemClock.now(), ANSWER_LIMIT);
+    while SystemClock.now() < end {
+        let start = SystemClock.now();
+        let count = counter.ask(queue).await?;
+        let took = SystemClock.now() - start;
+        if count != Count::default() || took < BROKER_LIMIT || is_due_to_distance(counter, took).await? {
+            return Ok(count);
+        }
+    }
+    let text = "the queue is too slow to count its messages; check the load of its node, and try again";
+    Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
+}
+
+/// Returns true if the network explains why a reply `took` so long. Measures three times, because its speed varies.
+async fn is_due_to_distance(counter: &mut impl Counter, took: Duration) -> Result<bool> {
+    for _ in 0..3 {
+        if counter.round_trip().await? + BROKER_LIMIT / 2 < took {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
