@@ -1,8 +1,8 @@
 //! Reads the messages of a queue, and returns them before a delivery limit can delete them.
 
 use futures::future::join_all;
+use lapin::Channel;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
-use lapin::{Channel, Queue};
 
 use super::LOG;
 use super::acks::SETTLING_TIME;
@@ -50,12 +50,8 @@ pub(super) async fn browse(
     let requeue = BasicNackOptions { multiple: true, requeue: true };
     client.consuming.answer("browse", channel.basic_nack(0, requeue)).await?;
     if profile.kind != Kind::Classic && !found.is_empty() {
-        // A quorum queue counts each fetched message as a consumer until it is settled. A slow one reports zeros.
-        let are_back = |found: &Queue| match found.consumer_count() {
-            0 => found.message_count() > 0,
-            count => count <= consumers,
-        };
-        count_until(&channel, queue, SETTLING_TIME * 5, are_back).await;
+        // A quorum queue counts each fetched message as a consumer until it is settled.
+        count_until(&channel, queue, SETTLING_TIME * 5, |found| found.consumer_count() <= consumers).await;
     }
     let _ = client.consuming.answer("browse", channel.close(200, "".into())).await;
     Ok(found.into_iter().map(|(_, message)| message).collect())

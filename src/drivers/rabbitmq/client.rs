@@ -113,6 +113,10 @@ fn name_queue(error: Error, operation: &'static str, queue: &str) -> Error {
     }
 }
 
+fn count_of(found: &Queue) -> Count {
+    Count { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 }
+}
+
 struct ChannelCounter<'a> {
     channel: &'a Channel,
     operation: &'static str,
@@ -121,7 +125,7 @@ struct ChannelCounter<'a> {
 impl Counter for ChannelCounter<'_> {
     async fn ask(&mut self, queue: &str) -> Result<Count> {
         let found = count(self.channel, queue).await.map_err(|error| classify(self.operation, &error))?;
-        Ok(Count { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 })
+        Ok(count_of(&found))
     }
 
     async fn round_trip(&mut self) -> Result<Duration> {
@@ -159,8 +163,9 @@ pub(super) async fn count_until(
     let done = async {
         let mut pause = Duration::from_millis(1);
         loop {
+            let start = SystemClock.now();
             let found = count(channel, queue).await.ok()?;
-            if is_done(&found) {
+            if is_done(&found) && count_of(&found).is_certain(SystemClock.now() - start) {
                 return Some(found);
             }
             SystemClock.sleep(pause).await;

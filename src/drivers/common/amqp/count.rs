@@ -21,6 +21,13 @@ pub(crate) struct Count {
     pub(crate) has_consumers: bool,
 }
 
+impl Count {
+    /// Returns true if the queue itself must have given this reply, which `took` so long.
+    pub(crate) fn is_certain(self, took: Duration) -> bool {
+        self != Self::default() || took < BROKER_LIMIT
+    }
+}
+
 /// The requests of one protocol.
 pub(crate) trait Counter {
     /// Takes one round trip.
@@ -41,7 +48,7 @@ pub(crate) async fn count_reliably(
         let start = SystemClock.now();
         let count = counter.ask(queue).await?;
         let took = SystemClock.now() - start;
-        if count != Count::default() || took < BROKER_LIMIT || is_due_to_distance(counter, took).await? {
+        if count.is_certain(took) || is_due_to_distance(counter, took).await? {
             return Ok(count);
         }
     }
