@@ -26,14 +26,21 @@ pub(crate) async fn a_slow_queue_is_not_taken_for_an_empty_one(node: &Node, brok
     broker.create_queue("sluggish").await.unwrap();
     broker.publish("sluggish.dlq", "{}").await.unwrap();
     let letters = DeadLetters::new(broker, "sluggish");
-    node.ctl(&["eval", "sys:suspend('%2F_sluggish.dlq')."]).await;
+    // A file ends the pause, because `rabbitmqctl` can need longer to start than a count waits.
+    let signal = node.folder().join("resume");
+    let pause = format!(
+        "Queue = '%2F_sluggish.dlq', sys:suspend(Queue), spawn(fun Wait() -> case filelib:is_file({signal:?}) of
+            true -> timer:sleep(1000), sys:resume(Queue);
+            false -> timer:sleep(10), Wait()
+        end end)."
+    );
+    node.ctl(&["eval", &pause]).await;
 
     let error = letters.count().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Timeout && error.to_string().contains("sluggish.dlq"), "{error}");
 
-    let resume = node.ctl(&["eval", "timer:sleep(500), sys:resume('%2F_sluggish.dlq')."]);
-    let (purged, _) = tokio::join!(letters.purge(), resume);
-    assert_eq!(purged.unwrap().done, 1);
+    std::fs::write(signal, "").unwrap();
+    assert_eq!(letters.purge().await.unwrap().done, 1);
 }
 
 /// `url` returns the URL for a port.
