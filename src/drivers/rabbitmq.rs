@@ -82,6 +82,9 @@
 //!   the message instead, and `browse` is refused. A limit that a source cannot see must be above 5.
 //! - Closing a single active consumer of a quorum queue counts towards that limit for its prefetched messages. After at
 //!   most 5 such stops, they are requeued instead, and the next consumer can receive later messages first.
+//! - Before RabbitMQ 3.10.13 and 3.11.5, a classic queue can crash when its single active consumer changes
+//!   ([#5460](https://github.com/rabbitmq/rabbitmq-server/issues/5460)). A source that may not configure the queue causes
+//!   such a change at its start. Upgrade the broker, or use a quorum queue.
 //! - Policies with `expires` or `message-ttl` must not match the queues `*.wait.*` and `*.dlq`. `expires` deletes these
 //!   queues **with their messages**, because they have no consumers. `message-ttl` ends delays early, and deletes dead
 //!   letters. An expiry that a source cannot see also deletes its queue during a long pause.

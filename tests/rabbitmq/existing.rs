@@ -65,6 +65,9 @@ async fn a_single_active_consumer_stays_active_and_in_order() {
     {
         let arguments = json!({"x-queue-type": kind, "x-single-active-consumer": true});
         let queue = Foreign::new(&format!("single-{kind}-{user}"), arguments).await;
+        if (kind, permissions) == ("classic", NO_CONFIGURE) && queue.node.series() <= Series(3, 11) {
+            continue; // can crash the queue, see the limits in the manual
+        }
         let (first, second) = (queue.connect(permissions).await, queue.connect(permissions).await);
         let (active, standby) = (first.source(&queue.name).await.unwrap(), Handled::default());
         active.set_prefetch(Prefetch::default().with_bytes(100_000));

@@ -76,15 +76,18 @@ pub(crate) fn assert_stored(message: &RawMessage, headers: &[u8]) {
 
 /// Checks that `broker` reads the counts of both formats, and lists and redrives their dead letters.
 pub(crate) async fn assert_reads_both_formats(broker: &Broker, raw: &Raw, queue: &str) {
-    let source = broker.source(queue).await.unwrap();
     for (headers, counts) in
         [(&[][..], (1, 0)), (ATTEMPT_2, (2, 0)), (UNSETTLED_4, (1, 4)), (ANNOTATED_ATTEMPT_2, (2, 0))]
     {
         store(raw, queue, headers).await;
+        // An open source can requeue a message when its prefetch changes, which counts before RabbitMQ 4.3.
+        let source = broker.source(queue).await.unwrap();
         let delivery = receive(&source).await;
         assert_order(&delivery.message, counts);
         source.ack(delivery.receipt).await.unwrap();
+        source.close().await.unwrap();
     }
+    let source = broker.source(queue).await.unwrap();
     let letters = DeadLetters::new(broker, queue);
     let until_count = async |count| {
         until("the dead letters are counted", async || letters.count().await.unwrap() == count).await;
@@ -93,7 +96,6 @@ pub(crate) async fn assert_reads_both_formats(broker: &Broker, raw: &Raw, queue:
         store(raw, &format!("{queue}.dlq"), &headers).await;
         until_count(1).await;
         assert_dead_letter(&letters.list().await.unwrap()[0], queue);
-        until_count(1).await;
         assert_eq!(letters.redrive().await.unwrap().done, 1);
         let delivery = receive(&source).await;
         assert_eq!((delivery.message.id(), delivery.message.attempt()), ("order-7", 1));
