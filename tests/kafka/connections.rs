@@ -41,10 +41,12 @@ async fn the_start_waits_for_the_broker_and_an_unreachable_advertised_address_is
     assert!(error.is_transient() && error.to_string().contains("check that the broker runs"), "{error:?}");
 
     secured.kafka.create_topic("late", 1, &[]).await;
-    let url = format!("kafka://127.0.0.1:{}?publish_timeout_ms=1000", secured.direct_port("late"));
-    let direct = windlass::open(&url).await.unwrap();
+    let port = secured.direct_port("late");
+    let url = format!("kafka://127.0.0.1:{port}?startup_timeout_ms=2000&publish_timeout_ms=1000");
     until("the error names the address", async || {
-        let error = direct.publish("late", "lamp").await.unwrap_err().to_string();
+        // The client leaves the host of the URL when it has the advertised one. That can be before the start is over.
+        let published = async { windlass::open(&url).await?.publish("late", "lamp").await };
+        let error = published.await.unwrap_err().to_string();
         error.contains(&proxy.port().to_string()) && error.contains("advertised.listeners")
     })
     .await;

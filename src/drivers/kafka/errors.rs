@@ -139,6 +139,23 @@ pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
     })
 }
 
+/// Adds the fix if a new client has reached the host of the URL, but not the address that this host gave it.
+pub(super) fn of_start(error: Error) -> Error {
+    // A reason starts with `host:port/id`. The hosts of the URL have the id `bootstrap`.
+    let is_advertised = |reason: &str| {
+        let id = reason.split_once(": ").and_then(|(name, _)| name.rsplit_once('/'));
+        id.is_some_and(|(_, id)| id.parse::<u32>().is_ok())
+    };
+    match error.message().filter(|reason| error.is_transient() && is_advertised(reason)) {
+        Some(reason) => {
+            let text =
+                format!("{reason}; this address is from `advertised.listeners`, and must be reachable");
+            error.with_message(text)
+        }
+        None => error,
+    }
+}
+
 /// Returns a transient error. A port with another protocol closes a connection just as a broker that stops.
 pub(super) fn disconnected(reason: &str) -> Error {
     let has = |words| reason.contains(words);
@@ -155,4 +172,19 @@ pub(super) fn disconnected(reason: &str) -> Error {
         ""
     };
     Error::new(ErrorKind::Disconnected, "connect").with_message(format!("{reason}{hint}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_start_blames_the_listeners_only_for_an_advertised_address() {
+        let blames = |name| {
+            let reason = format!("{name}: Connect to ipv4#127.0.0.1:9092 failed: Connection refused");
+            of_start(disconnected(&reason)).to_string().contains("advertised.listeners")
+        };
+        assert!(blames("kafka:9092/1") && blames("ssl://kafka:9092/26457"));
+        assert!(!blames("kafka:9092/bootstrap") && !blames("ssl://kafka:9092/bootstrap"));
+    }
 }

@@ -13,7 +13,7 @@ use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{Cluster, Context, partitions, persist};
-use super::errors::Request;
+use super::errors::{Request, of_start};
 use super::message::Outgoing;
 use super::names::Role;
 use super::threads::{TICK, Thread, end_here, lock};
@@ -248,7 +248,7 @@ fn connect(
             outage => Ok(outage),
         }
     })?;
-    outage.map_or(Ok(Arc::new(client)), Err)
+    outage.map_or(Ok(Arc::new(client)), |error| Err(of_start(error)))
 }
 
 /// Polls a client until it is no longer needed, or must be replaced.
