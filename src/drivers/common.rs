@@ -14,6 +14,8 @@ pub(crate) mod endpoint;
 pub(crate) mod pushed;
 #[cfg(feature = "_network")]
 pub(crate) mod reconnect;
+#[cfg(feature = "redis")]
+pub(crate) mod redis;
 #[cfg(feature = "_network")]
 pub(crate) mod socket;
 #[cfg(feature = "_network")]

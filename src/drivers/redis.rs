@@ -154,34 +154,36 @@
 //! exactly that key.
 
 mod backend;
-mod connection;
 mod driver;
-mod errors;
 mod keys;
 mod message;
-mod options;
 mod publisher;
 mod queue;
 mod scripts;
-mod servers;
-mod session;
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use self::options::{DEFAULT_LEASE, Options};
 use crate::broker::Broker;
 use crate::connection::{Settings, Tls};
 use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::redis::options::{DEFAULT_LEASE, Forms, Options};
 use crate::drivers::common::tls::Trust;
 use crate::drivers::common::url::{Dialect, split_scheme};
 use crate::error::Result;
 
 const LOG: &str = "windlass::redis";
 
+const FORMS: Forms = Forms {
+    plain: "write `redis://[user:password@]host[:port][/database]`",
+    sentinel: "write `redis+sentinel://[user:password@]host[:port],…/service[/database]`",
+    encrypted: "rediss",
+    page: "windlass::redis",
+};
+
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
-    backend::connect(Options::new(endpoint, Trust::FileAndSystem)?).await
+    backend::connect(Options::new(endpoint, Trust::FileAndSystem, FORMS)?).await
 }
 
 /// The options of a connection to Redis. [`Connector`](crate::Connector) has those that all brokers share.
@@ -235,7 +237,7 @@ impl Redis {
         let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) }, Dialect::STANDARD)?;
         endpoint.lease = self.lease.or(endpoint.lease);
         let clarity = endpoint.url.clarity;
-        let connecting = async { backend::connect(Options::new(endpoint, trust)?).await };
+        let connecting = async { backend::connect(Options::new(endpoint, trust, FORMS)?).await };
         Box::pin(connecting).await.map_err(|error| clarity.conceal(error))
     }
 }

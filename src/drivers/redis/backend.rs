@@ -4,71 +4,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
-use redis::{InfoDict, cmd};
+use redis::cmd;
 
 use super::LOG;
-use super::connection::{Connection, address};
 use super::driver::RedisDriver;
-use super::errors::{is_denial, optional};
 use super::keys::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::message::GROUP_HEADER;
-use super::options::{Options, SENTINEL_FORM};
 use super::publisher::Publisher;
 use super::queue::Queue;
-use super::servers::{Servers, greeting};
 use crate::broker::{Backend, Broker, QueueStats};
 use crate::clock::SystemClock;
-use crate::drivers::common::url::invalid;
+use crate::drivers::common::dialer::log_events;
+use crate::drivers::common::redis::connection::Connection;
+use crate::drivers::common::redis::errors::is_denial;
+use crate::drivers::common::redis::options::Options;
+use crate::drivers::common::redis::servers::Servers;
+use crate::drivers::common::redis::startup::Profile;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 use crate::source::{Body, MessageSource, SourceOptions};
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
-    let servers = Servers::new(options);
+    let servers = Servers::new(options, log_events!(LOG, "Redis"));
     let connection = Connection::new(&servers, "publish");
-    let in_cluster = servers.dialer.start(|| inspect(&servers, &connection)).await?;
+    let in_cluster = Profile::read(&servers, &connection).await?.in_cluster;
     let publisher = Publisher::new(servers.options.endpoint.publish_timeout, in_cluster);
     Ok(Broker::new(RedisBackend { servers, connection, publisher, in_cluster }))
-}
-
-/// Connects, and finds out what the server reveals. Returns true for a cluster.
-async fn inspect(servers: &Servers, connection: &Connection) -> Result<bool> {
-    let link = connection.first.get().await?;
-    let session = &link.session;
-    let info = optional(session.ask::<InfoDict>(&cmd("INFO")).await);
-    let info = info.inspect_err(|error| link.watch.lose(error.clone()))?;
-    let setting = |name: &str| info.as_ref().and_then(|info| info.get::<String>(name));
-    let mode = match setting("redis_mode") {
-        _ if setting("cluster_enabled").as_deref() == Some("1") => "cluster".into(),
-        Some(mode) => mode,
-        None => greeting(session, "mode").await?.unwrap_or_default(),
-    };
-    if mode == "sentinel" {
-        return Err(invalid(format!("the server is a Sentinel; {SENTINEL_FORM}")));
-    }
-    if mode == "cluster" {
-        let nodes: String = optional(session.ask(cmd("CLUSTER").arg("NODES")).await)?.unwrap_or_default();
-        // A line starts with an id and an address, such as `10.0.0.1:6379@16379`.
-        let hosts = nodes.lines().filter_map(|line| address(line.split([' ', '@']).nth(1)?, &session.host));
-        hosts.for_each(|host| servers.add(host));
-    }
-    info.iter().for_each(warn_of_risks);
-    Ok(mode == "cluster")
-}
-
-fn warn_of_risks(info: &InfoDict) {
-    let setting = |name| info.get::<String>(name).unwrap_or_default();
-    if setting("aof_enabled") == "0" {
-        tracing::warn!(target: LOG, "Redis can lose messages when it restarts; set `appendonly yes`");
-    }
-    if setting("maxmemory_policy").starts_with("allkeys") {
-        tracing::warn!(target: LOG, "Redis may delete queues to free memory; set `maxmemory-policy noeviction`");
-    }
-    let version = setting("redis_version");
-    if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
-        tracing::warn!(target: LOG, version, "this server lacks commands for streams; use Redis 6.2 or later");
-    }
 }
 
 struct RedisBackend {

@@ -9,12 +9,13 @@ use futures::future::join_all;
 use redis::cluster_routing::Slot;
 use redis::{Cmd, cmd};
 
-use super::connection::Connection;
-use super::errors::Reply;
 use super::keys::dead_letters_of;
 use super::message::{self, Entry, GROUP_HEADER};
-use super::queue::{Queue, milliseconds};
+use super::queue::Queue;
 use super::{LOG, scripts};
+use crate::drivers::common::redis::connection::Connection;
+use crate::drivers::common::redis::errors::Reply;
+use crate::drivers::common::redis::lua::milliseconds;
 use crate::engine::{Action, Driver};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;

@@ -6,12 +6,13 @@ use std::time::Duration;
 use redis::streams::{StreamInfoGroup, StreamInfoGroupsReply};
 use redis::{Cmd, FromRedisValue, cmd};
 
-use super::connection::Connection;
-use super::errors::{Reply, is_denial};
 use super::keys::{DEFAULT_GROUP, Stream};
 use super::message::{self, Entry};
 use super::{LOG, scripts};
 use crate::broker::QueueStats;
+use crate::drivers::common::redis::connection::Connection;
+use crate::drivers::common::redis::errors::{Reply, is_denial};
+use crate::drivers::common::redis::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -235,9 +236,4 @@ impl Queue {
         let entries = entries.into_iter().chain(returning).take(limit);
         Ok(entries.map(|(id, fields)| message::read(&id, fields, &self.body, &self.name)).collect())
     }
-}
-
-/// Rounds up to milliseconds.
-pub(super) fn milliseconds(delay: Duration) -> u64 {
-    u64::try_from(delay.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }

@@ -2,6 +2,8 @@
 
 use std::sync::LazyLock;
 
+use crate::drivers::common::redis::lua::shorten;
+
 macro_rules! scripts {
     ($($name:ident = $($part:literal)+;)+) => {
         $(pub(super) static $name: LazyLock<String> =
@@ -24,10 +26,4 @@ scripts! {
     REPUBLISH = "stream" "queue" "republish";
     SETTLE = "stream" "now" "queue" "settle";
     STATS = "stream" "now" "queue" "stats";
-}
-
-/// Removes comments and indentation, because each call sends the text, and the server hashes it.
-fn shorten(script: &str) -> String {
-    let lines = script.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("--"));
-    lines.collect::<Vec<_>>().join("\n")
 }

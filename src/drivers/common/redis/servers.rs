@@ -12,7 +12,7 @@ use super::options::{Options, Sentinel};
 use super::session::{LIMIT, Session};
 use crate::clock::{Clock, SystemClock, within};
 use crate::connection::Credentials;
-use crate::drivers::common::dialer::{Dialer, log_events};
+use crate::drivers::common::dialer::{Dialer, Log};
 use crate::drivers::common::tls::Encryption;
 use crate::drivers::common::url::Address;
 use crate::error::{Chain, Error, ErrorKind, Result};
@@ -21,9 +21,9 @@ use crate::error::{Chain, Error, ErrorKind, Result};
 const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The servers of one broker.
-pub(super) struct Servers {
-    pub(super) options: Options,
-    pub(super) dialer: Arc<Dialer>,
+pub(crate) struct Servers {
+    pub(crate) options: Options,
+    pub(crate) dialer: Arc<Dialer>,
     /// The hosts of the URL, and the other known servers of a cluster.
     hosts: Mutex<Vec<Address>>,
 }
@@ -35,8 +35,8 @@ struct Access {
 }
 
 impl Servers {
-    pub(super) fn new(options: Options) -> Arc<Self> {
-        let dialer = Dialer::new(&options.endpoint, log_events!(LOG, "Redis"));
+    pub(crate) fn new(options: Options, log: Log) -> Arc<Self> {
+        let dialer = Dialer::new(&options.endpoint, log);
         Arc::new(Self { hosts: Mutex::new(options.hosts.clone()), options, dialer })
     }
 
@@ -45,7 +45,7 @@ impl Servers {
     }
 
     /// Remembers a server of the cluster, for the time when those in the URL fail.
-    pub(super) fn add(&self, host: Address) {
+    pub(crate) fn add(&self, host: Address) {
         let mut hosts = self.hosts();
         if !hosts.contains(&host) {
             hosts.push(host);
@@ -53,7 +53,7 @@ impl Servers {
     }
 
     /// Starts the next attempt to connect with another server than this one.
-    pub(super) fn pass_over(&self, host: &Address) {
+    pub(crate) fn pass_over(&self, host: &Address) {
         self.dialer.pass_over(&self.hosts(), host);
     }
 
@@ -64,7 +64,7 @@ impl Servers {
     }
 
     /// Connects to this server of a cluster, or else to the first one that works.
-    pub(super) async fn connect(&self, host: Option<Address>) -> Result<Session> {
+    pub(crate) async fn connect(&self, host: Option<Address>) -> Result<Session> {
         let access = self.access().await?;
         if let Some(host) = host {
             let opened = within(&SystemClock, LIMIT, self.open(host.clone(), &access)).await;
@@ -98,7 +98,7 @@ impl Servers {
     }
 
     /// Returns when a Sentinel names another primary. The old one can accept writes for several seconds, and loses them.
-    pub(super) async fn failover(&self, primary: &Address) {
+    pub(crate) async fn failover(&self, primary: &Address) {
         let Some(sentinel) = &self.options.sentinel else { return pending().await };
         while let Err(error) = self.follow(sentinel, primary).await {
             tracing::debug!(target: LOG, error = %Chain(&error), "cannot ask a Sentinel; trying again");
@@ -157,7 +157,7 @@ async fn refuse_replica(session: Session) -> Result<Session> {
 }
 
 /// Returns a text from the reply to `HELLO`, which needs no permission. Some servers lack the command.
-pub(super) async fn greeting(session: &Session, name: &str) -> Result<Option<String>> {
+pub(crate) async fn greeting(session: &Session, name: &str) -> Result<Option<String>> {
     let fields: Vec<(String, Value)> = optional(session.ask(cmd("HELLO").arg(2)).await)?.unwrap_or_default();
     let field = fields.into_iter().find(|(found, _)| found == name);
     Ok(field.and_then(|(_, value)| redis::from_redis_value(value).ok()))

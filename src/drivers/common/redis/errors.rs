@@ -10,10 +10,10 @@ use crate::error::{Error, ErrorKind};
 /// An error that the server has sent, without the user and the arguments of the command.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Reply(String);
+pub(crate) struct Reply(String);
 
 impl Reply {
-    pub(super) fn new(text: &str) -> Self {
+    pub(crate) fn new(text: &str) -> Self {
         let text = text.split(", with args beginning").next().unwrap_or_default();
         Self(match text.split_once(" has no permissions ") {
             Some((_, rest)) => format!("NOPERM the user has no permissions {rest}"),
@@ -22,16 +22,16 @@ impl Reply {
     }
 
     /// Returns the reply that has caused an error.
-    pub(super) fn of(error: &Error) -> Option<&Self> {
+    pub(crate) fn of(error: &Error) -> Option<&Self> {
         error.source()?.downcast_ref()
     }
 
-    pub(super) fn text(&self) -> &str {
+    pub(crate) fn text(&self) -> &str {
         &self.0
     }
 
     /// Redis 6.2 reports the errors of commands in scripts with the code `ERR`, and their own code further on.
-    pub(super) fn has(&self, codes: &[&str]) -> bool {
+    pub(crate) fn has(&self, codes: &[&str]) -> bool {
         self.0.split(' ').any(|word| codes.contains(&word.trim_start_matches('-')))
     }
 
@@ -40,12 +40,12 @@ impl Reply {
     }
 
     /// Returns true if the user lacks a permission, or the host has removed the command.
-    pub(super) fn is_denial(&self) -> bool {
+    pub(crate) fn is_denial(&self) -> bool {
         let texts = ["user executing the script", "ACL failure", "unknown command", "command called from"];
         self.has(&["NOPERM"]) || self.says(&texts)
     }
 
-    pub(super) fn into_error(self, operation: &'static str) -> Error {
+    pub(crate) fn into_error(self, operation: &'static str) -> Error {
         let new = |kind| Error::new(kind, operation);
         let lasting = |text: &str| new(ErrorKind::Refused).with_transient(false).with_message(text);
         let error = if self.is_denial() {
@@ -72,7 +72,7 @@ impl Reply {
     }
 }
 
-pub(super) fn classify(operation: &'static str, error: RedisError) -> Error {
+pub(crate) fn classify(operation: &'static str, error: RedisError) -> Error {
     if let Some(code) = error.code() {
         return Reply::new(&format!("{code} {}", error.detail().unwrap_or_default())).into_error(operation);
     }
@@ -81,16 +81,16 @@ pub(super) fn classify(operation: &'static str, error: RedisError) -> Error {
 }
 
 /// Like [`classify`], for the first exchange. With TLS 1.3, a refused client certificate shows only then.
-pub(super) fn classify_first(error: RedisError) -> Error {
+pub(crate) fn classify_first(error: RedisError) -> Error {
     tls::explain(&error).unwrap_or_else(|| classify("connect", error))
 }
 
-pub(super) fn is_denial(error: &Error) -> bool {
+pub(crate) fn is_denial(error: &Error) -> bool {
     Reply::of(error).is_some_and(Reply::is_denial)
 }
 
 /// Returns `None` if the server has refused a command that is not essential.
-pub(super) fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+pub(crate) fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.kind() == ErrorKind::Refused && Reply::of(&error).is_some() => Ok(None),
         result => result.map(Some),

@@ -16,35 +16,35 @@ use crate::drivers::common::url::Address;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time limit for connecting, and for each reply.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const LIMIT: Duration = Duration::from_secs(5);
 
 /// A command with the details of its call.
 #[derive(Clone, Copy)]
-pub(super) struct Request<'a> {
-    pub(super) operation: &'static str,
-    pub(super) command: &'a Cmd,
-    pub(super) limit: Duration,
+pub(crate) struct Request<'a> {
+    pub(crate) operation: &'static str,
+    pub(crate) command: &'a Cmd,
+    pub(crate) limit: Duration,
     /// True if the command goes to the server of a cluster that is importing its key.
-    pub(super) asking: bool,
+    pub(crate) asking: bool,
 }
 
 impl<'a> Request<'a> {
-    pub(super) fn new(operation: &'static str, command: &'a Cmd) -> Self {
+    pub(crate) fn new(operation: &'static str, command: &'a Cmd) -> Self {
         Self { operation, command, limit: LIMIT, asking: false }
     }
 }
 
 /// An open socket. Dropping it closes the socket.
-pub(super) struct Session {
+pub(crate) struct Session {
     redis: MultiplexedConnection,
-    pub(super) host: Address,
-    pub(super) ended: CancellationToken,
+    pub(crate) host: Address,
+    pub(crate) ended: CancellationToken,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Session {
     /// Connects without a login. The caller sets the time limit.
-    pub(super) async fn open(host: Address, encryption: Option<&Encryption>) -> Result<Self> {
+    pub(crate) async fn open(host: Address, encryption: Option<&Encryption>) -> Result<Self> {
         let socket = open_socket(&host, encryption).await?;
         // While the client sends its name, it reports an alert of TLS. Later, it would only close the socket.
         let info = RedisConnectionInfo::default();
@@ -61,7 +61,7 @@ impl Session {
     }
 
     /// Logs in. Without a password, checks that the server needs none.
-    pub(super) async fn log_in(&self, login: &Credentials) -> Result<()> {
+    pub(crate) async fn log_in(&self, login: &Credentials) -> Result<()> {
         let Some(password) = login.password.as_ref().filter(|password| !password.is_empty()) else {
             return optional(self.ask::<()>(&cmd("PING")).await).map(drop);
         };
@@ -79,11 +79,11 @@ impl Session {
     }
 
     /// Runs a command that is a part of connecting.
-    pub(super) async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> Result<T> {
+    pub(crate) async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> Result<T> {
         self.send(Request::new("connect", command)).await
     }
 
-    pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
+    pub(crate) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         let Request { operation, command, limit, asking } = request;
         let mut redis = self.redis.clone();
         let exchange = async {

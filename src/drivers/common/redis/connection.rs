@@ -26,9 +26,9 @@ const MAX_DETOURS: u32 = 20;
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
 
 /// A session whose events are reported.
-pub(super) struct Link {
-    pub(super) session: Session,
-    pub(super) watch: Watch,
+pub(crate) struct Link {
+    pub(crate) session: Session,
+    pub(crate) watch: Watch,
     _monitor: AbortOnDropHandle<()>,
 }
 
@@ -84,16 +84,16 @@ struct Routes {
 }
 
 /// A connection to a server, or to each needed server of a cluster. It opens at its first use.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     servers: Arc<Servers>,
     purpose: &'static str,
     /// Receives the commands that have no working route.
-    pub(super) first: Node,
+    pub(crate) first: Node,
     routes: Mutex<Routes>,
 }
 
 impl Connection {
-    pub(super) fn new(servers: &Arc<Servers>, purpose: &'static str) -> Arc<Self> {
+    pub(crate) fn new(servers: &Arc<Servers>, purpose: &'static str) -> Arc<Self> {
         let first = node(servers, None, purpose);
         Arc::new(Self { servers: Arc::clone(servers), purpose, first, routes: Mutex::default() })
     }
@@ -103,7 +103,7 @@ impl Connection {
     }
 
     /// Returns the link on which to try a key. Connects if necessary.
-    pub(super) async fn link(&self, key: &str) -> Result<Arc<Link>> {
+    pub(crate) async fn link(&self, key: &str) -> Result<Arc<Link>> {
         let known = self.routes().by_slot.get(&Slot::for_key(key)).and_then(|node| node.current());
         match known {
             Some(link) => Ok(link),
@@ -111,7 +111,7 @@ impl Connection {
         }
     }
 
-    pub(super) async fn run<T: FromRedisValue>(
+    pub(crate) async fn run<T: FromRedisValue>(
         &self,
         operation: &'static str,
         key: &str,
@@ -121,7 +121,7 @@ impl Connection {
     }
 
     /// Sends a command, and follows the redirections of a cluster.
-    pub(super) async fn send<T: FromRedisValue>(
+    pub(crate) async fn send<T: FromRedisValue>(
         &self,
         mut link: Arc<Link>,
         key: &str,
@@ -167,7 +167,7 @@ impl Connection {
         target
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let routes = std::mem::take(&mut *self.routes());
         for node in routes.by_host.values().chain([&self.first]) {
             node.close();
@@ -181,7 +181,7 @@ fn node(servers: &Arc<Servers>, host: Option<Address>, purpose: &'static str) ->
 }
 
 /// Reads the address of a server in a cluster. IPv6 has no brackets there, and an empty name is that of the `sender`.
-pub(super) fn address(text: &str, sender: &Address) -> Option<Address> {
+pub(crate) fn address(text: &str, sender: &Address) -> Option<Address> {
     let (name, port) = text.rsplit_once(':')?;
     let name = if name.is_empty() { &sender.name } else { name.trim_matches(['[', ']']) };
     Some(Address { name: name.into(), port: port.parse().ok().filter(|port| *port != 0)? })

@@ -11,11 +11,7 @@ use crate::drivers::common::tls::Trust;
 use crate::drivers::common::url::{Address, Host, Url, invalid, wrong_value};
 use crate::error::Result;
 
-pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
-
-const FORM: &str = "write `redis://[user:password@]host[:port][/database]`";
-pub(super) const SENTINEL_FORM: &str =
-    "write `redis+sentinel://[user:password@]host[:port],…/service[/database]`";
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 /// Parameters that only tune other clients.
 const IGNORED: &str = "client_name clientName conn_max_idle_time conn_max_lifetime decode_responses dial_timeout \
@@ -23,26 +19,38 @@ const IGNORED: &str = "client_name clientName conn_max_idle_time conn_max_lifeti
                        min_idle_conns pool_size pool_timeout protocol read_timeout retry_on_timeout \
                        socket_connect_timeout socket_keepalive socket_timeout timeout write_timeout";
 
-/// The checked settings of a broker.
-pub(super) struct Options {
-    pub(super) endpoint: Endpoint,
-    pub(super) trust: Trust,
-    /// The servers, or the Sentinels. A name that starts with a slash is a Unix socket.
-    pub(super) hosts: Vec<Address>,
-    pub(super) sentinel: Option<Sentinel>,
-    pub(super) database: u32,
-    pub(super) lease: Duration,
+/// The advice for a wrong URL, which differs between the drivers.
+#[derive(Clone, Copy)]
+pub(crate) struct Forms {
+    pub(crate) plain: &'static str,
+    pub(crate) sentinel: &'static str,
+    /// The scheme of an encrypted connection.
+    pub(crate) encrypted: &'static str,
+    /// The page of the manual that lists the parameters.
+    pub(crate) page: &'static str,
 }
 
-pub(super) struct Sentinel {
+/// The checked settings of a broker.
+pub(crate) struct Options {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) trust: Trust,
+    pub(crate) forms: Forms,
+    /// The servers, or the Sentinels. A name that starts with a slash is a Unix socket.
+    pub(crate) hosts: Vec<Address>,
+    pub(crate) sentinel: Option<Sentinel>,
+    pub(crate) database: u32,
+    pub(crate) lease: Duration,
+}
+
+pub(crate) struct Sentinel {
     /// The name under which the Sentinels know the primary.
-    pub(super) service: String,
+    pub(crate) service: String,
     /// The login of the Sentinels. Has no password unless it differs from that of the servers.
-    pub(super) login: Credentials,
+    pub(crate) login: Credentials,
 }
 
 impl Options {
-    pub(super) fn new(mut endpoint: Endpoint, trust: Trust) -> Result<Self> {
+    pub(crate) fn new(mut endpoint: Endpoint, trust: Trust, forms: Forms) -> Result<Self> {
         let lease = endpoint.lease.unwrap_or(DEFAULT_LEASE).min(LONGEST_WAIT);
         if lease < Duration::from_secs(1) {
             return Err(invalid(format!("the lease is {lease:?}; use at least 1 s")));
@@ -51,29 +59,30 @@ impl Options {
         let url = &mut endpoint.url;
         let sentinel = match url.scheme.as_str() {
             "redis" | "rediss" | "valkey" | "valkeys" => None,
-            "redis+sentinel" | "rediss+sentinel" => Some(take_sentinel(url)?),
+            "redis+sentinel" | "rediss+sentinel" => Some(take_sentinel(url, forms)?),
             "unix" | "redis+unix" | "valkey+unix" => {
                 url.hosts = vec![Host { name: format!("/{}", take(&mut url.path)), port: None }];
                 None
             }
-            _ => return Err(invalid(format!("the scheme is unknown; {FORM}"))),
+            _ => return Err(invalid(format!("the scheme is unknown; {}", forms.plain))),
         };
         let port = if sentinel.is_some() { 26379 } else { 6379 };
         let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(port)).collect();
         if hosts.is_empty() {
-            return Err(invalid(format!("there is no host; {FORM}")));
+            return Err(invalid(format!("there is no host; {}", forms.plain)));
         }
         if endpoint.tls.is_some() && hosts.iter().any(|host| host.name.starts_with('/')) {
             return Err(invalid("a Unix socket cannot be encrypted; remove the settings for TLS"));
         }
-        let database = take_database(url)?;
-        take_rest(url);
+        let database = take_database(url, forms)?;
+        take_rest(url, forms);
         if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
-            return Err(invalid(
-                "an unknown parameter asks for encryption; use `rediss://`, or remove the parameter",
-            ));
+            return Err(invalid(format!(
+                "an unknown parameter asks for encryption; use `{}://`, or remove the parameter",
+                forms.encrypted
+            )));
         }
-        Ok(Self { endpoint, trust, hosts, sentinel, database, lease })
+        Ok(Self { endpoint, trust, forms, hosts, sentinel, database, lease })
     }
 }
 
@@ -120,18 +129,18 @@ fn take_flag(url: &mut Url, name: &str) -> Result<Option<bool>> {
 }
 
 /// Leaves only the database in the path.
-fn take_sentinel(url: &mut Url) -> Result<Sentinel> {
+fn take_sentinel(url: &mut Url, forms: Forms) -> Result<Sentinel> {
     let path = take(&mut url.path);
     let (service, database) = path.split_once('/').unwrap_or((&path, ""));
     if service.is_empty() {
-        return Err(invalid(format!("the name of the service is missing; {SENTINEL_FORM}")));
+        return Err(invalid(format!("the name of the service is missing; {}", forms.sentinel)));
     }
     url.path = database.into();
     let login = Credentials { user: url.take("sentinel_username"), password: url.take("sentinel_password") };
     Ok(Sentinel { service: service.into(), login })
 }
 
-fn take_database(url: &mut Url) -> Result<u32> {
+fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
     let parameter = url.take("db").or(url.take("database"));
     // With the other schemes, existing queues are in the database of the path, whatever the parameter says.
     let applies = url.scheme.ends_with("unix") || url.scheme.ends_with("sentinel");
@@ -140,9 +149,9 @@ fn take_database(url: &mut Url) -> Result<u32> {
         path => path,
     };
     if parameter.as_ref().is_some_and(|parameter| parameter != database) {
-        tracing::warn!(target: LOG, "ignoring the database in a parameter of the URL; {FORM}");
+        tracing::warn!(target: LOG, "ignoring the database in a parameter of the URL; {}", forms.plain);
     }
-    database.parse().map_err(|_| invalid(format!("the database is not a number; {FORM}")))
+    database.parse().map_err(|_| invalid(format!("the database is not a number; {}", forms.plain)))
 }
 
 fn asks_for_encryption((name, value): &(String, String)) -> bool {
@@ -152,13 +161,13 @@ fn asks_for_encryption((name, value): &(String, String)) -> bool {
 }
 
 /// Takes a login from the parameters, and logs a warning if an unknown one is left.
-fn take_rest(url: &mut Url) {
+fn take_rest(url: &mut Url, forms: Forms) {
     let pass = url.take("pass");
     let has_pass = pass.is_some();
     url.user = url.user.take().or(url.take("username")).or(url.take("user"));
     url.password = url.password.take().or(url.take("password")).or(pass);
     url.parameters.retain(|(name, _)| !IGNORED.split(' ').any(|ignored| ignored == name));
-    if let Err(error) = url.refuse_unknown("windlass::redis").map_err(|error| url.clarity.conceal(error)) {
+    if let Err(error) = url.refuse_unknown(forms.page).map_err(|error| url.clarity.conceal(error)) {
         // After a plain `&`, the rest of a password looks like a parameter.
         let reason = error.message().filter(|_| !has_pass);
         tracing::warn!(target: LOG, reason, "ignoring an unknown parameter of the URL");

@@ -1,0 +1,12 @@
+//! The connection to Redis, for the drivers that keep their queues there.
+
+pub(crate) mod connection;
+pub(crate) mod errors;
+pub(crate) mod lua;
+pub(crate) mod options;
+pub(crate) mod sender;
+pub(crate) mod servers;
+pub(crate) mod session;
+pub(crate) mod startup;
+
+const LOG: &str = "windlass::redis";

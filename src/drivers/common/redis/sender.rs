@@ -1,0 +1,84 @@
+//! Sends the commands that add messages, and decides when their outcome is unknown.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use redis::Cmd;
+
+use super::connection::{Connection, Link};
+use super::errors::Reply;
+use super::session::{LIMIT, Request};
+use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::common::window::Window;
+use crate::error::{Error, ErrorKind, Result};
+
+/// The number of small messages that are published at once. A large one takes a further place for each
+/// [`PLACE_BYTES`], so that a full window passes a slow network within the time limit.
+const WINDOW: u32 = 32;
+const PLACE_BYTES: usize = 256 * 1024;
+
+/// A command that adds one message. It returns a text, or nil if the queue does not exist.
+#[derive(Clone, Copy)]
+pub(crate) struct Addition<'a> {
+    /// Chooses the server of a cluster.
+    pub(crate) key: &'a str,
+    pub(crate) command: &'a Cmd,
+    /// The size of the body.
+    pub(crate) bytes: usize,
+    /// True if running the command twice adds only one message.
+    pub(crate) may_repeat: bool,
+}
+
+pub(crate) struct Sender {
+    window: Window,
+    limit: Duration,
+}
+
+impl Sender {
+    pub(crate) fn new(limit: Option<Duration>) -> Self {
+        Self { window: Window::new(WINDOW), limit: limit.unwrap_or(LIMIT) }
+    }
+
+    pub(crate) async fn send(&self, connection: &Connection, addition: Addition<'_>) -> Result<()> {
+        let places = u32::try_from(1 + addition.bytes / PLACE_BYTES).unwrap_or(WINDOW);
+        let (used, refusal) = (&OnceLock::new(), &OnceLock::new());
+        let send = |link: Arc<Link>, _| async move {
+            used.get_or_init(|| link.watch.clone());
+            let sent = self.send_on(link, connection, addition).await;
+            sent.inspect_err(|error| {
+                if !is_unanswered(error) {
+                    refusal.get_or_init(|| error.clone());
+                }
+            })
+        };
+        let published = self.window.publish(self.limit, places, connection.link(addition.key), send).await;
+        published.map_err(|error| {
+            // The refusal of a replica ends the connection, too, but its outcome is known.
+            let error = refusal.get().cloned().unwrap_or(error);
+            if let (ErrorKind::Unconfirmed, Some(watch)) = (error.kind(), used.get()) {
+                watch.lose(error.clone());
+            }
+            error
+        })
+    }
+
+    async fn send_on(&self, link: Arc<Link>, connection: &Connection, addition: Addition<'_>) -> Result<()> {
+        let (Addition { key, command, may_repeat, .. }, started) = (addition, SystemClock.now());
+        let request = Request { limit: self.limit, ..Request::new("publish", command) };
+        let mut entry: Result<Option<String>> = connection.send(link, key, request).await;
+        let left = || LIMIT.saturating_sub(SystemClock.now() - started);
+        if may_repeat && entry.as_ref().is_err_and(is_unanswered) && !left().is_zero() {
+            let again = Box::pin(connection.run("publish", key, command));
+            // If this fails, the outcome of the first call is still unknown.
+            if let Some(Ok(added)) = within(&SystemClock, left(), again).await {
+                entry = Ok(added);
+            }
+        }
+        entry?.map(drop).ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))
+    }
+}
+
+/// Returns false if a server has refused the command, or the next server could not be reached.
+fn is_unanswered(error: &Error) -> bool {
+    error.operation() == "publish" && Reply::of(error).is_none()
+}
