@@ -81,6 +81,23 @@ impl Backoff {
     }
 }
 
+/// The retries that the producer of a message has chosen. They precede the retry policy of a consumer.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct RetryRule {
+    /// `None` leaves the number to the consumer.
+    pub(crate) retries: Option<u32>,
+    pub(crate) pause: Pause,
+}
+
+/// The delays of a [`RetryRule`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
+pub(crate) enum Pause {
+    None,
+    Backoff(Backoff),
+    OfConsumer,
+}
+
 /// Returns a seed for a message id, the same on every machine: the FNV-1a hash.
 pub(crate) fn seed(id: &str) -> u64 {
     id.bytes()

@@ -6,6 +6,8 @@ pub(crate) mod common;
 
 #[cfg(feature = "amqp10")]
 pub mod amqp10;
+#[cfg(feature = "bullmq")]
+pub mod bullmq;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 pub mod memory;

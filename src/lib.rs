@@ -113,6 +113,8 @@ pub use broker::Broker;
 pub use consumer::{ConsumerHandle, QueueConsumer, run, shutdown_signal};
 #[cfg(feature = "amqp10")]
 pub use drivers::amqp10;
+#[cfg(feature = "bullmq")]
+pub use drivers::bullmq;
 #[cfg(feature = "kafka")]
 pub use drivers::kafka;
 pub use drivers::memory;

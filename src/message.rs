@@ -12,6 +12,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use crate::backoff::RetryRule;
+
 pub use headers::{HeaderValue, Headers};
 pub use route::Route;
 pub use trace::TraceParent;
@@ -32,6 +34,7 @@ pub use trace::TraceParent;
 pub struct Message {
     content: Arc<Content>,
     metadata: Option<Arc<dyn Any + Send + Sync>>,
+    retry_rule: Option<Arc<RetryRule>>,
     received_at: SystemTime,
     attempt: u32,
     unsettled_deliveries: u32,
@@ -75,6 +78,7 @@ impl Message {
         Self {
             content: Arc::new(content),
             metadata: None,
+            retry_rule: None,
             received_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             unsettled_deliveries: 0,
@@ -167,6 +171,10 @@ impl Message {
         self.metadata.as_ref().and_then(|metadata| metadata.downcast_ref())
     }
 
+    pub(crate) fn retry_rule(&self) -> Option<&RetryRule> {
+        self.retry_rule.as_deref()
+    }
+
     /// Sets the id.
     #[must_use]
     pub fn with_id(self, id: impl Into<String>) -> Self {
@@ -237,6 +245,12 @@ impl Message {
         self
     }
 
+    #[cfg(any(test, feature = "bullmq"))]
+    pub(crate) fn with_retry_rule(mut self, rule: Option<RetryRule>) -> Self {
+        self.retry_rule = rule.map(Arc::new);
+        self
+    }
+
     /// Sets further data for the broker, such as `rabbitmq::Properties`.
     #[must_use]
     pub fn with_metadata<T: Any + Send + Sync>(mut self, metadata: T) -> Self {
@@ -250,6 +264,7 @@ impl Message {
         Self {
             content: Arc::clone(&self.content),
             metadata: None,
+            retry_rule: None,
             received_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             unsettled_deliveries: 0,

@@ -106,6 +106,8 @@ impl Connector {
             }
             #[cfg(feature = "redis")]
             "redis" => self.run(Dialect::STANDARD, crate::drivers::redis::connect).await,
+            #[cfg(feature = "bullmq")]
+            "bullmq" => self.run(Dialect::STANDARD, crate::drivers::bullmq::connect).await,
             #[cfg(feature = "kafka")]
             "kafka" => self.run(Dialect::STANDARD, crate::drivers::kafka::connect).await,
             #[cfg(feature = "sqs")]
@@ -145,6 +147,7 @@ fn feature(scheme: &str) -> Result<&'static str> {
         "amqp10" | "amqps10" => Ok("amqp10"),
         "postgres" | "postgresql" => Ok("postgres"),
         "redis" | "rediss" | "valkey" | "valkeys" | "redis+sentinel" | "rediss+sentinel" => Ok("redis"),
+        "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => Ok("bullmq"),
         "kafka" => Ok("kafka"),
         "sqs" => Ok("sqs"),
         _ => Err(invalid(

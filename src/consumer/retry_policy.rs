@@ -1,10 +1,12 @@
 use std::time::Duration;
 
-use crate::backoff::{Backoff, seed};
+use crate::backoff::{Backoff, Pause, seed};
 use crate::message::Message;
 use crate::source::{Cause, Nack};
 
 /// The delays between the attempts of a failed message. After the last attempt, it is dead-lettered.
+///
+/// On BullMQ, the options `attempts` and `backoff` of a job precede this policy.
 ///
 /// ```
 /// use std::time::Duration;
@@ -53,14 +55,20 @@ impl RetryPolicy {
     /// Sets the delay of a retry that has none, or turns it into a dead letter after the last attempt.
     pub(super) fn apply(&self, nack: Nack, message: &Message) -> Nack {
         let Nack::Retry { delay: None, cause } = nack else { return nack };
-        let attempt = message.attempt();
-        if attempt > self.retries() {
+        let (attempt, rule) = (message.attempt(), message.retry_rule());
+        if attempt > rule.and_then(|rule| rule.retries).unwrap_or_else(|| self.retries()) {
             let exhausted = Cause::new(format!("retry_exhausted:{attempt}"));
             return Nack::dead_letter(exhausted.with_detail(cause.to_string()));
         }
-        let delay = match &self.0 {
-            Delays::List(delays) => delays[attempt as usize - 1],
-            Delays::Backoff { backoff, .. } => backoff.delay(attempt, seed(message.id())),
+        let delay = match (rule.map_or(Pause::OfConsumer, |rule| rule.pause), &self.0) {
+            (Pause::None, _) => Duration::ZERO,
+            (Pause::Backoff(ref backoff), _) | (Pause::OfConsumer, &Delays::Backoff { ref backoff, .. }) => {
+                backoff.delay(attempt, seed(message.id()))
+            }
+            // A message can allow more retries than the list has.
+            (Pause::OfConsumer, Delays::List(delays)) => {
+                delays.get(attempt as usize - 1).or(delays.last()).copied().unwrap_or_default()
+            }
         };
         Nack::Retry { delay: Some(delay), cause }
     }
@@ -71,4 +79,23 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self::delays([1, 2, 4].map(Duration::from_secs))
     }
+}
+
+#[test]
+fn the_rule_of_a_message_precedes_the_policy() {
+    let second = Duration::from_secs(1);
+    let delays = |retries, pause| {
+        let message = Message::new("").with_retry_rule(Some(crate::backoff::RetryRule { retries, pause }));
+        let delay = |attempt| match RetryPolicy::default()
+            .apply(Nack::retry("test"), &message.clone().with_attempt(attempt))
+        {
+            Nack::Retry { delay, .. } => delay.map(|delay| delay.as_secs()),
+            _ => None,
+        };
+        (1..10).map_while(delay).collect::<Vec<_>>()
+    };
+    assert_eq!(delays(Some(0), Pause::None), [0; 0]);
+    assert_eq!(delays(Some(2), Pause::None), [0, 0]);
+    assert_eq!(delays(Some(5), Pause::OfConsumer), [1, 2, 4, 4, 4]);
+    assert_eq!(delays(None, Pause::Backoff(Backoff::new(5 * second).with_jitter(0.0))), [5, 10, 20]);
 }

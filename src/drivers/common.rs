@@ -14,7 +14,7 @@ pub(crate) mod endpoint;
 pub(crate) mod pushed;
 #[cfg(feature = "_network")]
 pub(crate) mod reconnect;
-#[cfg(feature = "redis")]
+#[cfg(any(feature = "bullmq", feature = "redis"))]
 pub(crate) mod redis;
 #[cfg(feature = "_network")]
 pub(crate) mod socket;

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Prefetch};
+use crate::source::{Capabilities, Cause, Prefetch};
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -67,6 +67,12 @@ pub trait Driver: Send + Sync + 'static {
     /// a slow retry, and a lease is never renewed after its message was retried.
     fn settle(&self, batch: &[(Self::Token, Action)])
     -> impl Future<Output = Result<Vec<Result<()>>>> + Send;
+
+    /// Notes why an attempt has failed, before its [`Action::Retry`]. Only brokers that show the reason need it. Must not
+    /// block.
+    fn note_failure(&self, token: &Self::Token, cause: &Cause) {
+        let _ = (token, cause);
+    }
 
     /// Returns true if a settlement that failed with this error may succeed in a moment, as after throttling. The engine
     /// then repeats the failed actions for about 5 s. Default: false.

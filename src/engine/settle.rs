@@ -43,6 +43,9 @@ impl<D: Driver> Shared<D> {
     ) -> Started {
         self.with(|state| match state.buffer.remove(receipt).filter(|held| self.owns(&held.claim)) {
             Some(Held { message, claim, .. }) => {
+                if let Settlement::Nack(Nack::Retry { cause, .. }) = &settlement {
+                    self.driver.note_failure(&claim.token, cause);
+                }
                 let attempt = message.attempt().saturating_add(receipt.retries());
                 let action = self.action(state, message.with_attempt(attempt), settlement);
                 self.start(state, claim, action)

@@ -7,7 +7,7 @@ use tokio::process::Command;
 use windlass::clock::ControlledClock;
 use windlass::memory::MemoryBroker;
 
-#[cfg(any(feature = "postgres", feature = "redis", feature = "sqs"))]
+#[cfg(any(feature = "bullmq", feature = "postgres", feature = "redis", feature = "sqs"))]
 use crate::support::Server;
 use crate::support::bounded;
 #[cfg(feature = "rabbitmq")]
@@ -95,6 +95,13 @@ async fn a_handler_acks_in_its_transaction() {
 async fn the_quickstart_runs_on_redis() {
     let server = Server::start("REDIS_SERVER", &[]).await;
     run_quickstart(&format!("redis://127.0.0.1:{}", server.port())).await;
+}
+
+#[cfg(feature = "bullmq")]
+#[tokio::test]
+async fn the_quickstart_runs_on_bullmq() {
+    let server = Server::start("REDIS_SERVER", &[]).await;
+    run_quickstart(&format!("bullmq://127.0.0.1:{}", server.port())).await;
 }
 
 #[cfg(feature = "sqs")]

@@ -10,31 +10,9 @@ use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::permissions::rules;
-use crate::support::{Direction, Ports, Proxy, Server, bounded, until};
+use crate::support::redis::cluster;
+use crate::support::{Direction, Ports, Proxy, bounded, until};
 use crate::{ack_next, fail_in_each_way, group, plain, run, start, url};
-
-/// Starts three servers that share the slots.
-async fn cluster() -> (Ports, Vec<Server>) {
-    let ports = Ports::claim().unwrap();
-    let buses = [ports.plain, ports.tls, ports.management].map(|port| port.to_string());
-    let start = |bus| async move { start(&["--cluster-enabled", "yes", "--cluster-port", bus]).await };
-    let servers = join_all(buses.iter().map(|bus| start(bus))).await;
-    let slots = ["0 5460", "5461 10922", "10923 16383"];
-    for (server, slots) in servers.iter().zip(slots) {
-        let redis = plain(server).await;
-        run::<()>(&redis, &format!("CLUSTER ADDSLOTSRANGE {slots}")).await;
-        let first = format!("CLUSTER MEET 127.0.0.1 {} {}", servers[0].port(), buses[0]);
-        run::<()>(&redis, &first).await;
-    }
-    for server in &servers {
-        let redis = plain(server).await;
-        until("the cluster is ready", async || {
-            run::<String>(&redis, "CLUSTER INFO").await.contains("cluster_state:ok")
-        })
-        .await;
-    }
-    (ports, servers)
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_and_dead_letters_work_in_a_cluster() {

@@ -1,88 +1,16 @@
 //! The conformance suite.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use windlass::clock::{Clock, SystemClock};
-use windlass::conformance::Harness;
-use windlass::message::HeaderValue;
-use windlass::redis::Redis;
-use windlass::source::Capabilities;
-use windlass::{Broker, Message, MessageSource, Result};
-
 use crate::support::Server;
-use crate::{end_leases, plain, run, start, url};
+use crate::support::redis_harness::{Layout, OnRedis};
 
-/// A lease that never ends by itself during a test. `pass` ends it on the server.
-const LONG_LEASE: Duration = Duration::from_secs(60);
+struct Streams;
 
-/// A server whose sources log in as a separate user, so that only their connections are cut.
-struct OnRedis {
-    server: Server,
-    sources: Broker,
-    publisher: Broker,
-    lease: Duration,
-}
+impl Layout for Streams {
+    const SCHEME: &str = "redis";
 
-impl Harness for OnRedis {
-    async fn set_up(case: &'static str) -> Result<Self> {
-        let server = start(&[]).await;
-        run::<()>(&plain(&server).await, "ACL SETUSER consumer on >secret ~* +@all").await;
-        let lease = match case {
-            // Here the source has to notice the end of its lease, too. The case waits for 25 leases.
-            "unsettled_deliveries_are_counted_and_lose_no_message" => Duration::from_secs(1),
-            _ if case.contains("_lease") => Duration::from_secs(4),
-            _ => LONG_LEASE,
-        };
-        let url_of_sources = format!("redis://consumer:secret@127.0.0.1:{}", server.port());
-        let sources = Redis::new(url_of_sources).lease(lease).connect().await?;
-        let publisher = windlass::open(&url(&server)).await?;
-        publisher.create_queue("orders").await?;
-        Ok(Self { server, sources, publisher, lease })
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.lease))
-    }
-
-    async fn source(&self) -> Result<Arc<dyn MessageSource>> {
-        self.sources.source("orders").await
-    }
-
-    async fn publish(&self, message: Message) -> Result<()> {
-        self.publisher.publish("orders", message).await
-    }
-
-    async fn dead_letters(&self) -> Result<Vec<Message>> {
-        self.publisher.browse("orders.dlq", 1_000).await
-    }
-
-    async fn cut_connections(&self) -> Result<()> {
-        let killed: u32 = run(&plain(&self.server).await, "CLIENT KILL USER consumer").await;
-        assert!(killed > 0, "there was no connection");
-        Ok(())
-    }
-
-    async fn pass(&self, time: Duration) {
-        if time < LONG_LEASE {
-            return SystemClock.sleep(time).await;
-        }
-        end_leases(&self.server).await;
-    }
-
-    async fn end_leases(&self) -> Result<()> {
-        end_leases(&self.server).await;
-        Ok(())
-    }
-
-    fn delay_unit(&self) -> Duration {
-        Duration::from_millis(400)
-    }
-
-    fn carries(&self, value: &HeaderValue) -> bool {
-        use HeaderValue::{Bool, Bytes, F64, I64, Null, Table, Text, Timestamp};
-        matches!(value, Null | Bool(_) | I64(_) | F64(_) | Timestamp(_) | Text(_) | Bytes(_) | Table(_))
+    async fn end_leases(server: &Server) {
+        crate::end_leases(server).await;
     }
 }
 
-windlass::conformance_tests!(OnRedis, flavor = "multi_thread", worker_threads = 2);
+windlass::conformance_tests!(OnRedis<Streams>, flavor = "multi_thread", worker_threads = 2);

@@ -1,82 +1,29 @@
 //! Ledgers of all messages, while servers and processes are killed.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
-use windlass::clock::{Clock, SystemClock};
-use windlass::codec::Raw;
-use windlass::consumer::RetryPolicy;
+use windlass::Broker;
 use windlass::redis::Redis;
-use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer};
 
-use crate::support::Server;
 use crate::support::child::arguments;
-use crate::support::ledger::{Ledger, handle_as_child, publish, size};
+use crate::support::ledger::handle_as_child;
+use crate::support::outages::{survive_a_freeze, survive_a_killed_consumer, survive_kills};
 use crate::{start, url};
 
 async fn open(url: &str) -> Broker {
     Redis::new(url).lease(Duration::from_secs(5)).connect().await.unwrap()
 }
 
-fn number(body: &[u8]) -> u64 {
-    std::str::from_utf8(body).unwrap().parse().unwrap()
-}
-
-/// Handles messages. One in ten fails at first, and one in a hundred is dead-lettered.
-async fn consume(ledger: &Ledger, broker: &Broker) -> ConsumerHandle {
-    let ledger = ledger.clone();
-    let handle = move |body: Bytes, context: Context| {
-        let number = number(&body);
-        std::future::ready(if number % 10 == 3 && context.attempt() == 1 {
-            Err(HandlerError::failed("test"))
-        } else {
-            ledger.add(number);
-            if number % 100 == 7 { Err(HandlerError::terminal("test")) } else { Ok(()) }
-        })
-    };
-    let source = broker.source("ledger").await.unwrap();
-    // When a server dies, the messages that wait for a retry return together. So many fail in a row.
-    let consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(16).circuit_breaker(None);
-    consumer.retry_policy(RetryPolicy::delays([Duration::from_millis(200); 5])).start().unwrap()
-}
-
-/// Runs a consumer through faults, each after another quarter of the messages.
-async fn survive(name: &str, faults: u64, fault: impl AsyncFn(&Server)) {
-    let (count, server, ledger) = (size(2_000), start(&[]).await, Ledger::default());
-    let broker = open(&url(&server)).await;
-    broker.create_queue("ledger").await.unwrap();
-    let consumer = consume(&ledger, &broker).await;
-    let publishing = tokio::spawn(publish(broker.clone(), "ledger".into(), 0..count));
-    for number in 1..=faults {
-        ledger.until(count * number / 4).await;
-        fault(&server).await;
-    }
-    let confirmed = publishing.await.unwrap();
-    ledger.check(name, &broker, "ledger", &confirmed).await;
-    consumer.stop().await;
-    let letters = broker.browse("ledger.dlq", usize::MAX).await.unwrap();
-    let letters: BTreeSet<_> = letters.iter().map(|letter| number(letter.body())).collect();
-    assert!(confirmed.iter().all(|number| number % 100 != 7 || letters.contains(number)), "{letters:?}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_server_loses_no_message() {
-    survive("3 killed servers", 3, async |server| {
-        server.kill();
-        server.restart().await;
-    })
-    .await;
+    let server = start(&[]).await;
+    survive_kills(&server, open(&url(&server)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_server_loses_no_message() {
-    survive("a frozen server", 1, async |server| {
-        server.freeze();
-        SystemClock.sleep(Duration::from_secs(if size(2_000) < 20_000 { 7 } else { 30 })).await;
-        server.thaw();
-    })
-    .await;
+    let server = start(&[]).await;
+    survive_a_freeze(&server, open(&url(&server)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,13 +35,6 @@ async fn child_that_consumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_consumer_loses_no_message() {
-    let (count, server, ledger) = (size(2_000), start(&[]).await, Ledger::default());
-    let broker = open(&url(&server)).await;
-    broker.create_queue("ledger").await.unwrap();
-    let confirmed = publish(broker.clone(), "ledger".into(), 0..count).await;
-    ledger.kill_consumer("ledger::child_that_consumes", &url(&server), "ledger", count / 4).await;
-    assert!(broker.stats("ledger").await.unwrap().in_flight > Some(0), "it died with no message in flight");
-    let consumer = ledger.consume(&broker, "ledger").await;
-    ledger.check("a killed consumer", &broker, "ledger", &confirmed).await;
-    consumer.stop().await;
+    let server = start(&[]).await;
+    survive_a_killed_consumer(&url(&server), open(&url(&server)).await).await;
 }

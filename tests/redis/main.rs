@@ -23,32 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{FromRedisValue, cmd};
 use windlass::dead_letters::DeadLetters;
 use windlass::source::{Nack, SourceOptions};
 use windlass::{Broker, Message, MessageSource};
 
+use support::redis::{plain, run, start, url};
 use support::{Server, receive};
-
-async fn start(options: &[&str]) -> Server {
-    Server::start("REDIS_SERVER", options).await
-}
-
-fn url(server: &Server) -> String {
-    format!("redis://127.0.0.1:{}", server.port())
-}
-
-/// Connects without windlass.
-async fn plain(server: &Server) -> MultiplexedConnection {
-    redis::Client::open(url(server)).unwrap().get_multiplexed_async_connection().await.unwrap()
-}
-
-/// Runs a command, whose parts are separated by spaces.
-async fn run<T: FromRedisValue>(redis: &MultiplexedConnection, command: &str) -> T {
-    let (name, arguments) = command.split_once(' ').unwrap_or((command, ""));
-    let arguments: Vec<_> = arguments.split(' ').filter(|argument| !argument.is_empty()).collect();
-    cmd(name).arg(arguments).query_async(&mut redis.clone()).await.unwrap()
-}
 
 /// Ends the leases of all messages in flight, on the server only.
 async fn end_leases(server: &Server) {

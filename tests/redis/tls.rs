@@ -1,35 +1,11 @@
 //! Encrypted connections.
 
-use std::path::Path;
-
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use windlass::redis::Redis;
 
-use crate::support::{Authority, Identity, Ports, Server, until};
-use crate::{assert_works, plain, run, start};
-
-/// A server with a second port for TLS.
-struct Encrypted {
-    server: Server,
-    ports: Ports,
-    ca_file: String,
-}
-
-fn write(ports: &Ports, name: &str, text: &str) -> String {
-    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("redis-{}-{name}.pem", ports.tls));
-    std::fs::write(&file, text).unwrap();
-    file.to_str().unwrap().to_owned()
-}
-
-async fn encrypted(authority: &str, identity: &Identity, options: &[&str]) -> Encrypted {
-    let ports = Ports::claim().unwrap();
-    let ca_file = write(&ports, "ca", authority);
-    let (certificate, key) =
-        (write(&ports, "certificate", &identity.certificate), write(&ports, "key", &identity.key));
-    let files = ["--tls-ca-cert-file", &ca_file, "--tls-cert-file", &certificate, "--tls-key-file", &key];
-    let server = start(&[options, &["--tls-port", &ports.tls.to_string()], &files].concat()).await;
-    Encrypted { server, ports, ca_file }
-}
+use crate::support::redis::{encrypted, write};
+use crate::support::{Authority, Identity, Ports, until};
+use crate::{assert_works, plain, run};
 
 /// Returns a certificate as from `openssl req -x509`: an authority without a host name.
 fn self_signed() -> Identity {

@@ -11,6 +11,8 @@
 )]
 
 pub(crate) mod broker_cases;
+#[cfg(feature = "bullmq")]
+pub(crate) mod bullmq;
 mod certificates;
 pub(crate) mod child;
 #[cfg(unix)]
@@ -21,11 +23,17 @@ pub(crate) mod kafka;
 pub(crate) mod ledger;
 mod logs;
 pub(crate) mod mixed_cases;
+#[cfg(unix)]
+pub(crate) mod outages;
 mod ports;
 mod proxy;
 mod pump;
 #[cfg(feature = "rabbitmq")]
 pub(crate) mod rabbit;
+#[cfg(any(feature = "bullmq", feature = "redis"))]
+pub(crate) mod redis;
+#[cfg(any(feature = "bullmq", feature = "redis"))]
+pub(crate) mod redis_harness;
 #[cfg(unix)]
 mod server;
 pub(crate) mod stored;

@@ -14,7 +14,7 @@ use super::message::{self, Entry, GROUP_HEADER};
 use super::queue::Queue;
 use super::{LOG, scripts};
 use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::errors::Reply;
+use crate::drivers::common::redis::errors::{Reply, is_worth_repeating};
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::engine::{Action, Driver};
 use crate::error::{Error, ErrorKind, Result};
@@ -301,8 +301,7 @@ impl Driver for RedisDriver {
     }
 
     fn is_worth_repeating(&self, error: &Error) -> bool {
-        matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized | ErrorKind::Disconnected)
-            && error.is_transient()
+        is_worth_repeating(error)
     }
 
     async fn wait(&self) {

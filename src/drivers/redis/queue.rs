@@ -11,7 +11,7 @@ use super::message::{self, Entry};
 use super::{LOG, scripts};
 use crate::broker::QueueStats;
 use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::errors::{Reply, is_denial};
+use crate::drivers::common::redis::errors::{Reply, is_denial, may_pass};
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -78,13 +78,7 @@ impl Queue {
             _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
             _ => error,
         };
-        // A login, a permission or a key can be repaired. Opening does not wait for that, and the engine holds the
-        // message of a forbidden settlement.
-        let may_pass = match error.kind() {
-            ErrorKind::Refused => !matches!(error.operation(), "open" | "settle" | "dead-letter"),
-            kind => kind == ErrorKind::Unauthorized,
-        };
-        let is_transient = may_pass || error.is_transient();
+        let is_transient = may_pass(&error);
         error.with_transient(is_transient).with_context("queue", &self.name)
     }
 

@@ -89,6 +89,24 @@ pub(crate) fn is_denial(error: &Error) -> bool {
     Reply::of(error).is_some_and(Reply::is_denial)
 }
 
+/// Returns true if an error of an operation on a queue may pass.
+///
+/// A login, a permission or a key can be repaired. Opening does not wait for that, and the engine holds the message of a
+/// forbidden settlement.
+pub(crate) fn may_pass(error: &Error) -> bool {
+    let can_be_repaired = match error.kind() {
+        ErrorKind::Refused => !matches!(error.operation(), "open" | "settle" | "dead-letter"),
+        kind => kind == ErrorKind::Unauthorized,
+    };
+    can_be_repaired || error.is_transient()
+}
+
+/// Returns true if a settlement that failed with this error may succeed in a moment.
+pub(crate) fn is_worth_repeating(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized | ErrorKind::Disconnected)
+        && error.is_transient()
+}
+
 /// Returns `None` if the server has refused a command that is not essential.
 pub(crate) fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {

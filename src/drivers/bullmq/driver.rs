@@ -1,0 +1,239 @@
+//! Takes and settles the jobs of one queue.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures::future::join_all;
+use redis::{Cmd, cmd};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::failure::reason;
+use super::job::{Job, Lease};
+use super::queue::Queue;
+use super::stored::{Stored, doom, text};
+use super::{BATCH, LOG, schedulers, scripts};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
+use crate::drivers::common::redis::connection::{Connection, Link};
+use crate::drivers::common::redis::errors::{is_worth_repeating, optional};
+use crate::drivers::common::redis::lua::milliseconds;
+use crate::engine::{Action, Driver};
+use crate::error::{Chain, Error, Result};
+use crate::message::Message;
+use crate::source::{Capabilities, Cause, DeadLetter};
+
+/// The longest wait of the server for an event, in milliseconds. It ends before the engine polls.
+const LONGEST_BLOCK: u32 = 350;
+
+/// The time between two fetches from an idle queue. No event announces that a lock has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The reply of `take.lua`.
+type Taken = (Vec<Stored>, Vec<(Bytes, i64)>, Option<u64>, Option<String>);
+
+/// The signs that a fetch may find something, after an empty one.
+#[derive(Clone, Default)]
+struct Awaited {
+    /// The time until a delay or a rate limit ends.
+    time: Option<Duration>,
+    /// The id of the latest event. `None` during a rate limit, which no event ends.
+    event: Option<String>,
+}
+
+pub(super) struct BullDriver {
+    queue: Arc<Queue>,
+    /// The same queue on another connection. A connection that waits for an event answers nothing else.
+    waiting: Queue,
+    keep_completed: Option<u32>,
+    awaited: Mutex<Awaited>,
+    /// The connection that has the name of a worker.
+    named: Mutex<Weak<Link>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl BullDriver {
+    pub(super) async fn open(
+        queue: Arc<Queue>,
+        waiting: Arc<Connection>,
+        keep_completed: Option<u32>,
+    ) -> Result<Self> {
+        schedulers::check(&queue).await?;
+        let waiting = Queue { connection: waiting, ..Queue::clone(&queue) };
+        Ok(Self { queue, waiting, keep_completed, awaited: Mutex::default(), named: Mutex::default() })
+    }
+
+    /// Names each new connection, because `getWorkers` and dashboards find workers in the list of clients.
+    async fn introduce(&self) -> Result<()> {
+        let Queue { connection, meta, prefix, name, .. } = &*self.queue;
+        let link = connection.link(meta).await.map_err(|error| self.queue.explain(error))?;
+        if lock(&self.named).as_ptr() != Arc::as_ptr(&link) {
+            let name = format!("{prefix}:{}", STANDARD.encode(name));
+            optional(self.queue.run::<()>("receive", cmd("CLIENT").arg("SETNAME").arg(name)).await)?;
+            *lock(&self.named) = Arc::downgrade(&link);
+        }
+        Ok(())
+    }
+
+    /// Plans the successors of scheduled runs before any handler can end them. Returns what has gone wrong, by id.
+    async fn plan(&self, jobs: &[Stored], runs: &[(Bytes, i64)]) -> HashMap<Bytes, Result<Option<Cause>>> {
+        let plans = runs.iter().filter_map(|(id, due)| {
+            let job = jobs.iter().find(|job| job.id == id)?;
+            Some(async move { (id.clone(), schedulers::plan(&self.queue, job, *due).await) })
+        });
+        join_all(plans).await.into_iter().collect()
+    }
+
+    /// Adds the arguments of one action for `settle.lua`.
+    fn write(script: &mut Cmd, job: &Job, action: &Action) {
+        let (Lease { id, token, attempt, stack, .. }, notes) = (&*job.0, job.notes());
+        let mut step = |name: &str, attempts: u32, delay: Duration, texts: [&str; 3]| {
+            let delay = milliseconds(delay.min(LONGEST_WAIT));
+            script.arg(name).arg(&id[..]).arg(&**token).arg(attempts).arg(delay).arg(&texts);
+        };
+        // After a failed dead-lettering, the engine asks for a retry with the dead letter. Both take the same script.
+        let letter = match action {
+            Action::DeadLetter(letter) => DeadLetter::of(letter),
+            Action::Retry { message, .. } => DeadLetter::pending(message).as_ref().and_then(DeadLetter::of),
+            _ => None,
+        };
+        match (action, letter) {
+            (_, Some(DeadLetter { cause, attempts, .. })) => {
+                let record = json!({ "code": cause.code(), "detail": cause.detail() }).to_string();
+                step("fail", attempts, Duration::ZERO, [reason(&cause), &stack.with(&cause), &record]);
+            }
+            (Action::Retry { message, delay }, _) => {
+                let (reason, stack) = notes
+                    .failure
+                    .as_ref()
+                    .map(|cause| (reason(cause), stack.with(cause)))
+                    .unwrap_or_default();
+                step("retry", message.attempt() - 1, *delay, [reason, &stack, ""]);
+            }
+            (Action::Remove, _) => {
+                step(
+                    "complete",
+                    *attempt,
+                    Duration::ZERO,
+                    [notes.result.as_deref().unwrap_or("null"), "", ""],
+                );
+            }
+            (Action::Extend, _) => step("extend", 0, Duration::ZERO, [""; 3]),
+            (Action::Requeue | Action::DeadLetter(_), _) => step("requeue", 0, Duration::ZERO, [""; 3]),
+        }
+    }
+
+    fn outcome(&self, job: &Job, reply: &str) -> Result<()> {
+        if reply != "blocked" {
+            return self.queue.outcome("settle", reply);
+        }
+        let (queue, id) = (&self.queue.name, job.id());
+        tracing::warn!(target: LOG, queue, id, "an acked job has failed, because a child is unfinished or has failed");
+        Ok(())
+    }
+
+    /// Waits for the next event of the queue. Unlike the marker for workers, reading one takes it from no other worker.
+    async fn event_after(&self, event: Option<String>) {
+        let Some(event) = event else { return pending().await };
+        let mut read = cmd("XREAD");
+        read.arg("COUNT")
+            .arg(1)
+            .arg("BLOCK")
+            .arg(LONGEST_BLOCK)
+            .arg("STREAMS")
+            .arg(self.queue.key("events"))
+            .arg(event);
+        if let Err(error) = self.waiting.run::<()>("wait", &read).await {
+            tracing::debug!(target: LOG, error = %Chain(&error), "cannot wait for events; polling instead");
+            pending().await
+        }
+    }
+}
+
+impl Driver for BullDriver {
+    type Token = Job;
+
+    fn queue_name(&self) -> &str {
+        &self.queue.name
+    }
+
+    fn system(&self) -> &'static str {
+        "bullmq"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new().with_lease(Some(self.queue.lease))
+    }
+
+    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Job)>> {
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Job)>> {
+        self.introduce().await?;
+        let (queue, token) = (&self.queue, Arc::<str>::from(Uuid::new_v4().to_string()));
+        let mut take = queue.script(&scripts::TAKE);
+        take.arg(max.min(BATCH)).arg(bytes.max(1)).arg(milliseconds(queue.lease)).arg(&*token);
+        let (jobs, runs, time, event): Taken = queue.ask("receive", &take).await?;
+        *lock(&self.awaited) = Awaited { time: time.map(Duration::from_millis), event };
+
+        let mut plans = self.plan(&jobs, &runs).await;
+        let deliver = |job: Stored| {
+            let cause = plans.remove(&job.id).unwrap_or(Ok(None)).inspect_err(|error| {
+                let (id, error) = (text(&job.id), Chain(error));
+                tracing::warn!(target: LOG, id, %error, "cannot plan the next run; this one returns after its lease");
+            });
+            let (message, job) = job.into_message(queue, Arc::clone(&token));
+            let Some(cause) = cause.ok()? else { return Some((message, job)) };
+            tracing::error!(target: LOG, queue = queue.name, id = job.id(), %cause, "a schedule has stopped");
+            Some((doom(&message, cause, queue), job))
+        };
+        Ok(jobs.into_iter().filter_map(deliver).collect())
+    }
+
+    fn note_failure(&self, job: &Job, cause: &Cause) {
+        job.notes().failure = Some(cause.clone());
+    }
+
+    async fn settle(&self, batch: &[(Job, Action)]) -> Result<Vec<Result<()>>> {
+        let mut results = Vec::with_capacity(batch.len());
+        for part in batch.chunks(BATCH) {
+            let mut script = self.queue.script(&scripts::SETTLE);
+            script.arg(milliseconds(self.queue.lease));
+            script.arg(self.keep_completed.map(|count| count.to_string()).unwrap_or_default());
+            part.iter().for_each(|(job, action)| Self::write(&mut script, job, action));
+            let replies: Vec<String> = self.queue.run("settle", &script).await?;
+            results.extend(part.iter().zip(replies).map(|((job, _), reply)| self.outcome(job, &reply)));
+        }
+        Ok(results)
+    }
+
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        is_worth_repeating(error)
+    }
+
+    async fn wait(&self) {
+        let Awaited { time, event } = lock(&self.awaited).clone();
+        tokio::select! {
+            () = SystemClock.sleep(time.unwrap_or(POLL_INTERVAL)) => {}
+            () = self.event_after(event) => {}
+        }
+    }
+
+    fn poll_interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.waiting.connection.close();
+        self.queue.connection.close();
+        Ok(())
+    }
+}

@@ -1,0 +1,198 @@
+//! Reads the set `failed` of a queue as its dead-letter queue.
+//!
+//! The set is ordered by the time of the failure, which dashboards and `removeOnFail` rely on. So no job moves within it.
+//! Instead, a source walks through the set, and starts again at its end.
+
+use std::collections::VecDeque;
+use std::slice;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::job::Job;
+use super::queue::Queue;
+use super::stored::{Failure, Stored};
+use super::{BATCH, scripts};
+use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::redis::errors::is_worth_repeating;
+use crate::drivers::common::redis::lua::milliseconds;
+use crate::engine::{Action, Driver};
+use crate::error::{Error, Result};
+use crate::message::Message;
+use crate::source::Capabilities;
+
+pub(super) struct FailedDriver {
+    queue: Arc<Queue>,
+    /// The name of the dead-letter queue.
+    name: String,
+    walk: Mutex<Walk>,
+}
+
+/// The place of a source in the set.
+#[derive(Default)]
+struct Walk {
+    /// The ids to try next.
+    ahead: VecDeque<Bytes>,
+    /// The highest score that was added to `ahead`. `None` at the start of a round.
+    score: Option<String>,
+}
+
+/// The arguments of `settle_failed.lua` for one job.
+struct Step<'a> {
+    job: &'a Job,
+    action: &'static str,
+    attempt: u32,
+    delay: Duration,
+}
+
+impl<'a> Step<'a> {
+    fn new(job: &'a Job, action: &'static str) -> Self {
+        Self { job, action, attempt: 0, delay: Duration::ZERO }
+    }
+
+    fn of((job, action): &'a (Job, Action)) -> Self {
+        match action {
+            Action::Remove => Self::new(job, "remove"),
+            Action::Extend => Self::new(job, "extend"),
+            Action::Requeue | Action::DeadLetter(_) => Self::new(job, "release"),
+            Action::Retry { message, delay } => {
+                Self { attempt: message.attempt(), delay: *delay, ..Self::new(job, "retry") }
+            }
+        }
+    }
+}
+
+async fn carry_out(queue: &Queue, operation: &'static str, steps: &[Step<'_>]) -> Result<Vec<Result<()>>> {
+    let mut script = queue.script(&scripts::SETTLE_FAILED);
+    script.arg(milliseconds(queue.lease));
+    for Step { job, action, attempt, delay } in steps {
+        script
+            .arg(action)
+            .arg(&job.0.id[..])
+            .arg(&*job.0.token)
+            .arg(attempt)
+            .arg(milliseconds(LONGEST_WAIT.min(*delay)));
+    }
+    let replies: Vec<String> = queue.run(operation, &script).await?;
+    let result = |(step, reply): (&Step<'_>, String)| match step.job.notes().is_settled {
+        true => Ok(()),
+        false => queue.outcome(operation, &reply),
+    };
+    Ok(steps.iter().zip(replies).map(result).collect())
+}
+
+/// Moves a received dead letter back to its queue, in one step.
+pub(super) async fn redrive(job: &Job) -> Result<()> {
+    republish(Step::new(job, "redrive")).await
+}
+
+/// Leaves a received dead letter for the next round.
+pub(super) async fn pass_over(job: &Job) -> Result<()> {
+    republish(Step::new(job, "release")).await
+}
+
+/// Ends the reservation, so the ack that follows finds nothing to delete.
+async fn republish(step: Step<'_>) -> Result<()> {
+    carry_out(&step.job.0.queue, "redrive", slice::from_ref(&step))
+        .await?
+        .into_iter()
+        .collect::<Result<()>>()?;
+    step.job.notes().is_settled = true;
+    Ok(())
+}
+
+impl FailedDriver {
+    pub(super) fn new(queue: Arc<Queue>, name: &str) -> Self {
+        Self { queue, name: name.to_owned(), walk: Mutex::default() }
+    }
+
+    fn walk(&self) -> MutexGuard<'_, Walk> {
+        self.walk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes up to `max` ids. Returns none at the end of a round.
+    async fn next_ids(&self, max: usize) -> Result<Vec<Bytes>> {
+        if self.walk().ahead.is_empty() {
+            let mut page = self.queue.script(&scripts::FAILED_PAGE);
+            page.arg(self.walk().score.as_deref().unwrap_or("-inf"));
+            let (ids, score): (Vec<Bytes>, _) = self.queue.ask("receive", &page).await?;
+            let mut walk = self.walk();
+            walk.ahead.extend(ids);
+            walk.score = score;
+        }
+        let ahead = &mut self.walk().ahead;
+        Ok(ahead.drain(..max.min(ahead.len())).collect())
+    }
+
+    fn put_back<'a>(&self, ids: impl DoubleEndedIterator<Item = &'a Bytes>) {
+        let mut walk = self.walk();
+        ids.rev().for_each(|id| walk.ahead.push_front(id.clone()));
+    }
+}
+
+impl Driver for FailedDriver {
+    type Token = Job;
+
+    fn queue_name(&self) -> &str {
+        &self.name
+    }
+
+    fn system(&self) -> &'static str {
+        "bullmq"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new().with_lease(Some(self.queue.lease))
+    }
+
+    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Job)>> {
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Job)>> {
+        let (queue, token) = (&self.queue, Arc::<str>::from(Uuid::new_v4().to_string()));
+        loop {
+            let ids = self.next_ids(max.min(BATCH)).await?;
+            if ids.is_empty() {
+                return Ok(Vec::new());
+            }
+            let mut hold = queue.script(&scripts::HOLD);
+            hold.arg(bytes).arg(milliseconds(queue.lease)).arg(&*token);
+            ids.iter().for_each(|id| _ = hold.arg(&id[..]));
+            let (jobs, seen): (Vec<(Stored, Failure)>, usize) = queue.run("receive", &hold).await?;
+            self.put_back(ids.iter().skip(seen));
+            if !jobs.is_empty() {
+                let letter =
+                    |(job, failure): (Stored, _)| job.into_letter(&failure, queue, Arc::clone(&token));
+                return Ok(jobs.into_iter().map(letter).collect());
+            }
+        }
+    }
+
+    async fn settle(&self, batch: &[(Job, Action)]) -> Result<Vec<Result<()>>> {
+        let mut results = Vec::with_capacity(batch.len());
+        for part in batch.chunks(BATCH) {
+            results.extend(
+                carry_out(&self.queue, "settle", &part.iter().map(Step::of).collect::<Vec<_>>()).await?,
+            );
+        }
+        let requeued = batch.iter().filter(|(_, action)| matches!(action, Action::Requeue));
+        self.put_back(requeued.map(|(job, _)| &job.0.id));
+        Ok(results)
+    }
+
+    fn is_worth_repeating(&self, error: &Error) -> bool {
+        is_worth_repeating(error)
+    }
+
+    fn poll_interval(&self) -> Duration {
+        Duration::from_millis(250)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.queue.connection.close();
+        Ok(())
+    }
+}

@@ -1,0 +1,129 @@
+//! Turns a message into a job.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use redis::Cmd;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::job::NAME;
+use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::redis::lua::milliseconds;
+use crate::engine::json;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Message};
+
+const DEFAULT_NAME: &str = "default";
+
+/// The highest number that BullMQ accepts as a priority.
+const LAST_PRIORITY: u32 = (1 << 21) - 1;
+
+/// The options of a job, as the [metadata](Message::with_metadata) of a message that is published.
+///
+/// ```
+/// use std::time::Duration;
+/// use windlass::Message;
+/// use windlass::bullmq::{JobOptions, NAME};
+///
+/// let options = JobOptions::default().with_attempts(5).with_exponential_backoff(Duration::from_secs(1));
+/// let message = Message::new(r#"{"to": "ada"}"#).with_header(NAME, "welcome").with_metadata(options);
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[must_use]
+pub struct JobOptions {
+    attempts: u32,
+    backoff: Option<(&'static str, Duration)>,
+    priority: u32,
+    keep_completed: Option<u32>,
+}
+
+impl JobOptions {
+    /// Sets the number of attempts, with the first one. Default: one in Node, and the retry policy in windlass.
+    pub fn with_attempts(mut self, attempts: u32) -> Self {
+        self.attempts = attempts;
+        self
+    }
+
+    /// Sets the same delay for each retry.
+    pub fn with_fixed_backoff(mut self, delay: Duration) -> Self {
+        self.backoff = Some(("fixed", delay));
+        self
+    }
+
+    /// Sets the delay of the first retry. Each further one waits twice as long.
+    pub fn with_exponential_backoff(mut self, first: Duration) -> Self {
+        self.backoff = Some(("exponential", first));
+        self
+    }
+
+    /// Sets the priority, up to 2,097,151. Lower numbers come first. Default: 0, which is none, and precedes all others.
+    pub fn with_priority(mut self, priority: u32) -> Self {
+        self.priority = priority;
+        self
+    }
+
+    /// Sets `removeOnComplete`: when this job completes, only the latest `count` completed jobs of its queue stay. With 0,
+    /// only this job is deleted.
+    pub fn with_keep_completed(mut self, count: u32) -> Self {
+        self.keep_completed = Some(count);
+        self
+    }
+
+    fn to_json(&self, delay: Duration) -> Result<Value> {
+        if self.priority > LAST_PRIORITY {
+            return Err(invalid(format!("the priority is {}; use at most {LAST_PRIORITY}", self.priority)));
+        }
+        let time = |time: Duration| milliseconds(time.min(LONGEST_WAIT));
+        let mut options = json!({ "attempts": self.attempts });
+        if let Some((kind, delay)) = self.backoff {
+            options["backoff"] = json!({ "type": kind, "delay": time(delay) });
+        }
+        if !delay.is_zero() {
+            options["delay"] = time(delay).into();
+        }
+        if self.priority > 0 {
+            options["priority"] = self.priority.into();
+        }
+        if let Some(count) = self.keep_completed {
+            options["removeOnComplete"] = count.into();
+        }
+        Ok(options)
+    }
+}
+
+/// Adds the arguments of `publish.lua` to a command.
+pub(super) fn write(command: &mut Cmd, message: &Message, delay: Duration) -> Result<()> {
+    let mut headers = message.headers().clone();
+    let name = match headers.remove(NAME) {
+        None => DEFAULT_NAME.to_owned(),
+        Some(HeaderValue::Text(name)) => name,
+        Some(_) => {
+            return Err(invalid(format!("the header `{NAME}` is no text; set it to the name of the job")));
+        }
+    };
+    command.arg(name);
+    // Node cannot even list a job whose data is no JSON.
+    let is_json =
+        str::from_utf8(message.body()).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+    if is_json {
+        command.arg(&message.body()[..]);
+    } else {
+        command.arg(json!({ "$bytes": STANDARD.encode(message.body()) }).to_string());
+    }
+    command
+        .arg(message.metadata::<JobOptions>().unwrap_or(&JobOptions::default()).to_json(delay)?.to_string());
+    command.arg("windlass:id").arg(message.id());
+    if !is_json {
+        command.arg("windlass:base64").arg(1);
+    }
+    if let Some(properties) = json::write(&message.clone().with_headers(headers))? {
+        command.arg("windlass:properties").arg(properties);
+    }
+    Ok(())
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, "publish").with_message(text)
+}

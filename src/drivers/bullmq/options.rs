@@ -1,0 +1,34 @@
+//! Reads the URL of BullMQ.
+
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::redis::options::{self as server, Forms};
+use crate::drivers::common::tls::Trust;
+use crate::drivers::common::url::wrong_value;
+use crate::error::Result;
+
+const FORMS: Forms = Forms {
+    plain: "write `bullmq://[user:password@]host[:port][/database]`",
+    sentinel: "write `bullmq+sentinel://[user:password@]host[:port],…/service[/database]`",
+    encrypted: "bullmqs",
+    page: "windlass::bullmq",
+};
+
+/// The settings that Redis itself does not need.
+#[derive(Clone)]
+pub(super) struct Options {
+    /// The start of all keys, without the colon after it.
+    pub(super) prefix: String,
+    /// The number of completed jobs that stay, if a job has no `removeOnComplete`.
+    pub(super) keep_completed: Option<u32>,
+}
+
+pub(super) fn read(mut endpoint: Endpoint) -> Result<(Options, server::Options)> {
+    let url = &mut endpoint.url;
+    let prefix = url.take("prefix").unwrap_or_else(|| "bull".into());
+    if prefix.is_empty() || prefix.chars().any(char::is_control) {
+        return Err(wrong_value("prefix", "a text without control characters, such as `bull`"));
+    }
+    let keep_completed = url.take_as("keep_completed", "a number of jobs")?;
+    url.scheme = url.scheme.replacen("bullmq", "redis", 1);
+    Ok((Options { prefix, keep_completed }, server::Options::new(endpoint, Trust::FileAndSystem, FORMS)?))
+}

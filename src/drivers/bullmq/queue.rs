@@ -1,0 +1,112 @@
+//! The keys of one queue, and the operations that need no source.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{Cmd, FromRedisValue, cmd};
+
+use super::scripts;
+use crate::broker::QueueStats;
+use crate::drivers::common::redis::connection::Connection;
+use crate::drivers::common::redis::errors::{Reply, may_pass};
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::missing;
+
+/// A queue of BullMQ, with the connection that reaches it.
+#[derive(Clone)]
+pub(super) struct Queue {
+    pub(super) connection: Arc<Connection>,
+    pub(super) name: String,
+    /// The prefix of the URL.
+    pub(super) prefix: String,
+    /// The key whose existence stands for that of the queue, such as `bull:orders:meta`.
+    pub(super) meta: String,
+    pub(super) lease: Duration,
+}
+
+impl Queue {
+    pub(super) fn key(&self, suffix: &str) -> String {
+        format!("{}:{}:{suffix}", self.prefix, self.name)
+    }
+
+    /// Returns an error if BullMQ cannot use this name.
+    pub(super) fn check_name(&self, operation: &'static str, in_cluster: bool) -> Result<()> {
+        let tag = self.meta.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
+        let text = if self.name.contains(':') {
+            "BullMQ allows no colon in the name of a queue; move the first part to the parameter `prefix`"
+        } else if in_cluster && tag.is_none_or(|(tag, _)| tag.is_empty()) {
+            "the keys of a queue need one slot of the cluster; put the name or the `prefix` in braces, such as `{bull}`"
+        } else {
+            return Ok(());
+        };
+        Err(self.explain(Error::new(ErrorKind::Invalid, operation).with_message(text)))
+    }
+
+    pub(super) fn script(&self, script: &str) -> Cmd {
+        cmd("EVAL").arg(script).arg(1).arg(&self.meta).take()
+    }
+
+    pub(super) async fn run<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
+        self.connection.run(operation, &self.meta, command).await.map_err(|error| self.explain(error))
+    }
+
+    /// Runs a script that returns nil if the queue does not exist.
+    pub(super) async fn ask<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
+        self.run::<Option<T>>(operation, command).await?.ok_or_else(|| missing(operation, &self.name))
+    }
+
+    /// Adds the queue to an error, and the advice for BullMQ.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        let error = match Reply::of(&error) {
+            Some(reply) if reply.is_denial() => {
+                let text = format!("{reply}; see the permissions in `windlass::bullmq`");
+                error.with_message(text).with_context("keys", self.key("*"))
+            }
+            Some(reply) if reply.has(&["WRONGTYPE"]) => {
+                error.with_message("a key of the queue has another type; choose another name or `prefix`")
+            }
+            _ => error,
+        };
+        let is_transient = may_pass(&error);
+        error.with_transient(is_transient).with_context("queue", &self.name)
+    }
+
+    /// Reads the reply of a script for one delivery.
+    pub(super) fn outcome(&self, operation: &'static str, reply: &str) -> Result<()> {
+        match reply {
+            "done" => Ok(()),
+            "stale" => Err(self.explain(Error::new(ErrorKind::Stale, operation))),
+            error => Err(self.explain(Reply::new(error).into_error(operation))),
+        }
+    }
+
+    /// Returns an error if the queue does not exist, or names the access rules that a source lacks.
+    pub(super) async fn check_permissions(&self) -> Result<()> {
+        let failed: Vec<(String, String)> = self.ask("open", &self.script(&scripts::PROBE)).await?;
+        let denied = failed.iter().filter(|(_, reply)| Reply::new(reply).is_denial());
+        let rules: Vec<_> = denied.map(|(rule, _)| rule.as_str()).collect();
+        if rules.is_empty() {
+            return Ok(());
+        }
+        let text = format!("the user lacks access rules; add `~{} {}`", self.key("*"), rules.join(" "));
+        let error = Error::new(ErrorKind::Refused, "open").with_message(text).with_transient(false);
+        Err(self.explain(error.for_missing_permission()))
+    }
+
+    /// Creates the queue if it is missing, with the default of BullMQ for the number of events.
+    pub(super) async fn create(&self) -> Result<()> {
+        self.run("create queue", cmd("HSETNX").arg(&self.meta).arg("opts.maxLenEvents").arg(10_000)).await
+    }
+
+    pub(super) async fn delete(&self) -> Result<()> {
+        while !self.run::<bool>("delete queue", &self.script(&scripts::DELETE)).await? {}
+        Ok(())
+    }
+
+    /// Returns the counts of the queue, and those of its failed jobs.
+    pub(super) async fn count(&self) -> Result<(QueueStats, QueueStats)> {
+        let (ready, delayed, active, failed) = self.ask("stats", &self.script(&scripts::COUNT)).await?;
+        let of_queue = QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) };
+        Ok((of_queue, QueueStats { ready: failed, ..QueueStats::default() }))
+    }
+}

@@ -1,0 +1,67 @@
+//! Keeps the schedulers of a queue going.
+
+use std::time::SystemTime;
+
+use super::queue::Queue;
+use super::schedule::{Calendar, next_run};
+use super::scripts;
+use super::stored::{Stored, text};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::Cause;
+
+const ADVICE: &str =
+    "replace it with `upsertJobScheduler` and a cron pattern, or leave this queue to workers for Node";
+
+const OLD_FORMAT: &str = "it is a repeatable job in a format that BullMQ 6 no longer has";
+
+/// The id, the pattern, the time zone and the interval.
+type Scheduler = (String, Option<String>, Option<String>, Option<String>);
+
+/// Returns an error if taking a job of this queue would end a schedule.
+pub(super) async fn check(queue: &Queue) -> Result<()> {
+    let schedulers: Vec<Scheduler> = queue.run("open", &queue.script(&scripts::SCHEDULERS)).await?;
+    for (id, pattern, zone, interval) in schedulers {
+        let problem = match (pattern, interval) {
+            (_, Some(_)) => None,
+            (Some(pattern), None) => Calendar::read(&pattern, zone.as_deref()).err(),
+            (None, None) => Some(OLD_FORMAT.into()),
+        };
+        if let Some(problem) = problem {
+            return Err(queue
+                .explain(Error::new(ErrorKind::Unsupported, "open").with_message(describe(&id, &problem))));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the run after `job`, which was due at `last`. Returns a cause if only a worker for Node can do that.
+pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<Option<Cause>> {
+    let scheduler = text(job.scheduler.as_deref().unwrap_or_default());
+    let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+    let run = match job.id == format!("repeat:{scheduler}:{last}") {
+        true => next_run(&scheduler, &job.options, last, now),
+        false => Err(OLD_FORMAT.into()),
+    };
+    match run {
+        Ok(Some(run)) => {
+            let mut plan = queue.script(&scripts::PLAN);
+            plan.arg(&scheduler)
+                .arg(last)
+                .arg(run.due)
+                .arg(run.id)
+                .arg(run.options.to_string())
+                .arg(&job.id[..]);
+            queue.run::<()>("schedule", &plan).await.map(|()| None)
+        }
+        Ok(None) => Ok(None),
+        Err(problem) => {
+            Ok(Some(Cause::new("unsupported_schedule").with_detail(describe(&scheduler, &problem))))
+        }
+    }
+}
+
+fn describe(scheduler: &str, problem: &str) -> String {
+    format!("cannot continue the scheduler {scheduler:?}, because {problem}; {ADVICE}")
+}

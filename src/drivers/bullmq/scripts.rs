@@ -1,0 +1,32 @@
+//! Joins the Lua scripts from their parts.
+//!
+//! They read and write the keys of BullMQ for a whole batch of jobs at once. The tests in `tests/bullmq/twins.rs`
+//! compare their results with those of a worker for Node.
+
+use std::sync::LazyLock;
+
+use crate::drivers::common::redis::lua::shorten;
+
+macro_rules! scripts {
+    ($($name:ident = $($part:literal)+;)+) => {
+        $(pub(super) static $name: LazyLock<String> =
+            LazyLock::new(|| shorten(concat!($(include_str!(concat!("scripts/", $part, ".lua"))),+)));)+
+    };
+}
+
+scripts! {
+    BROWSE = "base" "read" "browse";
+    COUNT = "base" "count";
+    DELETE = "base" "queue" "flow" "delete";
+    FAILED_PAGE = "base" "failed_page";
+    HOLD = "base" "read" "hold";
+    LIST = "base" "list";
+    NOTE = "base" "queue" "note";
+    PLAN = "base" "queue" "plan";
+    PROBE = "probe";
+    PUBLISH = "base" "queue" "publish";
+    SCHEDULERS = "base" "schedulers";
+    SETTLE = "base" "queue" "flow" "finish" "settle";
+    SETTLE_FAILED = "base" "read" "queue" "flow" "settle_failed";
+    TAKE = "base" "read" "queue" "take";
+}

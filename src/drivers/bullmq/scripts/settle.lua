@@ -1,0 +1,90 @@
+-- Settles active jobs. `ARGV` has the lease, the default for `removeOnComplete`, and the fields of `step` for each job.
+-- Returns `done`, `stale`, `blocked` or an error for each. A job keeps its lock until it is in its next state.
+local lease, kept_completed = ARGV[1], tonumber(ARGV[2])
+local queue, active, has_finished = open(prefix), prefix .. 'active', false
+ignore_memory_limit()
+
+local actions = {}
+
+function actions.fail(step, job)
+  report_failure(job.key, step.text)
+  if step.cause ~= '' then
+    call('HSET', job.key, 'stacktrace', step.stack, 'windlass:cause', step.cause, 'windlass:failedOn', now)
+  end
+  call('HDEL', job.key, 'defa')
+  local outcome = { state = 'failed', field = 'failedReason', value = step.text, attempts = step.attempts }
+  outcome.rule = job.options.removeOnFail
+  finish(queue, step.id, outcome, job.deduplication)
+  if tonumber(step.attempts) >= (tonumber(job.options.attempts) or 0) then
+    emit(queue, 'retries-exhausted', 'jobId', step.id, 'attemptsMade', step.attempts)
+  end
+  has_finished = true
+end
+
+function actions.complete(step, job)
+  if call('EXISTS', job.key .. ':dependencies', job.key .. ':unsuccessful') > 0 then
+    step.text = 'job ' .. step.id .. ' cannot complete, because a child is unfinished or has failed'
+    actions.fail(step, job)
+    return 'blocked'
+  end
+  report_result(job.key, step.text)
+  local outcome = { state = 'completed', field = 'returnvalue', value = step.text, attempts = step.attempts }
+  outcome.rule = job.options.removeOnComplete
+  if outcome.rule == nil then outcome.rule = kept_completed or job.is_ours end
+  finish(queue, step.id, outcome, job.deduplication)
+  has_finished = true
+end
+
+function actions.retry(step, job)
+  call('HSET', job.key, 'atm', step.attempts)
+  if step.stack ~= '' then call('HSET', job.key, 'failedReason', step.text, 'stacktrace', step.stack) end
+  if step.delay == 0 then return enqueue(queue, step.id, job.options.lifo == true, 'active') end
+  call('HSET', job.key, 'delay', step.delay)
+  postpone(queue, step.id, step.delay)
+end
+
+function actions.requeue(step)
+  enqueue(queue, step.id, true, 'active')
+end
+
+local function settle(step)
+  local key = prefix .. step.id
+  if call('GET', key .. ':lock') ~= step.token then return 'stale' end
+  if step.action == 'extend' then
+    call('PEXPIRE', key .. ':lock', lease)
+    return 'done'
+  end
+  local fields, result = call('HMGET', key, 'opts', 'deid', 'windlass:id', 'name'), 'stale'
+  if fields[1] or fields[4] then
+    local job = { key = key, options = decode(fields[1]), deduplication = fields[2], is_ours = fields[3] ~= false }
+    result = actions[step.action](step, job) or 'done'
+  end
+  call('LREM', active, -1, step.id)
+  call('DEL', key .. ':lock')
+  return result
+end
+
+local steps, results = {}, {}
+for at = 3, #ARGV, 8 do
+  steps[#steps + 1] = {
+    action = ARGV[at], id = ARGV[at + 1], token = ARGV[at + 2], attempts = ARGV[at + 3],
+    delay = tonumber(ARGV[at + 4]), text = ARGV[at + 5], stack = ARGV[at + 6], cause = ARGV[at + 7],
+  }
+end
+
+local function try(index)
+  local _, result = pcall(settle, steps[index])
+  results[index] = type(result) == 'table' and result.err or result
+end
+
+-- Each requeued job goes to the front, so the last one starts.
+for index = #steps, 1, -1 do
+  if steps[index].action == 'requeue' then try(index) end
+end
+for index = 1, #steps do
+  if steps[index].action ~= 'requeue' then try(index) end
+end
+
+if queue.concurrency then wake(queue) end
+if has_finished and call('EXISTS', prefix .. 'wait', active, prefix .. 'prioritized') == 0 then emit(queue, 'drained') end
+return results

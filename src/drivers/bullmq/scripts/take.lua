@@ -1,0 +1,75 @@
+-- Locks the next jobs. Returns them, and the time at which each scheduled run among them was due, if it is the latest.
+-- Without jobs, also returns the milliseconds until time alone brings one, and the event after which to look again.
+local count, bytes, lease, token = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], ARGV[4]
+if not exists(KEYS[1]) then return nil end
+ignore_memory_limit()
+local queue, active, delayed, limiter = open(prefix), prefix .. 'active', prefix .. 'delayed', prefix .. 'limiter'
+
+-- An active job without a lock has lost its worker. Of all sources, one looks for such jobs twice a second.
+local function return_stalled()
+  if not call('SET', prefix .. 'windlass:checked', '', 'NX', 'PX', 500) then return end
+  for _, id in ipairs(call('LRANGE', active, 0, -1)) do
+    if not exists(prefix .. id .. ':lock') then
+      if read(id) then
+        call('HINCRBY', prefix .. id, 'stc', 1)
+        enqueue(queue, id, true, 'active')
+        emit(queue, 'stalled', 'jobId', id)
+      end
+      call('LREM', active, 1, id)
+    end
+  end
+end
+
+local function enqueue_due()
+  for _, id in ipairs(call('ZRANGEBYSCORE', delayed, '-inf', LAST_DUE, 'LIMIT', 0, 1000)) do
+    if read(id) then
+      call('HSET', prefix .. id, 'delay', 0)
+      enqueue(queue, id, false, 'delayed')
+    end
+    call('ZREM', delayed, id)
+  end
+end
+
+-- Jobs without a priority come first.
+local function pop()
+  local id = call('RPOPLPUSH', prefix .. 'wait', active)
+  if id then return id end
+  id = call('ZPOPMIN', prefix .. 'prioritized')[1]
+  if id then call('LPUSH', active, id) end
+  return id
+end
+
+return_stalled()
+enqueue_due()
+if queue.is_paused then count = 0 end
+if queue.concurrency then count = math.min(count, queue.concurrency - call('LLEN', active)) end
+local used = queue.rate and tonumber(call('GET', limiter)) or 0
+if queue.rate and used >= queue.rate then return { {}, {}, math.max(call('PTTL', limiter), 1), false } end
+if queue.rate then count = math.min(count, queue.rate - used) end
+
+local jobs, runs = {}, {}
+while #jobs < count and bytes > 0 do
+  local id = pop()
+  if not id then break end
+  local job, size = read(id)
+  if job then
+    call('SET', prefix .. id .. ':lock', token, 'PX', lease)
+    call('HSET', prefix .. id, 'processedOn', now, 'ats', (tonumber(job[STARTS]) or 0) + 1)
+    emit(queue, 'active', 'jobId', id, 'prev', 'waiting')
+    local due = job[SCHEDULER] and call('ZSCORE', prefix .. 'repeat', job[SCHEDULER])
+    if due and job[ID]:sub(-#due - 1) == ':' .. due then runs[#runs + 1] = { id, due } end
+    jobs[#jobs + 1], bytes = job, bytes - size
+  else
+    call('LREM', active, 1, id)
+  end
+end
+if #jobs > 0 then
+  if queue.rate and call('INCRBY', limiter, #jobs) == #jobs then
+    call('PEXPIRE', limiter, math.floor(math.abs(queue.period or 1000)))
+  end
+  return { jobs, runs, false, false }
+end
+
+local first = call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2]
+local last_event = call('XREVRANGE', prefix .. 'events', '+', '-', 'COUNT', 1)[1]
+return { {}, {}, first and math.max(math.floor(first / TICK) - now, 1) or false, last_event and last_event[1] or '0' }

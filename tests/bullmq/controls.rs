@@ -1,0 +1,137 @@
+//! What an operator sets on a queue from Node: a pause, a global concurrency and a rate limit.
+
+use serde_json::json;
+use windlass::source::Nack;
+
+use crate::support::bullmq::Node;
+use crate::support::{receive, until};
+use crate::{Shop, ack_next, counts, end_leases, plain, run};
+
+with_both_versions!(
+    a_pause_and_a_resume_lose_no_job,
+    the_global_concurrency_limits_the_active_jobs,
+    the_global_rate_limit_holds,
+    a_duplicate_that_came_during_the_work_runs_next,
+    a_parent_with_an_unfinished_child_fails_instead_of_completing,
+);
+
+/// Waits until the sources have fetched twice.
+async fn two_fetches(shop: &Shop) {
+    let redis = plain(&shop.server).await;
+    for _ in 0..2 {
+        run::<()>(&redis, "DEL bull:orders:windlass:checked").await;
+        until("a source fetches", || run::<bool>(&redis, "EXISTS bull:orders:windlass:checked")).await;
+    }
+}
+
+/// Each way into the list of waiting jobs is taken during the pause.
+async fn a_pause_and_a_resume_lose_no_job(mut shop: Shop) {
+    let add = |id: &str| format!("await kept.queue.add('job', {{}}, {{ jobId: '{id}' }});");
+    shop.node.run(&["requeued", "retried", "stalled", "redriven"].map(add).concat()).await;
+    let (source, mut held) = (shop.source().await, Vec::new());
+    for _ in 0..4 {
+        held.push(receive(&source).await.receipt);
+    }
+    source.release().await.unwrap();
+    shop.node.run("await kept.queue.pause()").await;
+    let [requeued, retried, _stalled, redriven] = held.try_into().unwrap();
+    source.nack(requeued, Nack::requeue_now("test")).await.unwrap();
+    source.nack(retried, Nack::retry_after(std::time::Duration::from_millis(1), "test")).await.unwrap();
+    source.nack(redriven, Nack::dead_letter("test")).await.unwrap();
+    windlass::dead_letters::DeadLetters::new(&shop.broker, "orders").redrive().await.unwrap();
+    shop.broker.publish("orders", windlass::Message::new("{}").with_id("published")).await.unwrap();
+    end_leases(&shop.server).await;
+    shop.node.run(&add("added")).await;
+
+    let receiving = tokio::spawn(async move {
+        let mut ids = Vec::new();
+        while ids.len() < 6 {
+            ids.push(ack_next(&source).await.id().to_owned());
+        }
+        ids
+    });
+    two_fetches(&shop).await;
+    assert_eq!(counts(&shop.broker).await, (6, 0, 0));
+    shop.node.run("await kept.queue.resume()").await;
+    let mut ids = receiving.await.unwrap();
+    ids.sort();
+    assert_eq!(ids, ["added", "published", "redriven", "requeued", "retried", "stalled"]);
+}
+
+/// The manual warns of this.
+#[tokio::test]
+async fn version_5_deletes_jobs_when_it_resumes_a_queue_of_version_6() {
+    let mut shop = Shop::open(5).await;
+    let mut newer = Node::start(6, shop.server.port());
+    newer.run("kept.queue = await open('orders'); await until(async () => /:6/.test(await kept.queue.getVersion()))").await;
+    shop.node.run("await kept.queue.pause()").await;
+    shop.broker.publish("orders", "{}").await.unwrap();
+    newer.run("await kept.queue.add('of version 6', {})").await;
+    shop.node.run("await kept.queue.add('of version 5', {}); await kept.queue.resume()").await;
+    assert_eq!(
+        shop.node.run("return (await kept.queue.getWaiting()).map((job) => job.name)").await,
+        json!(["of version 5"])
+    );
+}
+
+const ADD_TEN: &str =
+    "await kept.queue.addBulk(Array.from({ length: 10 }, () => ({ name: 'job', data: {} })));";
+
+async fn the_global_concurrency_limits_the_active_jobs(mut shop: Shop) {
+    shop.node.run(&format!("await kept.queue.setGlobalConcurrency(2); {ADD_TEN}")).await;
+    let source = shop.source().await;
+    let (first, _second) = (receive(&source).await, receive(&source).await);
+    let third = tokio::spawn({
+        let source = std::sync::Arc::clone(&source);
+        async move { receive(&source).await }
+    });
+    two_fetches(&shop).await;
+    assert_eq!(counts(&shop.broker).await, (8, 2, 0));
+    source.ack(first.receipt).await.unwrap();
+    assert_eq!(third.await.unwrap().message.id(), "3");
+    assert_eq!(counts(&shop.broker).await, (7, 2, 0));
+}
+
+async fn the_global_rate_limit_holds(mut shop: Shop) {
+    shop.node.run(&format!("await kept.queue.setGlobalRateLimit(4, 300); {ADD_TEN}")).await;
+    let source = shop.source().await;
+    for _ in 0..10 {
+        ack_next(&source).await;
+    }
+    let times =
+        shop.node.run("return (await kept.queue.getCompleted()).map((job) => job.processedOn).sort()").await;
+    let times: Vec<u64> = serde_json::from_value(times).unwrap();
+    assert!(times[4] - times[0] >= 290 && times[8] - times[0] >= 580, "{times:?}");
+}
+
+async fn a_duplicate_that_came_during_the_work_runs_next(mut shop: Shop) {
+    let add = |data: u32| {
+        format!(
+            "await kept.queue.add('job', {data}, {{ deduplication: {{ id: 'a', keepLastIfActive: true }} }});"
+        )
+    };
+    shop.node.run(&add(1)).await;
+    let source = shop.source().await;
+    let first = receive(&source).await;
+    shop.node.run(&[2, 3].map(add).concat()).await;
+    source.ack(first.receipt).await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "3");
+    assert_eq!(shop.node.run("return redis.keys('bull:orders:d[en]:*')").await, json!([]));
+    assert_eq!(counts(&shop.broker).await, (0, 0, 0));
+}
+
+async fn a_parent_with_an_unfinished_child_fails_instead_of_completing(mut shop: Shop) {
+    let add = "await new bullmq.FlowProducer({ connection }).add({ name: 'parent', queueName: 'orders', opts: { jobId: 'p' }, children: [
+        { name: 'fails', queueName: 'orders', opts: { continueParentOnFailure: true } },
+        { name: 'waits', queueName: 'others' },
+    ] })";
+    shop.node.run(add).await;
+    let source = shop.source().await;
+    source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    assert_eq!(ack_next(&source).await.id(), "p");
+    let seen = shop
+        .node
+        .run("const job = await kept.queue.getJob('p'); return [await job.getState(), job.failedReason]")
+        .await;
+    assert_eq!(seen, json!(["failed", "job p cannot complete, because a child is unfinished or has failed"]));
+}

@@ -1,0 +1,75 @@
+//! Redis servers for tests, and a plain client.
+
+use std::path::Path;
+
+use futures::future::join_all;
+use redis::aio::MultiplexedConnection;
+use redis::{FromRedisValue, cmd};
+
+use super::{Identity, Ports, Server, until};
+
+pub(crate) async fn start(options: &[&str]) -> Server {
+    Server::start("REDIS_SERVER", options).await
+}
+
+pub(crate) fn url(server: &Server) -> String {
+    format!("redis://127.0.0.1:{}", server.port())
+}
+
+/// Connects without windlass.
+pub(crate) async fn plain(server: &Server) -> MultiplexedConnection {
+    redis::Client::open(url(server)).unwrap().get_multiplexed_async_connection().await.unwrap()
+}
+
+/// Runs a command, whose parts are separated by spaces.
+pub(crate) async fn run<T: FromRedisValue>(redis: &MultiplexedConnection, command: &str) -> T {
+    let (name, arguments) = command.split_once(' ').unwrap_or((command, ""));
+    let arguments: Vec<_> = arguments.split(' ').filter(|argument| !argument.is_empty()).collect();
+    cmd(name).arg(arguments).query_async(&mut redis.clone()).await.unwrap()
+}
+
+/// Starts three servers that share the slots.
+pub(crate) async fn cluster() -> (Ports, Vec<Server>) {
+    let ports = Ports::claim().unwrap();
+    let buses = [ports.plain, ports.tls, ports.management].map(|port| port.to_string());
+    let start = |bus| async move { start(&["--cluster-enabled", "yes", "--cluster-port", bus]).await };
+    let servers = join_all(buses.iter().map(|bus| start(bus))).await;
+    let slots = ["0 5460", "5461 10922", "10923 16383"];
+    for (server, slots) in servers.iter().zip(slots) {
+        let redis = plain(server).await;
+        run::<()>(&redis, &format!("CLUSTER ADDSLOTSRANGE {slots}")).await;
+        let first = format!("CLUSTER MEET 127.0.0.1 {} {}", servers[0].port(), buses[0]);
+        run::<()>(&redis, &first).await;
+    }
+    for server in &servers {
+        let redis = plain(server).await;
+        until("the cluster is ready", async || {
+            run::<String>(&redis, "CLUSTER INFO").await.contains("cluster_state:ok")
+        })
+        .await;
+    }
+    (ports, servers)
+}
+
+/// A server with a second port for TLS.
+pub(crate) struct Encrypted {
+    pub(crate) server: Server,
+    pub(crate) ports: Ports,
+    pub(crate) ca_file: String,
+}
+
+pub(crate) fn write(ports: &Ports, name: &str, text: &str) -> String {
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("redis-{}-{name}.pem", ports.tls));
+    std::fs::write(&file, text).unwrap();
+    file.to_str().unwrap().to_owned()
+}
+
+pub(crate) async fn encrypted(authority: &str, identity: &Identity, options: &[&str]) -> Encrypted {
+    let ports = Ports::claim().unwrap();
+    let ca_file = write(&ports, "ca", authority);
+    let (certificate, key) =
+        (write(&ports, "certificate", &identity.certificate), write(&ports, "key", &identity.key));
+    let files = ["--tls-ca-cert-file", &ca_file, "--tls-cert-file", &certificate, "--tls-key-file", &key];
+    let server = start(&[options, &["--tls-port", &ports.tls.to_string()], &files].concat()).await;
+    Encrypted { server, ports, ca_file }
+}
