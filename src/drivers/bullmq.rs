@@ -76,6 +76,9 @@
 //! A redrive moves the job itself, so it keeps its id and its parent, and starts with its first attempt. A purge is like
 //! `job.remove`, but leaves the children of a job. `removeOnFail` deletes dead letters, as the producer has asked.
 //!
+//! A redriven parent waits until its failed children have completed, or are purged. If Node has created a queue with the
+//! name `emails.dlq`, that name stands for this queue, except in `DeadLetters` and `windlass dlq`.
+//!
 //! ## Publishing
 //!
 //! The header [`NAME`] sets the name of a job, and [`JobOptions`] its options. Node receives a body that is JSON as
@@ -90,16 +93,27 @@
 //! that has last opened the queue. **Do not resume a queue from version 5 while programs with version 6 use it**: that
 //! deletes the jobs that they, or windlass, have added or returned during the pause.
 //!
-//! Opening a source fails if the queue has a scheduler that windlass cannot continue. Those are repeatable jobs whose key
-//! has the old form `name:id:endDate:tz:pattern`, and patterns for a custom `repeatStrategy`. If one appears later, its
-//! run is dead-lettered with the cause `unsupported_schedule`. The schedule continues when a worker for Node takes that job.
+//! Before version 5.49.2, a worker for Node ignores that windlass has failed a child with `failParentOnFailure`, and runs the
+//! parent. The tests use 5.81 and 6.7.
+//!
+//! ## Schedulers
+//!
+//! Opening a source fails if windlass cannot continue a scheduler of the queue. If one appears later, its run stays delayed
+//! for a worker for Node, and the source logs an error every 10 s. This applies to:
+//!
+//! - repeatable jobs of version 5 whose key has the old form `name:id:endDate:tz:pattern`;
+//! - patterns for a custom `repeatStrategy`, with `H`, or with fewer than five fields;
+//! - time zones without a name such as `Europe/Berlin` or `UTC`.
+//!
+//! Without `tz`, a pattern uses the time zone of the process, as in Node. In the hour in which summer time begins or ends,
+//! a run can come at another time than in Node, or once more or less.
 //!
 //! # Permissions
 //!
 //! | task | access rules for the queue `emails` |
 //! |---|---|
 //! | all tasks | `~bull:emails:* +eval +time +exists` |
-//! | publish | `+hget +hmget +hset +incr +lpush +xadd +zadd +zcount` |
+//! | publish | `+hget +hmget +hset +incr +lpush +xadd +zadd +zcount +zrange` |
 //! | inspect: count, browse, list dead letters | `+hmget +llen +lrange +zcard +zcount +zrange +zrangebyscore` |
 //! | consume, redrive and purge | both of those, and `+del +get +hdel +hincrby +incrby +lrem +pexpire +pttl +rpoplpush +rpush +sadd +set +srem +xread +xrevrange +zpopmin +zrem +zscore` |
 //! | create and delete queues | those to consume, and `+hsetnx +rpop` |
@@ -109,16 +123,18 @@
 //!
 //! # Limits
 //!
-//! - Connecting fails if Redis may evict any key, and logs a warning without `appendonly yes`. Both need `+info`.
+//! - Connecting fails if `maxmemory` is set with a policy such as `allkeys-lru`, which deletes jobs. It logs a warning for
+//!   other evictions, and without `appendonly yes`. These checks need `+info`.
 //! - A failover can lose the latest jobs, because replicas are always a little behind.
-//! - A consumer holds the jobs for about 100 ms of its work. They are `active`, and an urgent job cannot pass them.
+//! - A consumer holds the jobs for about 100 ms of its work. They are `active`, so neither an urgent job nor a pause stops
+//!   them. It holds none in advance if the queue had a global rate limit or concurrency when the source was opened.
 //! - Options of a `Worker` are not stored in Redis. Replace `limiter` with `queue.setGlobalRateLimit`. `metrics` and the
 //!   groups of BullMQ Pro are not supported. A handler cannot add children to its job.
-//! - A job fails after 20 stalls. If a worker for Node finds the stalled job, its `maxStalledCount` applies.
+//! - **Do not rely on `maxStalledCount` in a shared queue.** windlass usually finds a stalled job first, and returns it. It
+//!   fails the job when it takes it after 20 stalls.
 //! - A queue keeps 10,000 events by default. If `QueueEvents` falls further behind a fast consumer, `waitUntilFinished`
 //!   misses its job. Raise `streams.events.maxLen` then.
 //! - `stats` counts parents that wait for their children as delayed.
-//! - A cron pattern without `tz` uses the time zone of the process, as in Node.
 //!
 //! # Stored format
 //!

@@ -93,7 +93,7 @@ async fn a_deleted_queue_leaves_no_key(mut shop: Shop) {
     let fill = "
         await (await open('steps', { prefix: 'bull:orders' })).add('of another queue', {});
         await kept.queue.addBulk(Array.from({ length: 1200 }, () => ({ name: 'many', data: {} })));
-        for (const story of ['order', 'deduplication', 'failing_flows', 'schedulers']) {
+        for (const story of ['priorities', 'deduplication', 'failing_flows', 'schedulers']) {
             await stories[story](kept.queue, new bullmq.FlowProducer({ connection }));
         }";
     shop.node.run(fill).await;

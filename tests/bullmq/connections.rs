@@ -7,7 +7,7 @@ use windlass::source::Nack;
 use windlass::{Broker, ErrorKind};
 
 use crate::support::redis::{cluster, encrypted};
-use crate::support::{Authority, receive};
+use crate::support::{Authority, Logs, log_to, receive};
 use crate::{Shop, ack_next, plain, run, start, url};
 
 /// Sends a job through a delay, a retry, the dead letters and a redrive.
@@ -92,4 +92,13 @@ async fn a_cluster_needs_braces() {
     }
     assert_works(&windlass::open(&format!("{}?prefix={{bull}}", url(&servers[0]))).await.unwrap(), "orders")
         .await;
+}
+
+#[tokio::test]
+async fn a_server_that_evicts_locks_causes_a_warning() {
+    let (server, logs) =
+        (start(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).await, Logs::default());
+    let _guard = log_to(logs.clone());
+    windlass::open(&url(&server)).await.unwrap();
+    assert!(logs.text().contains("may delete locks"), "{}", logs.text());
 }

@@ -135,3 +135,33 @@ async fn a_parent_with_an_unfinished_child_fails_instead_of_completing(mut shop:
         .await;
     assert_eq!(seen, json!(["failed", "job p cannot complete, because a child is unfinished or has failed"]));
 }
+
+#[tokio::test]
+async fn a_parent_starts_behind_the_jobs_of_its_priority() {
+    let mut shop = Shop::open(6).await;
+    let add = "await (await open('reports')).add('other', {}, { jobId: 'z', priority: 2 });
+        const children = [{ name: 'child', queueName: 'orders' }];
+        await new bullmq.FlowProducer({ connection }).add({ name: 'parent', queueName: 'reports', opts: { priority: 2 }, children });";
+    shop.node.run(add).await;
+    ack_next(&shop.source().await).await;
+    assert_eq!(shop.broker.browse("reports", 1).await.unwrap()[0].id(), "z");
+}
+
+/// A prefetched job would start later than it was counted.
+#[tokio::test]
+async fn nothing_is_prefetched_from_a_queue_with_a_limit() {
+    let mut shop = Shop::open(6).await;
+    shop.node.run(&format!("await kept.queue.setGlobalRateLimit(1000, 1); {}", ADD_TEN.repeat(5))).await;
+    let source = shop.source().await;
+    for left in (0..50).rev() {
+        ack_next(&source).await;
+        assert_eq!(counts(&shop.broker).await, (left, 0, 0));
+    }
+}
+
+#[tokio::test]
+async fn a_rate_limit_without_an_end_gets_one() {
+    let mut shop = Shop::open(6).await;
+    shop.node.run(&format!("await kept.queue.setGlobalRateLimit(4, 100); await redis.set('bull:orders:limiter', 9); {ADD_TEN}")).await;
+    assert_eq!(ack_next(&shop.source().await).await.id(), "1");
+}

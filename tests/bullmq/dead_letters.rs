@@ -140,3 +140,42 @@ async fn an_undecodable_job_is_dead_lettered_unchanged() {
     let reason = shop.node.run("return (await kept.queue.getJob('2')).failedReason").await;
     assert!(reason.as_str().unwrap().contains("invalid JSON"), "{reason}");
 }
+
+/// Teams create such queues, because BullMQ has no dead-letter queue.
+#[tokio::test]
+async fn a_queue_with_the_name_of_the_dead_letters_is_not_mistaken_for_them() {
+    let mut shop = Shop::open(6).await;
+    let add = "await (await open('orders.dlq')).addBulk([{ name: 'real' }, { name: 'real' }]); await kept.queue.add('failed', {});";
+    shop.node.run(&format!("{add} {FAIL_IN_NODE}")).await;
+    shop.broker.publish("orders.dlq", "{}").await.unwrap();
+    assert_eq!(shop.broker.stats("orders.dlq").await.unwrap().ready, 3);
+    assert_eq!(job_name(&ack_next(&shop.broker.source("orders.dlq").await.unwrap()).await), "real");
+    let letters = DeadLetters::new(&shop.broker, "orders");
+    assert_eq!(job_name(&letters.list().await.unwrap()[0]), "failed");
+    shop.broker.delete_queue("orders.dlq").await.unwrap();
+    assert_eq!(letters.purge().await.unwrap().done, 1);
+}
+
+#[tokio::test]
+async fn a_redriven_parent_waits_until_its_failed_child_is_redriven_or_purged() {
+    let mut shop = Shop::open(6).await;
+    let add = "for (const jobId of ['a', 'b']) {
+            const children = [{ name: 'child', queueName: 'orders', opts: { jobId, failParentOnFailure: true } }];
+            await new bullmq.FlowProducer({ connection }).add({ name: 'parent', queueName: 'reports', children });
+        }";
+    let fail = "const other = work('reports', async () => {}); await until(async () => await redis.zcard('bull:reports:failed') === 2); await other.close();";
+    shop.node.run(&format!("{add} {FAIL_IN_NODE} {fail}")).await;
+    let ready = async || shop.broker.stats("reports").await.unwrap().ready;
+    assert_eq!(
+        (DeadLetters::new(&shop.broker, "reports").redrive().await.unwrap().done, ready().await),
+        (2, 0)
+    );
+    let children = DeadLetters::new(&shop.broker, "orders");
+    assert_eq!((children.clone().id("a").purge().await.unwrap().done, ready().await), (1, 1));
+    children.redrive().await.unwrap();
+    ack_next(&shop.source().await).await;
+    let parents = shop.broker.source("reports").await.unwrap();
+    ack_next(&parents).await;
+    ack_next(&parents).await;
+    assert_eq!(shop.node.run("return redis.zcard('bull:reports:completed')").await, 2);
+}

@@ -10,6 +10,8 @@ mixed_tests! {
     a_few_failing_messages_do_not_hold_up_later_ones,
     a_hundred_failing_messages_do_not_hold_up_a_backlog,
     bursts_of_keys_stay_in_order_and_use_all_workers,
+    a_busy_key_keeps_its_order_across_a_pause,
+    a_busy_key_keeps_its_order_across_a_restart,
     large_messages_after_small_ones_are_handled_once,
 }
 

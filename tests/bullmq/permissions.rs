@@ -104,3 +104,11 @@ async fn a_child_stays_if_the_queue_of_its_parent_is_forbidden() {
     ack_next(&source).await;
     assert_eq!(shop.broker.stats("reports").await.unwrap().ready, 1);
 }
+
+#[tokio::test]
+async fn checking_the_rules_creates_no_key() {
+    let (server, _) = with_queue().await;
+    let broker = user(&server, "worker", "~* +@all -exists").await;
+    assert_eq!(broker.source("missing").await.err().unwrap().kind(), ErrorKind::Refused);
+    assert_eq!(run::<Vec<String>>(&plain(&server).await, "KEYS *").await, ["bull:orders:meta"]);
+}

@@ -2,19 +2,17 @@
 
 use serde_json::json;
 use windlass::ErrorKind;
-use windlass::dead_letters::DeadLetters;
-use windlass::source::DeadLetter;
 
-use crate::support::{receive, until_some};
+use crate::support::receive;
 use crate::{Shop, ack_next, counts, end_leases};
 
 with_both_versions!(
     each_pattern_has_the_same_next_run_as_in_node,
     the_next_run_is_planned_once_and_before_the_handler_starts,
-    a_custom_pattern_is_refused_at_the_start_and_dead_lettered_later,
+    a_custom_pattern_is_refused_at_the_start_and_left_to_node_later,
 );
 
-/// The start is far away, so that both sides compute from the same time. Two of the nights change to or from summer time.
+/// The start is far away, so that both sides compute from the same time.
 async fn each_pattern_has_the_same_next_run_as_in_node(mut shop: Shop) {
     let add = "
         const patterns = ['*/15 * * * *', '0/10 * * * * *', '5 4 * * sun', '0 0 L * *', '0 9 * * 1-5', '0 0 13 * 5', '0 0 * * 5L',
@@ -52,10 +50,10 @@ async fn the_next_run_is_planned_once_and_before_the_handler_starts(mut shop: Sh
     assert_eq!(counts(&shop.broker).await, (0, 0, 0));
 }
 
-async fn a_custom_pattern_is_refused_at_the_start_and_dead_lettered_later(mut shop: Shop) {
+async fn a_custom_pattern_is_refused_at_the_start_and_left_to_node_later(mut shop: Shop) {
     let source = shop.source().await;
     let add = "kept.settings = { repeatStrategy: (now, { count }) => now + (count ? 3600000 : 1) };
-        await (await open('orders', kept)).upsertJobScheduler('report', { pattern: 'RRULE:FREQ=HOURLY' });";
+        await (await open('orders', kept)).upsertJobScheduler('report', { pattern: 'RRULE:FREQ=HOURLY' }, { opts: { removeOnFail: true } });";
     shop.node.run(add).await;
     let error = shop.broker.source("orders").await.err().unwrap();
     let text = error.to_string();
@@ -64,15 +62,15 @@ async fn a_custom_pattern_is_refused_at_the_start_and_dead_lettered_later(mut sh
         "{text}"
     );
 
-    let letters = DeadLetters::new(&shop.broker, "orders");
-    let letter = tokio::select! {
+    let postponed = "await until(async () => (await kept.queue.getDelayed())[0]?.attemptsStarted)";
+    tokio::select! {
         delivery = source.receive() => panic!("{delivery:?}"),
-        letter = until_some("the run fails", async || letters.list().await.unwrap().pop()) => letter,
-    };
-    assert_eq!(DeadLetter::of(&letter).unwrap().cause.code(), "unsupported_schedule");
-    source.close().await.unwrap();
-    letters.redrive().await.unwrap();
-    shop.node.run("work('orders', async () => {}, { settings: kept.settings }); await until(() => kept.queue.getCompletedCount())").await;
+        _ = shop.node.run(postponed) => source.close().await.unwrap(),
+    }
+    let work = "await kept.queue.promoteJobs();
+        work('orders', async () => {}, { settings: kept.settings });
+        await until(() => kept.queue.getCompletedCount())";
+    shop.node.run(work).await;
     assert_eq!(counts(&shop.broker).await, (0, 0, 1));
 }
 
@@ -96,7 +94,9 @@ async fn a_repeatable_job_of_version_5_goes_on_with_its_data() {
 #[tokio::test]
 async fn a_repeatable_job_with_the_old_key_is_refused() {
     let mut shop = Shop::open(5).await;
-    shop.node.run("await redis.zadd('bull:orders:repeat', Date.now(), 'report::::0 3 * * *')").await;
+    let add = "await redis.zadd('bull:orders:repeat', Date.now(), 'report::::0 3 * * *');
+        await kept.queue.add('report', {}, { repeat: { pattern: '0 3 * * *' } });";
+    shop.node.run(add).await;
     let text = shop.broker.source("orders").await.err().unwrap().to_string();
     assert!(text.contains("report::::0 3 * * *") && text.contains("`upsertJobScheduler`"), "{text}");
 }

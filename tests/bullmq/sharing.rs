@@ -9,7 +9,7 @@ use windlass::{Context, HandlerError, Message, QueueConsumer};
 
 use crate::support::ledger::{Ledger, publish};
 use crate::support::{receive, until};
-use crate::{Shop, ack_next, url};
+use crate::{Shop, ack_next, plain, run, url, with_queue};
 
 with_both_versions!(
     windlass_handles_5000_jobs_of_node,
@@ -86,16 +86,16 @@ async fn node_follows_the_options_of_a_published_job(mut shop: Shop) {
     let named = |name: &str, body: &'static [u8], options: JobOptions| {
         Message::new(body).with_header(NAME, name).with_header("tenant", "acme").with_metadata(options)
     };
-    let (plain, pause) = (JobOptions::default(), Duration::from_millis(20));
-    let stubborn = plain.clone().with_priority(2).with_attempts(3).with_exponential_backoff(pause);
+    let (usual, pause) = (JobOptions::default(), Duration::from_millis(20));
+    let stubborn = usual.clone().with_priority(2).with_attempts(3).with_exponential_backoff(pause);
     for message in [
         named("fails", b"null", stubborn),
-        named("binary", b"\x00\xff", plain.clone().with_priority(1).with_keep_completed(0)),
+        named("binary", b"\x00\xff", usual.clone().with_priority(1).with_keep_completed(0)),
         Message::new(r#"{"z": 1, "a": [2]}"#),
     ] {
         shop.broker.publish("orders", message).await.unwrap();
     }
-    let later = named("later", b"7", plain.with_fixed_backoff(pause));
+    let later = named("later", b"7", usual.with_fixed_backoff(pause));
     shop.broker.publish_after("orders", later, Duration::from_secs(3_600)).await.unwrap();
     let work = "const seen = [];
         work('orders', async (job) => { seen.push([job.name, job.data]); if (job.name === 'fails') throw new Error('no'); });
@@ -149,4 +149,16 @@ async fn completed_jobs_stay_as_configured(mut shop: Shop) {
     shop.node.run(age).await;
     ack_next(&source).await;
     assert_eq!(shop.node.run(completed).await, json!(["4", "5"]));
+}
+
+/// Older workers sleep until the time in the marker, even if they knew of an earlier job.
+#[tokio::test]
+async fn the_marker_has_the_time_of_the_first_delayed_job() {
+    let (server, broker) = with_queue().await;
+    let (redis, mut markers) = (plain(&server).await, Vec::new());
+    for hours in [1, 2] {
+        broker.publish_after("orders", "{}", Duration::from_secs(3_600 * hours)).await.unwrap();
+        markers.push(run::<(String, u64)>(&redis, "ZPOPMIN bull:orders:marker").await);
+    }
+    assert_eq!(markers[0], markers[1]);
 }

@@ -19,7 +19,7 @@ export const stories = {
     await queue.add('forgets', { failures: 9 }, { attempts: 3, backoff: 5, stackTraceLimit: 1 });
     await queue.add('waits', { failures: 9 }, { attempts: 2, backoff: { type: 'fixed', delay: HOUR } });
   },
-  async order(queue) {
+  async priorities(queue) {
     await queue.add('third', { failures: 1 }, { priority: 5, attempts: 2 });
     await queue.add('second', {}, { priority: 1 });
     await queue.add('first', {}, { lifo: true });

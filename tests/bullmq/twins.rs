@@ -84,4 +84,4 @@ macro_rules! stories {
     };
 }
 
-stories!(results, failures, order, removal, deduplication, flows, failing_flows, schedulers);
+stories!(results, failures, priorities, removal, deduplication, flows, failing_flows, schedulers);

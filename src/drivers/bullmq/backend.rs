@@ -9,7 +9,7 @@ use super::driver::BullDriver;
 use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
-use super::queue::Queue;
+use super::queue::{Part, Queue};
 use super::stored::{Failure, Stored};
 use super::{LOG, new_job, scripts};
 use crate::broker::{Backend, Broker, QueueStats};
@@ -23,7 +23,7 @@ use crate::drivers::common::redis::startup::Profile;
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{is_dead_letter_queue, origin_of};
+use crate::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::source::{MessageSource, SourceOptions};
 
 /// The number of jobs that one script reads for `browse`.
@@ -33,12 +33,24 @@ pub(super) async fn connect(options: Options, server: server::Options) -> Result
     let servers = Servers::new(server, log_events!(LOG, "BullMQ"));
     let connection = Connection::new(&servers, "publish");
     let profile = Profile::read(&servers, &connection).await?;
-    if profile.evicts_any_key() && profile.setting("maxmemory") != "0" {
-        let text = "Redis deletes jobs when its memory is full; set `maxmemory-policy noeviction`";
-        return Err(Error::new(ErrorKind::Refused, "connect").with_message(text).with_transient(false));
-    }
+    check_eviction(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
     Ok(Broker::new(BullBackend { servers, connection, sender, options, in_cluster: profile.in_cluster }))
+}
+
+fn check_eviction(profile: &Profile) -> Result<()> {
+    const FIX: &str = "set `maxmemory-policy noeviction`";
+    if profile.setting("maxmemory") == "0" {
+        return Ok(());
+    }
+    if profile.evicts_any_key() {
+        let text = format!("Redis deletes jobs when its memory is full; {FIX}");
+        return Err(Error::new(ErrorKind::Refused, "connect").with_message(text).with_transient(false));
+    }
+    if profile.setting("maxmemory_policy").starts_with("volatile") {
+        tracing::warn!(target: LOG, "Redis may delete locks to free memory, so that jobs run twice; {FIX}");
+    }
+    Ok(())
 }
 
 struct BullBackend {
@@ -50,28 +62,63 @@ struct BullBackend {
 }
 
 impl BullBackend {
-    /// Returns the queue that has the jobs. For `orders.dlq`, that is `orders`.
-    fn queue(&self, operation: &'static str, name: &str) -> Result<Queue> {
-        let (prefix, name) = (&self.options.prefix, origin_of(name).unwrap_or(name));
-        let queue = Queue {
+    fn queue(&self, name: &str) -> Queue {
+        let prefix = self.options.prefix.clone();
+        Queue {
             connection: Arc::clone(&self.connection),
             name: name.to_owned(),
-            prefix: prefix.clone(),
             meta: format!("{prefix}:{name}:meta"),
+            prefix,
             lease: self.servers.options.lease,
-        };
-        queue.check_name(operation, self.in_cluster).map(|()| queue)
+        }
     }
 
-    /// Like [`queue`](Self::queue), for an operation that the set `failed` lacks.
-    fn whole_queue(&self, operation: &'static str, name: &str, advice: &str) -> Result<Queue> {
-        let queue = self.queue(operation, name)?;
-        if !is_dead_letter_queue(name) {
+    /// Reads a name. `orders.dlq` stands for the failed jobs of `orders`, unless a queue has that very name. With the
+    /// options of [`DeadLetters`](crate::dead_letters::DeadLetters), it always does.
+    async fn find(
+        &self,
+        operation: &'static str,
+        name: &str,
+        options: &SourceOptions,
+    ) -> Result<(Queue, Part)> {
+        let usual = options.dead_letter_queue.clone().filter(|chosen| *chosen == dead_letter_queue(name));
+        let names_itself = usual.as_deref() == Some(name);
+        options.refuse_beyond(&SourceOptions { dead_letter_queue: usual, ..SourceOptions::default() })?;
+        let queue = self.queue(name);
+        queue.check_name(operation, self.in_cluster)?;
+        match origin_of(name) {
+            Some(origin) if names_itself || !queue.is_visible(operation).await? => {
+                Ok((self.queue(origin), Part::Failed))
+            }
+            _ => Ok((queue, Part::All)),
+        }
+    }
+
+    /// Like [`find`](Self::find), for an operation that the set `failed` lacks.
+    async fn find_whole(&self, operation: &'static str, name: &str, advice: &str) -> Result<Queue> {
+        let (queue, part) = self.find(operation, name, &SourceOptions::default()).await?;
+        if part == Part::All {
             return Ok(queue);
         }
         let text = format!("{name:?} stands for the failed jobs of {:?}; {advice}", queue.name);
         Err(Error::new(ErrorKind::Unsupported, operation).with_message(text))
     }
+}
+
+async fn browse(queue: Arc<Queue>, part: Part, limit: usize) -> Result<Vec<Message>> {
+    let mut list = queue.script(&scripts::LIST);
+    list.arg(limit.clamp(1, u32::MAX as usize)).arg(part == Part::Failed);
+    let ids: Vec<Vec<u8>> = queue.ask("browse", &list).await?;
+    let mut messages = Vec::new();
+    for page in ids[..limit.min(ids.len())].chunks(PAGE) {
+        let jobs: Vec<(Stored, Failure)> =
+            queue.run("browse", queue.script(&scripts::BROWSE).arg(page)).await?;
+        messages.extend(jobs.into_iter().filter_map(|(job, failure)| match part {
+            Part::Failed => Some(job.into_letter(&failure, &queue, "".into()).0),
+            Part::All => job.exists().then(|| job.into_message(&queue, "".into()).0),
+        }));
+    }
+    Ok(messages)
 }
 
 fn source_of(driver: impl Driver) -> Arc<dyn MessageSource> {
@@ -84,12 +131,20 @@ impl Backend for BullBackend {
     }
 
     fn source<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        Box::pin(async move { self.source_with(name, &SourceOptions::default()).await })
+    }
+
+    fn source_with<'a>(
+        &'a self,
+        name: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
+            let (queue, part) = self.find("open", name, options).await?;
             // Large messages of publishers must not delay the consumer.
-            let connection = Connection::new(&self.servers, "consume");
-            let queue = Arc::new(Queue { connection, ..self.queue("open", name)? });
+            let queue = Arc::new(Queue { connection: Connection::new(&self.servers, "consume"), ..queue });
             queue.check_permissions().await?;
-            if is_dead_letter_queue(name) {
+            if part == Part::Failed {
                 return Ok(source_of(FailedDriver::new(queue, name)));
             }
             let waiting = Connection::new(&self.servers, "wait");
@@ -108,7 +163,7 @@ impl Backend for BullBackend {
         delay: Duration,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let queue = self.whole_queue("publish", name, "publish to that queue")?;
+            let queue = self.find_whole("publish", name, "publish to that queue").await?;
             let mut command = queue.script(&scripts::PUBLISH);
             new_job::write(&mut command, &message, delay)?;
             let addition = Addition {
@@ -138,36 +193,45 @@ impl Backend for BullBackend {
     }
 
     fn create_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.queue("create queue", name)?.create().await })
+        Box::pin(
+            async move { self.find("create queue", name, &SourceOptions::default()).await?.0.create().await },
+        )
     }
 
     fn delete_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.whole_queue("delete queue", name, "purge them instead")?.delete().await })
+        Box::pin(
+            async move { self.find_whole("delete queue", name, "purge them instead").await?.delete().await },
+        )
     }
 
     fn stats<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+        Box::pin(async move { self.stats_with(name, &SourceOptions::default()).await })
+    }
+
+    fn stats_with<'a>(
+        &'a self,
+        name: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move {
-            let (of_queue, of_failed) = self.queue("stats", name)?.count().await?;
-            Ok(if is_dead_letter_queue(name) { of_failed } else { of_queue })
+            let (queue, part) = self.find("stats", name, options).await?;
+            queue.count(part).await
         })
     }
 
     fn browse<'a>(&'a self, name: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        Box::pin(async move { self.browse_with(name, &SourceOptions::default(), limit).await })
+    }
+
+    fn browse_with<'a>(
+        &'a self,
+        name: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Message>>> {
         Box::pin(async move {
-            let (queue, are_failed) = (Arc::new(self.queue("browse", name)?), is_dead_letter_queue(name));
-            let mut list = queue.script(&scripts::LIST);
-            list.arg(limit.clamp(1, u32::MAX as usize)).arg(are_failed);
-            let ids: Vec<Vec<u8>> = queue.ask("browse", &list).await?;
-            let mut messages = Vec::new();
-            for page in ids[..limit.min(ids.len())].chunks(PAGE) {
-                let jobs: Vec<(Stored, Failure)> =
-                    queue.run("browse", queue.script(&scripts::BROWSE).arg(page)).await?;
-                messages.extend(jobs.into_iter().filter_map(|(job, failure)| match are_failed {
-                    true => Some(job.into_letter(&failure, &queue, "".into()).0),
-                    false => job.exists().then(|| job.into_message(&queue, "".into()).0),
-                }));
-            }
-            Ok(messages)
+            let (queue, part) = self.find("browse", name, options).await?;
+            browse(Arc::new(queue), part, limit).await
         })
     }
 

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::failure::reason;
 use super::job::{Job, Lease};
 use super::queue::Queue;
-use super::stored::{Stored, doom, text};
+use super::stored::Stored;
 use super::{BATCH, LOG, schedulers, scripts};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::redis::connection::{Connection, Link};
@@ -32,6 +32,9 @@ const LONGEST_BLOCK: u32 = 350;
 
 /// The time between two fetches from an idle queue. No event announces that a lock has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The delay of a scheduled run whose successor cannot be planned.
+const UNPLANNED_DELAY: Duration = Duration::from_secs(10);
 
 /// The reply of `take.lua`.
 type Taken = (Vec<Stored>, Vec<(Bytes, i64)>, Option<u64>, Option<String>);
@@ -50,6 +53,8 @@ pub(super) struct BullDriver {
     /// The same queue on another connection. A connection that waits for an event answers nothing else.
     waiting: Queue,
     keep_completed: Option<u32>,
+    /// True if the queue had a global rate limit or concurrency when it was opened.
+    is_limited: bool,
     awaited: Mutex<Awaited>,
     /// The connection that has the name of a worker.
     named: Mutex<Weak<Link>>,
@@ -66,8 +71,18 @@ impl BullDriver {
         keep_completed: Option<u32>,
     ) -> Result<Self> {
         schedulers::check(&queue).await?;
+        let limits: [Option<Bytes>; 2] =
+            queue.run("open", cmd("HMGET").arg(&queue.meta).arg(&["max", "concurrency"])).await?;
+        let is_limited = limits.iter().any(Option::is_some);
         let waiting = Queue { connection: waiting, ..Queue::clone(&queue) };
-        Ok(Self { queue, waiting, keep_completed, awaited: Mutex::default(), named: Mutex::default() })
+        Ok(Self {
+            queue,
+            waiting,
+            keep_completed,
+            is_limited,
+            awaited: Mutex::default(),
+            named: Mutex::default(),
+        })
     }
 
     /// Names each new connection, because `getWorkers` and dashboards find workers in the list of clients.
@@ -82,13 +97,23 @@ impl BullDriver {
         Ok(())
     }
 
-    /// Plans the successors of scheduled runs before any handler can end them. Returns what has gone wrong, by id.
-    async fn plan(&self, jobs: &[Stored], runs: &[(Bytes, i64)]) -> HashMap<Bytes, Result<Option<Cause>>> {
+    /// Plans the successors of scheduled runs before any handler can end them. Returns the errors by the ids of the jobs.
+    async fn plan(&self, jobs: &[Stored], runs: &[(Bytes, i64)]) -> HashMap<Bytes, Error> {
         let plans = runs.iter().filter_map(|(id, due)| {
             let job = jobs.iter().find(|job| job.id == id)?;
-            Some(async move { (id.clone(), schedulers::plan(&self.queue, job, *due).await) })
+            Some(async move { Some((id.clone(), schedulers::plan(&self.queue, job, *due).await.err()?)) })
         });
-        join_all(plans).await.into_iter().collect()
+        join_all(plans).await.into_iter().flatten().collect()
+    }
+
+    /// Delays a run without a successor. Handling it would end its schedule.
+    async fn put_off(&self, message: Message, job: Job, error: &Error) {
+        let id = job.id().to_owned();
+        tracing::error!(target: LOG, id, error = %Chain(error), "cannot plan the next run, so this one waits");
+        let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
+        if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {
+            tracing::debug!(target: LOG, id, error = %Chain(&error), "the run returns when its lock ends");
+        }
     }
 
     /// Adds the arguments of one action for `settle.lua`.
@@ -184,18 +209,16 @@ impl Driver for BullDriver {
         let (jobs, runs, time, event): Taken = queue.ask("receive", &take).await?;
         *lock(&self.awaited) = Awaited { time: time.map(Duration::from_millis), event };
 
-        let mut plans = self.plan(&jobs, &runs).await;
-        let deliver = |job: Stored| {
-            let cause = plans.remove(&job.id).unwrap_or(Ok(None)).inspect_err(|error| {
-                let (id, error) = (text(&job.id), Chain(error));
-                tracing::warn!(target: LOG, id, %error, "cannot plan the next run; this one returns after its lease");
-            });
-            let (message, job) = job.into_message(queue, Arc::clone(&token));
-            let Some(cause) = cause.ok()? else { return Some((message, job)) };
-            tracing::error!(target: LOG, queue = queue.name, id = job.id(), %cause, "a schedule has stopped");
-            Some((doom(&message, cause, queue), job))
-        };
-        Ok(jobs.into_iter().filter_map(deliver).collect())
+        let (unplanned, mut deliveries, mut waiting) =
+            (self.plan(&jobs, &runs).await, Vec::new(), Vec::new());
+        for (message, job) in jobs.into_iter().map(|job| job.into_message(queue, Arc::clone(&token))) {
+            match unplanned.get(&job.0.id) {
+                Some(error) => waiting.push(self.put_off(message, job, error)),
+                None => deliveries.push((message, job)),
+            }
+        }
+        join_all(waiting).await;
+        Ok(deliveries)
     }
 
     fn note_failure(&self, job: &Job, cause: &Cause) {
@@ -203,16 +226,17 @@ impl Driver for BullDriver {
     }
 
     async fn settle(&self, batch: &[(Job, Action)]) -> Result<Vec<Result<()>>> {
-        let mut results = Vec::with_capacity(batch.len());
-        for part in batch.chunks(BATCH) {
+        let mut parts: Vec<_> = batch.chunks(BATCH).map(|part| (part, Vec::new())).collect();
+        // Requeued jobs go to the front, so they keep their order if the last ones start.
+        for (part, replies) in parts.iter_mut().rev() {
             let mut script = self.queue.script(&scripts::SETTLE);
             script.arg(milliseconds(self.queue.lease));
             script.arg(self.keep_completed.map(|count| count.to_string()).unwrap_or_default());
             part.iter().for_each(|(job, action)| Self::write(&mut script, job, action));
-            let replies: Vec<String> = self.queue.run("settle", &script).await?;
-            results.extend(part.iter().zip(replies).map(|((job, _), reply)| self.outcome(job, &reply)));
+            *replies = self.queue.run::<Vec<String>>("settle", &script).await?;
         }
-        Ok(results)
+        let replies = parts.iter().flat_map(|(part, replies)| part.iter().zip(replies));
+        Ok(replies.map(|((job, _), reply)| self.outcome(job, reply)).collect())
     }
 
     fn is_worth_repeating(&self, error: &Error) -> bool {
@@ -229,6 +253,11 @@ impl Driver for BullDriver {
 
     fn poll_interval(&self) -> Duration {
         POLL_INTERVAL
+    }
+
+    fn prefetch_time(&self) -> Duration {
+        // The limits count a job when it is taken, so it must start at once.
+        if self.is_limited { Duration::ZERO } else { Duration::from_millis(100) }
     }
 
     async fn close(&self) -> Result<()> {

@@ -8,9 +8,16 @@ use redis::{Cmd, FromRedisValue, cmd};
 use super::scripts;
 use crate::broker::QueueStats;
 use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::errors::{Reply, may_pass};
+use crate::drivers::common::redis::errors::{Reply, is_denial, may_pass};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
+
+/// The jobs of a queue that a name stands for.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Part {
+    All,
+    Failed,
+}
 
 /// A queue of BullMQ, with the connection that reaches it.
 #[derive(Clone)]
@@ -103,10 +110,19 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns the counts of the queue, and those of its failed jobs.
-    pub(super) async fn count(&self) -> Result<(QueueStats, QueueStats)> {
+    pub(super) async fn count(&self, part: Part) -> Result<QueueStats> {
         let (ready, delayed, active, failed) = self.ask("stats", &self.script(&scripts::COUNT)).await?;
-        let of_queue = QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) };
-        Ok((of_queue, QueueStats { ready: failed, ..QueueStats::default() }))
+        Ok(match part {
+            Part::All => QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) },
+            Part::Failed => QueueStats { ready: failed, ..QueueStats::default() },
+        })
+    }
+
+    /// Returns true if the queue exists, and the user may know that.
+    pub(super) async fn is_visible(&self, operation: &'static str) -> Result<bool> {
+        match self.run(operation, cmd("EXISTS").arg(&self.meta)).await {
+            Err(error) if is_denial(&error) => Ok(false),
+            exists => exists,
+        }
     }
 }

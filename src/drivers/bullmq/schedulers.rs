@@ -8,35 +8,35 @@ use super::scripts;
 use super::stored::{Stored, text};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
-use crate::source::Cause;
 
 const ADVICE: &str =
     "replace it with `upsertJobScheduler` and a cron pattern, or leave this queue to workers for Node";
 
 const OLD_FORMAT: &str = "it is a repeatable job in a format that BullMQ 6 no longer has";
 
-/// The id, the pattern, the time zone and the interval.
-type Scheduler = (String, Option<String>, Option<String>, Option<String>);
+/// The id, the pattern, the time zone, the interval and the number of runs.
+type Scheduler = (String, Option<String>, Option<String>, Option<String>, Option<String>);
 
 /// Returns an error if taking a job of this queue would end a schedule.
 pub(super) async fn check(queue: &Queue) -> Result<()> {
     let schedulers: Vec<Scheduler> = queue.run("open", &queue.script(&scripts::SCHEDULERS)).await?;
-    for (id, pattern, zone, interval) in schedulers {
+    for (id, pattern, zone, interval, runs) in schedulers {
         let problem = match (pattern, interval) {
+            // Only a scheduler counts its runs.
+            _ if runs.is_none() && id.split(':').count() >= 5 => Some(OLD_FORMAT.into()),
             (_, Some(_)) => None,
             (Some(pattern), None) => Calendar::read(&pattern, zone.as_deref()).err(),
             (None, None) => Some(OLD_FORMAT.into()),
         };
         if let Some(problem) = problem {
-            return Err(queue
-                .explain(Error::new(ErrorKind::Unsupported, "open").with_message(describe(&id, &problem))));
+            return Err(unsupported("open", queue, &id, &problem));
         }
     }
     Ok(())
 }
 
-/// Adds the run after `job`, which was due at `last`. Returns a cause if only a worker for Node can do that.
-pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<Option<Cause>> {
+/// Adds the run after `job`, which was due at `last`. Returns `Unsupported` if only a worker for Node can do that.
+pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
     let scheduler = text(job.scheduler.as_deref().unwrap_or_default());
     let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
@@ -53,15 +53,14 @@ pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<Optio
                 .arg(run.id)
                 .arg(run.options.to_string())
                 .arg(&job.id[..]);
-            queue.run::<()>("schedule", &plan).await.map(|()| None)
+            queue.run("schedule", &plan).await
         }
-        Ok(None) => Ok(None),
-        Err(problem) => {
-            Ok(Some(Cause::new("unsupported_schedule").with_detail(describe(&scheduler, &problem))))
-        }
+        Ok(None) => Ok(()),
+        Err(problem) => Err(unsupported("schedule", queue, &scheduler, &problem)),
     }
 }
 
-fn describe(scheduler: &str, problem: &str) -> String {
-    format!("cannot continue the scheduler {scheduler:?}, because {problem}; {ADVICE}")
+fn unsupported(operation: &'static str, queue: &Queue, scheduler: &str, problem: &str) -> Error {
+    let text = format!("cannot continue the scheduler {scheduler:?}, because {problem}; {ADVICE}");
+    queue.explain(Error::new(ErrorKind::Unsupported, operation).with_message(text))
 }

@@ -170,7 +170,7 @@ impl Stored {
 }
 
 /// Marks a message, so that the engine dead-letters it at once.
-pub(super) fn doom(message: &Message, cause: Cause, queue: &Queue) -> Message {
+fn doom(message: &Message, cause: Cause, queue: &Queue) -> Message {
     let letter =
         DeadLetter { cause, attempts: message.attempt(), queue: queue.name.clone(), at: SystemClock.wall() };
     DeadLetter::mark_pending(letter.write_to(message))

@@ -16,8 +16,10 @@ end
 local function start_parent(parent, state)
   local queue = open(parent.queueKey .. ':')
   if call('ZREM', queue.prefix .. state, parent.id) == 0 then return end
-  local delay = tonumber(call('HGET', parent.key, 'delay')) or 0
-  if delay > 0 then postpone(queue, parent.id, delay) else enqueue(queue, parent.id, true, 'waiting-children') end
+  local options = call('HMGET', parent.key, 'delay', 'priority')
+  local delay, priority = tonumber(options[1]) or 0, tonumber(options[2]) or 0
+  if delay > 0 then return postpone(queue, parent.id, delay) end
+  enqueue(queue, parent.id, priority == 0, 'waiting-children')
 end
 
 -- Returns true if the parent has waited for this child until now.
@@ -25,8 +27,13 @@ local function detach(parent, key)
   return call('SREM', parent.key .. ':dependencies', key) == 1
 end
 
+-- Returns true if a child of this job is unfinished, or has failed it.
+local function is_blocked(key)
+  return call('EXISTS', key .. ':dependencies', key .. ':unsuccessful') > 0
+end
+
 local function start_if_free(parent)
-  if not exists(parent.key .. ':dependencies') then start_parent(parent, 'waiting-children') end
+  if not is_blocked(parent.key) then start_parent(parent, 'waiting-children') end
 end
 
 local function report_result(key, result)

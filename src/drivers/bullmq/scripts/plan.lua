@@ -1,7 +1,7 @@
 -- Adds the next run of a scheduler, unless another worker has, or the scheduler was changed or removed.
 local scheduler, last_due, due, id, options, last_id = unpack(ARGV)
 local key, queue = prefix .. 'repeat:' .. scheduler, open(prefix)
-if call('ZSCORE', prefix .. 'repeat', scheduler) ~= last_due then return end
+if tonumber(call('ZSCORE', prefix .. 'repeat', scheduler)) ~= tonumber(last_due) then return end
 ignore_memory_limit()
 if exists(prefix .. id) then return emit(queue, 'duplicated', 'jobId', id) end
 

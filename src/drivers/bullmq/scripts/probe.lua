@@ -1,8 +1,10 @@
 -- Tries each command of a consumer without arguments that could change data. Returns the access rule and the error of
 -- each that fails. A script that fails halfway is not undone, so a missing rule must show before the first job moves.
-if redis.pcall('EXISTS', KEYS[1]) == 0 then return nil end
+local found = redis.pcall('EXISTS', KEYS[1])
+if found == 0 then return nil end
+if found ~= 1 then return { { '+exists', found.err } } end
 local key, failed = KEYS[1]:sub(1, -5) .. 'windlass:nothing', {}
-local commands = 'TIME, DEL #, EXISTS #, GET #, SET # 0 PX 0, INCR !, INCRBY # x, PEXPIRE # 1, PTTL #, HDEL # x, ' ..
+local commands = 'TIME, DEL #, GET #, SET # 0 PX 0, INCR !, INCRBY # x, PEXPIRE # 1, PTTL #, HDEL # x, ' ..
   'HGET # x, HINCRBY # x x, HMGET # x, HSET # x x x, LLEN #, LPUSH ! x, LRANGE # 0 0, LREM # 1 x, RPOPLPUSH # #, ' ..
   'RPUSH ! x, SADD ! x, SREM # x, XADD # NOMKSTREAM * x x, XREVRANGE # + -, ZADD # XX 0 x, ZCARD #, ZCOUNT # 0 0, ' ..
   'ZPOPMIN #, ZRANGE # 0 0, ZRANGEBYSCORE # 0 0, ZREM # x, ZSCORE # x'

@@ -47,10 +47,17 @@ local function enqueue(queue, id, goes_first, previous)
   if previous then emit(queue, 'waiting', 'jobId', id, 'prev', previous) else emit(queue, 'waiting', 'jobId', id) end
 end
 
+-- Returns the time of the first job in a set `delayed`. Nil if it is empty.
+local function first_due(delayed)
+  local score = call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2]
+  return score and math.floor(score / TICK)
+end
+
 local function postpone(queue, id, delay)
   local delayed, due = queue.prefix .. 'delayed', now + math.floor(delay)
   local place = math.min(call('ZCOUNT', delayed, due * TICK, (due + 1) * TICK - 1), TICK - 1)
-  call('ZADD', queue.prefix .. 'marker', 'LT', due, '1')
+  -- An idle worker of BullMQ sleeps until the time in this marker.
+  call('ZADD', queue.prefix .. 'marker', math.min(due, first_due(delayed) or due), '1')
   call('ZADD', delayed, due * TICK + place, id)
   emit(queue, 'delayed', 'jobId', id, 'delay', due)
 end

@@ -9,7 +9,7 @@ local function read(id)
   table.insert(job, 1, id)
   return job, size
 end
-local ID, STARTS, SCHEDULER = 1, 6, 8
+local STARTS, SCHEDULER = 6, 8
 
 -- Returns a job of the set `failed`, and the fields of `Failure`. If only its id is left, the job has no fields.
 local function read_failed(id)

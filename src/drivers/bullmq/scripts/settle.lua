@@ -22,7 +22,7 @@ function actions.fail(step, job)
 end
 
 function actions.complete(step, job)
-  if call('EXISTS', job.key .. ':dependencies', job.key .. ':unsuccessful') > 0 then
+  if is_blocked(job.key) then
     step.text = 'job ' .. step.id .. ' cannot complete, because a child is unfinished or has failed'
     actions.fail(step, job)
     return 'blocked'

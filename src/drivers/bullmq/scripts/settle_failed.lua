@@ -9,7 +9,10 @@ local function redrive(id)
   if parent and call('ZREM', parent.key .. ':unsuccessful', key) + call('HDEL', parent.key .. ':failed', key) > 0 then
     call('SADD', parent.key .. ':dependencies', key)
   end
-  if exists(key .. ':dependencies') then
+  for _, child in ipairs(call('ZRANGE', key .. ':unsuccessful', 0, -1)) do
+    if not exists(child) then call('ZREM', key .. ':unsuccessful', child) end
+  end
+  if is_blocked(key) then
     call('ZADD', prefix .. 'waiting-children', now, id)
     emit(queue, 'waiting-children', 'jobId', id, 'prev', 'failed')
   else
@@ -19,6 +22,13 @@ local function redrive(id)
     'HDEL', key, 'atm', 'ats', 'stc', 'processedOn', 'finishedOn', 'failedReason', 'windlass:cause', 'windlass:failedOn',
     'windlass:attempt'
   )
+end
+
+local function purge(id)
+  local parent = parent_of(prefix .. id)
+  if parent and call('ZREM', parent.key .. ':unsuccessful', prefix .. id) == 1 then start_if_free(parent) end
+  remove(id)
+  emit(queue, 'removed', 'jobId', id, 'prev', 'failed')
 end
 
 local function settle(action, id, token, attempt, delay)
@@ -32,8 +42,7 @@ local function settle(action, id, token, attempt, delay)
   -- With another score or none, a program of BullMQ has retried or removed the job meanwhile.
   if call('ZSCORE', failed, id) == score then
     if action == 'remove' then
-      remove(id)
-      emit(queue, 'removed', 'jobId', id, 'prev', 'failed')
+      purge(id)
     elseif read(id) then
       if action == 'redrive' then redrive(id) end
       if action == 'retry' then call('HSET', prefix .. id, 'windlass:attempt', attempt) end

@@ -39,13 +39,26 @@ local function pop()
   return id
 end
 
+-- Returns the milliseconds until the period of the rate limit ends. Starts one if none runs.
+local function end_of_period()
+  local left = call('PTTL', limiter)
+  if left < 0 then
+    left = math.ceil(math.abs(queue.period or 1000))
+    call('PEXPIRE', limiter, left)
+  end
+  return math.max(left, 1)
+end
+
 return_stalled()
 enqueue_due()
 if queue.is_paused then count = 0 end
 if queue.concurrency then count = math.min(count, queue.concurrency - call('LLEN', active)) end
-local used = queue.rate and tonumber(call('GET', limiter)) or 0
-if queue.rate and used >= queue.rate then return { {}, {}, math.max(call('PTTL', limiter), 1), false } end
-if queue.rate then count = math.min(count, queue.rate - used) end
+if queue.rate then
+  -- The key `limiter` counts the jobs of a period, and expires at its end.
+  local left = queue.rate - (tonumber(call('GET', limiter)) or 0)
+  if left <= 0 then return { {}, {}, end_of_period(), false } end
+  count = math.min(count, left)
+end
 
 local jobs, runs = {}, {}
 while #jobs < count and bytes > 0 do
@@ -56,20 +69,21 @@ while #jobs < count and bytes > 0 do
     call('SET', prefix .. id .. ':lock', token, 'PX', lease)
     call('HSET', prefix .. id, 'processedOn', now, 'ats', (tonumber(job[STARTS]) or 0) + 1)
     emit(queue, 'active', 'jobId', id, 'prev', 'waiting')
-    local due = job[SCHEDULER] and call('ZSCORE', prefix .. 'repeat', job[SCHEDULER])
-    if due and job[ID]:sub(-#due - 1) == ':' .. due then runs[#runs + 1] = { id, due } end
+    local due = job[SCHEDULER] and tonumber(call('ZSCORE', prefix .. 'repeat', job[SCHEDULER]))
+    if due and due == tonumber(id:match(':(%d+)$') or '') then runs[#runs + 1] = { id, due } end
     jobs[#jobs + 1], bytes = job, bytes - size
   else
     call('LREM', active, 1, id)
   end
 end
 if #jobs > 0 then
-  if queue.rate and call('INCRBY', limiter, #jobs) == #jobs then
-    call('PEXPIRE', limiter, math.floor(math.abs(queue.period or 1000)))
+  if queue.rate then
+    call('INCRBY', limiter, #jobs)
+    end_of_period()
   end
   return { jobs, runs, false, false }
 end
 
-local first = call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2]
+local due = first_due(delayed)
 local last_event = call('XREVRANGE', prefix .. 'events', '+', '-', 'COUNT', 1)[1]
-return { {}, {}, first and math.max(math.floor(first / TICK) - now, 1) or false, last_event and last_event[1] or '0' }
+return { {}, {}, due and math.max(due - now, 1) or false, last_event and last_event[1] or '0' }
