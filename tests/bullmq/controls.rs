@@ -1,4 +1,4 @@
-//! What an operator sets on a queue from Node: a pause, a global concurrency and a rate limit.
+//! The controls of a queue in Node: its pause, its global concurrency and its rate limit. Also flows and deduplication.
 
 use serde_json::json;
 use windlass::source::Nack;

@@ -58,7 +58,7 @@ pub(super) struct Lease {
     pub(super) notes: Mutex<Notes>,
 }
 
-/// What has happened during a delivery, for its settlement.
+/// The results of a delivery, for its settlement.
 #[derive(Default)]
 pub(super) struct Notes {
     /// The return value, as JSON.
