@@ -5,6 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::OnceCell;
 use windlass::bullmq::{JobOptions, NAME};
+use windlass::dead_letters::DeadLetters;
+use windlass::source::Nack;
 use windlass::{Broker, ErrorKind, Message};
 
 use crate::support::Server;
@@ -58,7 +60,6 @@ async fn what_bullmq_cannot_store_is_refused_with_the_fix() {
             NAME,
         ),
         (broker.publish("orders.dlq", "{}").await.err(), ErrorKind::Unsupported, "publish to that queue"),
-        (broker.delete_queue("orders.dlq").await.err(), ErrorKind::Unsupported, "purge"),
         (
             broker.source_with("orders", &other_letters).await.err(),
             ErrorKind::Unsupported,
@@ -103,4 +104,20 @@ async fn a_deleted_queue_leaves_no_key(mut shop: Shop) {
     shop.broker.delete_queue("orders").await.unwrap();
     let left = "return [(await redis.keys('*')).filter((key) => !key.includes(':steps:')), await redis.llen('bull:orders:steps:wait')]";
     assert_eq!(shop.node.run(left).await, json!([[], 1]));
+}
+
+#[tokio::test]
+async fn the_dead_letters_of_a_deleted_queue_stay() {
+    let mut shop = Shop::open(6).await;
+    shop.broker.publish("orders", "1").await.unwrap();
+    let source = shop.source().await;
+    source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    source.close().await.unwrap();
+    shop.broker.delete_queue("orders").await.unwrap();
+    let letters = DeadLetters::new(&shop.broker, "orders");
+    assert_eq!(letters.redrive().await.unwrap_err().kind(), ErrorKind::Unroutable);
+    shop.node.run("await kept.queue.add('job', 2)").await;
+    assert_eq!(letters.list().await.unwrap()[0].body(), "1");
+    shop.broker.delete_queue("orders.dlq").await.unwrap();
+    assert_eq!((letters.count().await.unwrap(), counts(&shop.broker).await), (0, (1, 0, 0)));
 }

@@ -62,11 +62,12 @@ struct BullBackend {
 }
 
 impl BullBackend {
-    fn queue(&self, name: &str) -> Queue {
+    fn queue(&self, name: &str, part: Part) -> Queue {
         let prefix = self.options.prefix.clone();
         Queue {
             connection: Arc::clone(&self.connection),
             name: name.to_owned(),
+            part,
             meta: format!("{prefix}:{name}:meta"),
             prefix,
             lease: self.servers.options.lease,
@@ -75,45 +76,30 @@ impl BullBackend {
 
     /// Reads a name. `orders.dlq` stands for the failed jobs of `orders`, unless a queue has that very name. With the
     /// options of [`DeadLetters`](crate::dead_letters::DeadLetters), it always does.
-    async fn find(
-        &self,
-        operation: &'static str,
-        name: &str,
-        options: &SourceOptions,
-    ) -> Result<(Queue, Part)> {
+    async fn find(&self, operation: &'static str, name: &str, options: &SourceOptions) -> Result<Queue> {
         let usual = options.dead_letter_queue.clone().filter(|chosen| *chosen == dead_letter_queue(name));
         let names_itself = usual.as_deref() == Some(name);
         options.refuse_beyond(&SourceOptions { dead_letter_queue: usual, ..SourceOptions::default() })?;
-        let queue = self.queue(name);
+        let queue = self.queue(name, Part::All);
         queue.check_name(operation, self.in_cluster)?;
         match origin_of(name) {
             Some(origin) if names_itself || !queue.is_visible(operation).await? => {
-                Ok((self.queue(origin), Part::Failed))
+                Ok(self.queue(origin, Part::Failed))
             }
-            _ => Ok((queue, Part::All)),
+            _ => Ok(queue),
         }
-    }
-
-    /// Like [`find`](Self::find), for an operation that the set `failed` lacks.
-    async fn find_whole(&self, operation: &'static str, name: &str, advice: &str) -> Result<Queue> {
-        let (queue, part) = self.find(operation, name, &SourceOptions::default()).await?;
-        if part == Part::All {
-            return Ok(queue);
-        }
-        let text = format!("{name:?} stands for the failed jobs of {:?}; {advice}", queue.name);
-        Err(Error::new(ErrorKind::Unsupported, operation).with_message(text))
     }
 }
 
-async fn browse(queue: Arc<Queue>, part: Part, limit: usize) -> Result<Vec<Message>> {
+async fn browse(queue: Arc<Queue>, limit: usize) -> Result<Vec<Message>> {
     let mut list = queue.script(&scripts::LIST);
-    list.arg(limit.clamp(1, u32::MAX as usize)).arg(part == Part::Failed);
+    list.arg(limit.clamp(1, u32::MAX as usize));
     let ids: Vec<Vec<u8>> = queue.ask("browse", &list).await?;
     let mut messages = Vec::new();
     for page in ids[..limit.min(ids.len())].chunks(PAGE) {
         let jobs: Vec<(Stored, Failure)> =
             queue.run("browse", queue.script(&scripts::BROWSE).arg(page)).await?;
-        messages.extend(jobs.into_iter().filter_map(|(job, failure)| match part {
+        messages.extend(jobs.into_iter().filter_map(|(job, failure)| match queue.part {
             Part::Failed => Some(job.into_letter(&failure, &queue, "".into()).0),
             Part::All => job.exists().then(|| job.into_message(&queue, "".into()).0),
         }));
@@ -140,11 +126,11 @@ impl Backend for BullBackend {
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
-            let (queue, part) = self.find("open", name, options).await?;
+            let queue = self.find("open", name, options).await?;
             // Large messages of publishers must not delay the consumer.
             let queue = Arc::new(Queue { connection: Connection::new(&self.servers, "consume"), ..queue });
             queue.check_permissions().await?;
-            if part == Part::Failed {
+            if queue.part == Part::Failed {
                 return Ok(source_of(FailedDriver::new(queue, name)));
             }
             let waiting = Connection::new(&self.servers, "wait");
@@ -163,7 +149,12 @@ impl Backend for BullBackend {
         delay: Duration,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let queue = self.find_whole("publish", name, "publish to that queue").await?;
+            let queue = self.find("publish", name, &SourceOptions::default()).await?;
+            if queue.part == Part::Failed {
+                let text =
+                    format!("{name:?} stands for the failed jobs of {:?}; publish to that queue", queue.name);
+                return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
+            }
             let mut command = queue.script(&scripts::PUBLISH);
             new_job::write(&mut command, &message, delay)?;
             let addition = Addition {
@@ -194,13 +185,13 @@ impl Backend for BullBackend {
 
     fn create_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(
-            async move { self.find("create queue", name, &SourceOptions::default()).await?.0.create().await },
+            async move { self.find("create queue", name, &SourceOptions::default()).await?.create().await },
         )
     }
 
     fn delete_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(
-            async move { self.find_whole("delete queue", name, "purge them instead").await?.delete().await },
+            async move { self.find("delete queue", name, &SourceOptions::default()).await?.delete().await },
         )
     }
 
@@ -214,8 +205,8 @@ impl Backend for BullBackend {
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move {
-            let (queue, part) = self.find("stats", name, options).await?;
-            queue.count(part).await
+            let queue = self.find("stats", name, options).await?;
+            queue.count().await
         })
     }
 
@@ -230,8 +221,8 @@ impl Backend for BullBackend {
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<Message>>> {
         Box::pin(async move {
-            let (queue, part) = self.find("browse", name, options).await?;
-            browse(Arc::new(queue), part, limit).await
+            let queue = self.find("browse", name, options).await?;
+            browse(Arc::new(queue), limit).await
         })
     }
 

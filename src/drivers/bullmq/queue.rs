@@ -24,6 +24,7 @@ pub(super) enum Part {
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
     pub(super) name: String,
+    pub(super) part: Part,
     /// The prefix of the URL.
     pub(super) prefix: String,
     /// The key whose existence stands for that of the queue, such as `bull:orders:meta`.
@@ -50,7 +51,10 @@ impl Queue {
     }
 
     pub(super) fn script(&self, script: &str) -> Cmd {
-        cmd("EVAL").arg(script).arg(1).arg(&self.meta).take()
+        match self.part {
+            Part::All => cmd("EVAL").arg(script).arg(1).arg(&self.meta).take(),
+            Part::Failed => cmd("EVAL").arg(script).arg(2).arg(&self.meta).arg(self.key("failed")).take(),
+        }
     }
 
     pub(super) async fn run<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
@@ -83,6 +87,7 @@ impl Queue {
         match reply {
             "done" => Ok(()),
             "stale" => Err(self.explain(Error::new(ErrorKind::Stale, operation))),
+            "missing" => Err(self.explain(Error::new(ErrorKind::Unroutable, operation))),
             error => Err(self.explain(Reply::new(error).into_error(operation))),
         }
     }
@@ -110,9 +115,9 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) async fn count(&self, part: Part) -> Result<QueueStats> {
+    pub(super) async fn count(&self) -> Result<QueueStats> {
         let (ready, delayed, active, failed) = self.ask("stats", &self.script(&scripts::COUNT)).await?;
-        Ok(match part {
+        Ok(match self.part {
             Part::All => QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) },
             Part::Failed => QueueStats { ready: failed, ..QueueStats::default() },
         })

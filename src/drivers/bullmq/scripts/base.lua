@@ -1,5 +1,5 @@
 -- Starts each script. `KEYS[1]` is the hash `meta` of the queue. The other keys have the same prefix, such as
--- `bull:orders:`. A missing queue is reported as nil.
+-- `bull:orders:`. A missing queue is reported as nil. `KEYS[2]` is the set `failed`, if the call is about its jobs.
 local call = redis.call
 local prefix = KEYS[1]:sub(1, -5)
 
@@ -13,6 +13,11 @@ local LAST_DUE = (now + 1) * TICK - 1
 
 local function exists(key)
   return call('EXISTS', key) == 1
+end
+
+-- The failed jobs outlive a deleted queue.
+local function is_missing()
+  return call('EXISTS', unpack(KEYS)) == 0
 end
 
 -- Returns an empty table for anything that is no JSON object.

@@ -1,5 +1,5 @@
 -- Returns the numbers of ready, delayed, active and failed jobs. A delayed job that is due counts as ready.
-if not exists(KEYS[1]) then return nil end
+if is_missing() then return nil end
 local due = call('ZCOUNT', prefix .. 'delayed', '-inf', LAST_DUE)
 return {
   call('LLEN', prefix .. 'wait') + call('LLEN', prefix .. 'paused') + call('ZCARD', prefix .. 'prioritized') + due,

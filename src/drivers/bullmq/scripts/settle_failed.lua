@@ -1,5 +1,5 @@
 -- Settles reserved jobs of the set `failed`. `ARGV` has the lease, and the five arguments of `settle` for each job.
--- Returns `done`, `stale` or an error for each.
+-- Returns `done`, `stale`, `missing` or an error for each.
 local lease, queue, failed = ARGV[1], open(prefix), prefix .. 'failed'
 ignore_memory_limit()
 
@@ -39,6 +39,7 @@ local function settle(action, id, token, attempt, delay)
     call('PEXPIRE', hold, lease)
     return 'done'
   end
+  if action == 'redrive' and not exists(KEYS[1]) then return 'missing' end
   -- With another score or none, a program of BullMQ has retried or removed the job meanwhile.
   if call('ZSCORE', failed, id) == score then
     if action == 'remove' then

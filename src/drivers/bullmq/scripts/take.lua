@@ -1,7 +1,7 @@
 -- Locks the next jobs. Returns them, and the time at which each scheduled run among them was due, if it is the latest.
 -- Without jobs, also returns the milliseconds until time alone brings one, and the event after which to look again.
 local count, bytes, lease, token = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], ARGV[4]
-if not exists(KEYS[1]) then return nil end
+if is_missing() then return nil end
 ignore_memory_limit()
 local queue, active, delayed, limiter = open(prefix), prefix .. 'active', prefix .. 'delayed', prefix .. 'limiter'
 
