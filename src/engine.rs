@@ -14,7 +14,14 @@ mod buffer;
 mod driver;
 mod fetch;
 mod hold;
-#[cfg(any(feature = "bullmq", feature = "kafka", feature = "postgres", feature = "redis", feature = "sqs"))]
+#[cfg(any(
+    feature = "bullmq",
+    feature = "kafka",
+    feature = "nats",
+    feature = "postgres",
+    feature = "redis",
+    feature = "sqs"
+))]
 pub mod json;
 mod pace;
 mod recovery;

@@ -118,6 +118,8 @@ pub use drivers::bullmq;
 #[cfg(feature = "kafka")]
 pub use drivers::kafka;
 pub use drivers::memory;
+#[cfg(feature = "nats")]
+pub use drivers::nats;
 #[cfg(feature = "postgres")]
 pub use drivers::postgres;
 #[cfg(feature = "rabbitmq")]

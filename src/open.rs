@@ -110,6 +110,8 @@ impl Connector {
             "bullmq" => self.run(Dialect::STANDARD, crate::drivers::bullmq::connect).await,
             #[cfg(feature = "kafka")]
             "kafka" => self.run(Dialect::STANDARD, crate::drivers::kafka::connect).await,
+            #[cfg(feature = "nats")]
+            "nats" => self.run(Dialect::STANDARD, crate::drivers::nats::connect).await,
             #[cfg(feature = "sqs")]
             "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,
             feature => {
@@ -149,6 +151,7 @@ fn feature(scheme: &str) -> Result<&'static str> {
         "redis" | "rediss" | "valkey" | "valkeys" | "redis+sentinel" | "rediss+sentinel" => Ok("redis"),
         "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => Ok("bullmq"),
         "kafka" => Ok("kafka"),
+        "nats" => Ok("nats"),
         "sqs" => Ok("sqs"),
         _ => Err(invalid(
             "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://`, `kafka://` or `sqs:`",

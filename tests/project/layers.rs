@@ -8,7 +8,7 @@ const LAYERS: [&[&str]; 7] = [
     &["consumer", "dead_letters", "deliveries", "handler", "metrics"],
     &["engine"],
     &["common"],
-    &["amqp10", "bullmq", "kafka", "memory", "postgres", "rabbitmq", "redis", "sqs"],
+    &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqs"],
     &["admin", "conformance", "open"],
 ];
 

@@ -8,7 +8,7 @@ use windlass::connection::Settings;
 use crate::support::{Logs, Ports, log_to};
 
 const SCHEMES: &str = "amqp amqps amqp10 amqps10 postgres postgresql redis rediss valkey valkeys redis+sentinel sqs \
-                       kafka memory unknown bullmq bullmqs bullmq+sentinel";
+                       kafka nats bullmq bullmqs bullmq+sentinel memory unknown";
 
 /// The words of passwords. The number is a valid port, and not one of the tests.
 const SECRETS: [&str; 2] = ["s3cr3t", "65533"];

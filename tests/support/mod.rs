@@ -23,6 +23,8 @@ pub(crate) mod kafka;
 pub(crate) mod ledger;
 mod logs;
 pub(crate) mod mixed_cases;
+#[cfg(feature = "nats")]
+pub(crate) mod nats;
 #[cfg(unix)]
 pub(crate) mod outages;
 mod ports;

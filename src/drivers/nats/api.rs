@@ -1,0 +1,245 @@
+//! The requests of JetStream's API, and the parts of their replies that matter here.
+
+use std::error::Error as _;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use super::errors::Refusal;
+use super::names;
+use super::session::{LIMIT, Session};
+use super::wire::Frame;
+use crate::clock::{SystemClock, within};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The settings of a stream. A limit of 0 or less means no limit.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Stream {
+    pub(super) name: String,
+    pub(super) subjects: Vec<String>,
+    pub(super) retention: String,
+    pub(super) storage: String,
+    pub(super) discard: String,
+    pub(super) discard_new_per_subject: bool,
+    pub(super) max_age: i64,
+    pub(super) max_bytes: i64,
+    pub(super) max_msgs: i64,
+    pub(super) max_msgs_per_subject: i64,
+    pub(super) max_msg_size: i64,
+    pub(super) num_replicas: u8,
+    pub(super) allow_msg_schedules: bool,
+}
+
+impl Stream {
+    /// Returns true if an ack deletes a message.
+    pub(super) fn is_work_queue(&self) -> bool {
+        self.retention == "workqueue"
+    }
+
+    /// Returns true for a stream like those of `create_queue`, which no other program reads.
+    pub(super) fn is_own(&self) -> bool {
+        self.is_work_queue() && self.subjects.contains(&names::subject(&self.name))
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Consumer {
+    pub(super) name: String,
+    pub(super) stream_name: String,
+    pub(super) config: ConsumerConfig,
+    pub(super) delivered: Position,
+    /// The number of messages that were never delivered.
+    pub(super) num_pending: u64,
+    /// The number of messages that were delivered and not acked.
+    pub(super) num_ack_pending: u64,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Position {
+    pub(super) stream_seq: u64,
+}
+
+/// The settings of a consumer. Times are in nanoseconds, and a limit of 0 or less means no limit.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ConsumerConfig {
+    pub(super) durable_name: String,
+    pub(super) deliver_subject: String,
+    pub(super) ack_policy: String,
+    pub(super) ack_wait: i64,
+    pub(super) backoff: Vec<i64>,
+    pub(super) max_deliver: i64,
+    pub(super) headers_only: bool,
+    pub(super) inactive_threshold: i64,
+    pub(super) priority_groups: Vec<String>,
+    pub(super) filter_subject: String,
+    pub(super) filter_subjects: Vec<String>,
+    pub(super) max_ack_pending: i64,
+    pub(super) max_batch: i64,
+    pub(super) max_bytes: i64,
+    pub(super) max_expires: i64,
+}
+
+impl ConsumerConfig {
+    pub(super) fn lease(&self) -> Duration {
+        Duration::from_nanos(self.ack_wait.try_into().unwrap_or(0))
+    }
+}
+
+/// A message that was read from a stream without a consumer.
+#[derive(Deserialize)]
+pub(super) struct Stored {
+    pub(super) seq: u64,
+    pub(super) subject: String,
+    #[serde(default, deserialize_with = "from_base64")]
+    hdrs: Bytes,
+    #[serde(default, deserialize_with = "from_base64")]
+    pub(super) data: Bytes,
+}
+
+impl Stored {
+    pub(super) fn into_frame(self) -> Frame {
+        Frame { subject: self.subject.into(), reply: Bytes::new(), headers: self.hdrs, body: self.data }
+    }
+}
+
+fn from_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Bytes, D::Error> {
+    STANDARD.decode(String::deserialize(json)?).map(Into::into).map_err(serde::de::Error::custom)
+}
+
+/// The API on one connection. Its errors name `operation`.
+#[derive(Clone, Copy)]
+pub(super) struct Api<'a> {
+    pub(super) session: &'a Session,
+    pub(super) operation: &'static str,
+}
+
+impl Api<'_> {
+    pub(super) fn error(self, kind: ErrorKind, text: impl Into<String>) -> Error {
+        Error::new(kind, self.operation).with_message(text)
+    }
+
+    /// Sends a request without a time limit, and reads the JSON of its reply.
+    async fn request<T: DeserializeOwned>(self, subject: String, headers: &[u8], body: &[u8]) -> Result<T> {
+        #[derive(Deserialize)]
+        struct Outcome {
+            error: Option<Refusal>,
+        }
+        let reply = self.session.send(self.operation, subject.into(), headers, body).get().await?;
+        let unreadable =
+            |error| self.error(ErrorKind::Other, "the reply is not from JetStream").with_source(error);
+        match serde_json::from_slice::<Outcome>(&reply.body).map_err(unreadable)?.error {
+            Some(refusal) => Err(refusal.into_error(self.operation)),
+            None => serde_json::from_slice(&reply.body).map_err(unreadable),
+        }
+    }
+
+    /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
+    pub(super) async fn store(self, subject: String, headers: &[u8], body: &[u8]) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Confirmation {
+            seq: u64,
+        }
+        let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
+        // The server would end the connection.
+        if size > limit {
+            let text = format!(
+                "the message has {size} bytes with its headers, at most {limit} are allowed; send less, or raise \
+                 `max_payload` of the server"
+            );
+            return Err(self.error(ErrorKind::Refused, text).with_transient(false));
+        }
+        Ok(self.request::<Confirmation>(subject, headers, body).await?.seq)
+    }
+
+    /// Calls an endpoint. Returns `None` for an error with one of the `expected` codes.
+    async fn call<T: DeserializeOwned>(
+        self,
+        endpoint: String,
+        body: Value,
+        expected: &[u16],
+    ) -> Result<Option<T>> {
+        let subject = format!("{}.{endpoint}", self.session.options.api_prefix);
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        match within(&SystemClock, LIMIT, self.request(subject.clone(), b"", body.as_bytes())).await {
+            None => Err(self.error(ErrorKind::Timeout, format!("no reply to `{subject}`; check that JetStream runs"))),
+            Some(Err(error)) if Refusal::is(&error, expected) => Ok(None),
+            Some(Err(error)) if error.kind() == ErrorKind::NotFound && error.source().is_none() => Err(self.error(
+                ErrorKind::Refused,
+                "JetStream is off; turn it on for the server and the account, or check `domain` in the URL",
+            )),
+            Some(reply) => reply.map(Some),
+        }
+    }
+
+    pub(super) async fn stream(self, name: &str) -> Result<Option<Stream>> {
+        #[derive(Deserialize)]
+        struct Info {
+            config: Stream,
+        }
+        let info =
+            self.call::<Info>(format!("STREAM.INFO.{name}"), Value::Null, &[Refusal::NO_STREAM]).await?;
+        Ok(info.map(|info| info.config))
+    }
+
+    /// Returns the number of subjects that have messages and match the filter.
+    pub(super) async fn count_subjects(self, stream: &str, filter: &str) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Page {
+            #[serde(default)]
+            total: u64,
+        }
+        // A page beyond the end has only the total.
+        let request = json!({ "subjects_filter": filter, "offset": i32::MAX });
+        let page = self.call::<Page>(format!("STREAM.INFO.{stream}"), request, &[]).await?;
+        Ok(page.map_or(0, |page| page.total))
+    }
+
+    /// Creates a stream, unless it exists.
+    pub(super) async fn create_stream(self, name: &str, config: Value) -> Result<()> {
+        self.call::<IgnoredAny>(format!("STREAM.CREATE.{name}"), config, &[Refusal::STREAM_EXISTS])
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn delete_stream(self, name: &str) -> Result<()> {
+        self.call::<IgnoredAny>(format!("STREAM.DELETE.{name}"), Value::Null, &[Refusal::NO_STREAM])
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn consumer(self, stream: &str, name: &str) -> Result<Option<Consumer>> {
+        let missing = [Refusal::NO_STREAM, Refusal::NO_CONSUMER];
+        self.call(format!("CONSUMER.INFO.{stream}.{name}"), Value::Null, &missing).await
+    }
+
+    /// Creates a consumer, unless it exists.
+    pub(super) async fn create_consumer(self, stream: &str, name: &str, config: Value) -> Result<()> {
+        let request = json!({ "stream_name": stream, "config": config, "action": "create" });
+        let endpoint = format!("CONSUMER.CREATE.{stream}.{name}");
+        self.call::<IgnoredAny>(endpoint, request, &Refusal::CONSUMER_EXISTS).await.map(drop)
+    }
+
+    /// Returns the first message from this sequence on whose subject matches the filter.
+    pub(super) async fn message(self, stream: &str, sequence: u64, filter: &str) -> Result<Option<Stored>> {
+        #[derive(Deserialize)]
+        struct Found {
+            message: Stored,
+        }
+        let request = json!({ "seq": sequence, "next_by_subj": filter });
+        let found =
+            self.call::<Found>(format!("STREAM.MSG.GET.{stream}"), request, &[Refusal::NO_MESSAGE]).await?;
+        Ok(found.map(|found| found.message))
+    }
+
+    pub(super) async fn delete_message(self, stream: &str, sequence: u64) -> Result<()> {
+        let request = json!({ "seq": sequence, "no_erase": true });
+        self.call::<IgnoredAny>(format!("STREAM.MSG.DELETE.{stream}"), request, &[]).await.map(drop)
+    }
+}

@@ -1,0 +1,286 @@
+//! Fetches and settles the messages of one queue.
+
+use std::collections::HashMap;
+use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::join_all;
+
+use super::LOG;
+use super::api::Api;
+use super::message::{self, Place};
+use super::names::{self, Names, redrive_queue};
+use super::parts;
+use super::pull::Puller;
+use super::queues::Queue;
+use super::session::{Reply, Session};
+use super::wire::{self, Frame};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
+use crate::drivers::common::reconnect::Reconnecting;
+use crate::engine::{Action, Driver};
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::missing;
+use crate::source::{Capabilities, DeadLetter};
+
+/// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
+/// that arrives meanwhile loses an attempt.
+const WAIT: Duration = Duration::from_millis(200);
+
+/// The time between two looks at an empty redrive queue, and the time for which each one holds up the main queue.
+const REDRIVE_INTERVAL: Duration = Duration::from_secs(1);
+const REDRIVE_WAIT: Duration = Duration::from_millis(10);
+
+/// The time limit for a batch of settlements.
+const SETTLE_LIMIT: Duration = Duration::from_secs(6);
+
+const ACK: &[u8] = b"+ACK";
+
+pub(super) struct NatsDriver {
+    connection: Reconnecting<Session>,
+    names: Names,
+    main: Arc<Puller>,
+    /// The redrive queue of an existing stream, and the time of the next look at it.
+    redriven: Option<(Arc<Puller>, Mutex<Instant>)>,
+}
+
+/// One delivery.
+pub(super) struct Delivered {
+    /// The subject for settlements.
+    reply: Bytes,
+    /// The sequence in the stream.
+    sequence: u64,
+    puller: Arc<Puller>,
+    /// The connection on which it has arrived.
+    session: Weak<Session>,
+    /// The sequences of its parts, which are deleted after the ack.
+    parts: Vec<u64>,
+    /// True once the dead-letter queue has a copy. Then each further action only acks the message.
+    is_copied: AtomicBool,
+}
+
+type Token = Arc<Delivered>;
+
+impl NatsDriver {
+    pub(super) async fn open(connection: Reconnecting<Session>, names: Names) -> Result<Self> {
+        let session = connection.get().await?;
+        let (main, redriven) =
+            Box::pin(Queue::open(Api { session: &session, operation: "open" }, &names)).await?;
+        let puller = |queue: Queue| Arc::new(Puller::new(&session.options.api_prefix, &queue.consumer));
+        let redriven = redriven.map(|queue| (puller(queue), Mutex::new(SystemClock.now())));
+        Ok(Self { connection, names, main: puller(main), redriven })
+    }
+
+    /// Takes a batch from the redrive queue if one is due, or else from the main queue.
+    async fn pull(&self, api: Api<'_>, max: usize, bytes: usize) -> Result<(&Arc<Puller>, Vec<Frame>)> {
+        if let Some((puller, due)) = &self.redriven {
+            let due = || due.lock().unwrap_or_else(PoisonError::into_inner);
+            if *due() <= SystemClock.now() {
+                let pulled = puller.pull(api.session, max, bytes, REDRIVE_WAIT).await;
+                if pulled.as_ref().is_ok_and(|frames| !frames.is_empty()) {
+                    return Ok((puller, pulled?));
+                }
+                // Also after an error, so that the main queue goes on.
+                *due() = after(SystemClock.now(), REDRIVE_INTERVAL);
+                if let Err(error) = pulled {
+                    let queue = redrive_queue(&self.names.queue, &self.names.group);
+                    return Err(explain(api, error, &queue, names::DEFAULT_GROUP).await);
+                }
+            }
+        }
+        match self.main.pull(api.session, max, bytes, WAIT).await {
+            Ok(frames) => Ok((&self.main, frames)),
+            Err(error) => Err(explain(api, error, &self.names.queue, &self.names.group).await),
+        }
+    }
+
+    async fn convert(
+        &self,
+        session: &Arc<Session>,
+        puller: &Arc<Puller>,
+        frame: Frame,
+    ) -> Result<(Message, Token)> {
+        let (api, reply) = (Api { session, operation: "receive" }, frame.reply.clone());
+        let (deliveries, sequence) = position(&reply)
+            .ok_or_else(|| api.error(ErrorKind::Other, "the subject for acks has an unknown form"))?;
+        let place = Place { queue: &self.names.queue, stream: &puller.stream, sequence };
+        let (message, parts) = parts::read(api, frame, &place, deliveries).await?;
+        let (puller, session) = (Arc::clone(puller), Arc::downgrade(session));
+        let delivered = Delivered { reply, sequence, puller, session, parts, is_copied: false.into() };
+        Ok((message, Arc::new(delivered)))
+    }
+
+    /// Returns the last delivered sequence of each stream, if the batch has deliveries of an earlier connection.
+    ///
+    /// A server that has crashed forgets its latest deliveries. It does not answer an ack for one of them, and older
+    /// versions skip all messages before it.
+    async fn positions<'a>(api: Api<'_>, batch: &'a [(Token, Action)]) -> Result<HashMap<&'a str, u64>> {
+        let mut positions = HashMap::new();
+        for (token, _) in batch.iter().filter(|(token, _)| !ptr::eq(token.session.as_ptr(), api.session)) {
+            let Puller { stream, consumer, .. } = &*token.puller;
+            if !positions.contains_key(stream.as_str()) {
+                let found = Box::pin(api.consumer(stream, consumer)).await?;
+                positions.insert(stream.as_str(), found.map_or(0, |found| found.delivered.stream_seq));
+            }
+        }
+        Ok(positions)
+    }
+
+    async fn finish(&self, api: Api<'_>, token: &Token, started: Started<'_>) -> Result<()> {
+        let ack = match started {
+            Started::Ack(reply) => reply,
+            Started::Other(reply) => return reply.get().await.map(drop),
+            Started::DeadLetter(letter) => {
+                Box::pin(self.copy(api, letter)).await?;
+                token.is_copied.store(true, Ordering::Relaxed);
+                api.session.send("settle", token.reply.clone(), b"", ACK)
+            }
+            Started::Stale => return Err(Error::new(ErrorKind::Stale, "settle")),
+            // A nak cannot carry the cause, so the handler would get the message again. The engine keeps it instead.
+            Started::Refused => {
+                let text = "the dead-letter queue has refused the message";
+                return Err(api.error(ErrorKind::Refused, text).with_transient(false));
+            }
+        };
+        ack.get().await?;
+        parts::delete(api, &token.puller.stream, &token.parts).await;
+        Ok(())
+    }
+
+    async fn copy(&self, api: Api<'_>, letter: &Message) -> Result<()> {
+        let Names { group, dead_letters, .. } = &self.names;
+        let group =
+            if self.names.is_dead_letter_queue() { message::group(letter) } else { Some(group.as_str()) };
+        let stored = parts::store_copy(api, &names::stream(dead_letters), letter, group).await;
+        stored.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => missing("dead-letter", dead_letters),
+            _ => error.with_context("dead_letter_queue", dead_letters),
+        })
+    }
+}
+
+/// An action that has begun.
+enum Started<'a> {
+    Ack(Reply<'a>),
+    Other(Reply<'a>),
+    DeadLetter(&'a Message),
+    /// The retry of a dead letter that its queue has refused.
+    Refused,
+    /// The server has forgotten the delivery.
+    Stale,
+}
+
+impl<'a> Started<'a> {
+    /// Starts an action. The server gets all actions in the order of these calls, except the acks of dead letters.
+    fn new(session: &'a Session, token: &Token, action: &'a Action) -> Self {
+        let send = |command: &[u8]| session.send("settle", token.reply.clone(), b"", command);
+        match action {
+            _ if token.is_copied.load(Ordering::Relaxed) => Self::Ack(send(ACK)),
+            Action::Remove => Self::Ack(send(ACK)),
+            Action::DeadLetter(letter) => Self::DeadLetter(letter),
+            Action::Retry { message, .. } if DeadLetter::pending(message).is_some() => Self::Refused,
+            Action::Retry { delay, .. } if !delay.is_zero() => {
+                let nanoseconds = LONGEST_WAIT.min(*delay).as_nanos();
+                Self::Other(send(format!("-NAK {{\"delay\":{nanoseconds}}}").as_bytes()))
+            }
+            Action::Retry { .. } | Action::Requeue => Self::Other(send(b"-NAK")),
+            Action::Extend => Self::Other(send(b"+WPI")),
+        }
+    }
+}
+
+/// Names the stream or the consumer whose deletion has caused the error of a fetch.
+async fn explain(api: Api<'_>, error: Error, queue: &str, group: &str) -> Error {
+    if error.kind() != ErrorKind::NotFound {
+        return error;
+    }
+    let found = Box::pin(Queue::get(api, queue, group)).await;
+    found.err().filter(|cause| cause.kind() == ErrorKind::NotFound).unwrap_or(error)
+}
+
+/// Returns the number of deliveries and the sequence in the stream, from the subject for acks.
+fn position(reply: &[u8]) -> Option<(u32, u64)> {
+    let tokens = || reply.split(|byte| *byte == b'.');
+    // The longer form has a domain and an account before the stream.
+    let mut numbers = tokens().skip(if tokens().count() == 9 { 4 } else { 6 }).map(wire::number::<u64>);
+    Some((numbers.next()??.try_into().unwrap_or(u32::MAX), numbers.next()??))
+}
+
+impl Driver for NatsDriver {
+    type Token = Token;
+
+    fn queue_name(&self) -> &str {
+        &self.names.queue
+    }
+
+    fn system(&self) -> &'static str {
+        "nats"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let lease = self.redriven.iter().fold(self.main.lease, |lease, (puller, _)| lease.min(puller.lease));
+        Capabilities::new().with_lease(Some(lease)).with_exact_attempts(false).with_retries_overtake(true)
+    }
+
+    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
+        self.fetch_within(max, usize::MAX).await
+    }
+
+    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        let session = self.connection.get().await?;
+        let api = Api { session: &session, operation: "receive" };
+        let (puller, frames) = self.pull(api, max, bytes).await?;
+        let mut messages = Vec::with_capacity(frames.len());
+        for frame in frames {
+            match self.convert(&session, puller, frame).await {
+                Ok(message) => messages.push(message),
+                Err(error) => tracing::warn!(
+                    target: LOG, queue = self.names.queue, error = %Chain(&error),
+                    "cannot read a message; it returns when its lease ends"
+                ),
+            }
+        }
+        Ok(messages)
+    }
+
+    async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let session = self.connection.get().await?;
+        let api = Api { session: &session, operation: "settle" };
+        let positions = Self::positions(api, batch).await?;
+        let all = batch.iter().map(|(token, action)| {
+            let is_forgotten =
+                positions.get(token.puller.stream.as_str()).is_some_and(|last| *last < token.sequence);
+            let started = if is_forgotten { Started::Stale } else { Started::new(&session, token, action) };
+            self.finish(api, token, started)
+        });
+        let results = within(&SystemClock, SETTLE_LIMIT, join_all(all)).await;
+        let results = results.ok_or_else(|| Error::new(ErrorKind::Timeout, "settle"))?;
+        // A delivery outlives its connection, so the engine can repeat the batch on a new one.
+        let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+        match errors.find(|error| error.kind() == ErrorKind::Disconnected) {
+            Some(error) => Err(error.clone()),
+            None => Ok(results),
+        }
+    }
+
+    /// Needs no pause, because each fetch waits for messages.
+    fn poll_interval(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.connection.close();
+        Ok(())
+    }
+}
+
+#[test]
+fn both_forms_of_the_subject_for_acks_are_read() {
+    for start in ["$JS.ACK.orders.windlass", "$JS.ACK._.hash.orders.windlass"] {
+        assert_eq!(position(format!("{start}.3.70.9.1700000000.0").as_bytes()), Some((3, 70)));
+    }
+    assert_eq!(position(b"_INBOX.1"), None);
+}

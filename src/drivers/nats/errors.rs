@@ -1,0 +1,106 @@
+//! Maps the errors of the socket, of the server and of JetStream to kinds.
+
+use std::io;
+
+use serde::Deserialize;
+
+use crate::drivers::common::tls;
+use crate::error::{Error, ErrorKind};
+
+pub(super) fn of_io(error: io::Error) -> Error {
+    tls::explain(&error).unwrap_or_else(|| Error::new(ErrorKind::Disconnected, "connect").with_source(error))
+}
+
+pub(super) fn socket_closed() -> Error {
+    Error::new(ErrorKind::Disconnected, "read").with_message("the socket was closed")
+}
+
+/// Returns the error for a text with which the server ends a connection.
+pub(super) fn of_server(text: &str) -> Error {
+    let lower = text.to_lowercase();
+    if lower.starts_with("permissions violation for subscription") {
+        let text = "the user may not receive replies; allow it to subscribe to `_INBOX.>`, or set \
+                    `inbox_prefix` to a prefix that it may use";
+        return forbidden("connect", text.into());
+    }
+    let is_about_login = lower.contains("authorization") || lower.contains("authentication");
+    let kind = match is_about_login && !lower.contains("timeout") {
+        true => ErrorKind::Unauthorized,
+        false => ErrorKind::Disconnected,
+    };
+    Error::new(kind, "connect").with_message(format!("the server reports: {text}"))
+}
+
+/// Returns the subject to which the user may not publish, if that is the text of an error. The connection stays open.
+pub(super) fn denied_subject(text: &str) -> Option<String> {
+    let quoted = text.strip_prefix("Permissions Violation for Publish to ")?;
+    Some(serde_json::from_str(quoted).unwrap_or_else(|_| quoted.trim_matches('"').to_owned()))
+}
+
+/// Returns the error for a subject to which the user may not publish.
+pub(super) fn denied(operation: &'static str, subject: &str) -> Error {
+    let tokens: Vec<_> = subject.split('.').collect();
+    // The other tokens differ for each message.
+    let rule = match tokens[..] {
+        ["$JS", "ACK", ..] if tokens.len() > 7 => format!("{}.>", tokens[..tokens.len() - 5].join(".")),
+        ["windlass", stream, _, ..] => format!("windlass.{stream}.>"),
+        _ => subject.to_owned(),
+    };
+    forbidden(operation, format!("the user lacks a permission; allow it to publish to `{rule}`"))
+}
+
+fn forbidden(operation: &'static str, text: String) -> Error {
+    Error::new(ErrorKind::Refused, operation)
+        .with_message(text)
+        .with_transient(false)
+        .for_missing_permission()
+}
+
+/// Returns the error for the status 503: the request has reached no stream, consumer or server.
+pub(super) fn no_responders(operation: &'static str) -> Error {
+    let text = "the stream or its consumer was deleted, or has no leader";
+    Error::new(ErrorKind::NotFound, operation).with_message(text)
+}
+
+/// An error in a reply of JetStream.
+#[derive(Debug, Deserialize, thiserror::Error)]
+#[error("{description}")]
+pub(super) struct Refusal {
+    /// A status as in HTTP.
+    #[serde(default)]
+    code: u16,
+    #[serde(default)]
+    err_code: u16,
+    #[serde(default)]
+    description: String,
+}
+
+impl Refusal {
+    pub(super) const CONSUMER_EXISTS: [u16; 2] = [10013, 10148];
+    pub(super) const NO_CONSUMER: u16 = 10014;
+    pub(super) const NO_MESSAGE: u16 = 10037;
+    pub(super) const NO_STREAM: u16 = 10059;
+    pub(super) const OTHER_STREAM: u16 = 10060;
+    pub(super) const STREAM_EXISTS: u16 = 10058;
+    pub(super) const TOO_LARGE: [u16; 2] = [10054, 10097];
+    const NEEDS_MAX_BYTES: u16 = 10113;
+
+    /// Returns true if JetStream has caused this error, with one of these codes.
+    pub(super) fn is(error: &Error, codes: &[u16]) -> bool {
+        let refusal = std::error::Error::source(error).and_then(|source| source.downcast_ref::<Self>());
+        refusal.is_some_and(|refusal| codes.contains(&refusal.err_code))
+    }
+
+    pub(super) fn into_error(self, operation: &'static str) -> Error {
+        let kind = if self.code == 404 { ErrorKind::NotFound } else { ErrorKind::Refused };
+        let fix = match self.err_code {
+            Self::NEEDS_MAX_BYTES => "; set `max_bytes` in the URL",
+            code if Self::TOO_LARGE.contains(&code) => "; send less, or raise `max_msg_size` of the stream",
+            _ => "",
+        };
+        Error::new(kind, operation)
+            .with_message(format!("{self}{fix}"))
+            .with_transient(!Self::TOO_LARGE.contains(&self.err_code))
+            .with_source(self)
+    }
+}

@@ -1,0 +1,141 @@
+//! Opens a socket to one server: reads its greeting, starts TLS, logs in, and subscribes to replies.
+
+use std::io;
+
+use bytes::{BufMut, BytesMut};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio_rustls::TlsConnector;
+use uuid::Uuid;
+
+use super::errors::{of_io, of_server, socket_closed};
+use super::login::Login;
+use super::options::Options;
+use super::wire::{self, Operation};
+use crate::connection::Tls;
+use crate::drivers::common::socket::{self, Socket};
+use crate::drivers::common::tls::{Encryption, Trust};
+use crate::drivers::common::url::Address;
+use crate::error::{Error, ErrorKind, Result};
+
+/// The number of the subscription that receives all replies.
+pub(super) const REPLIES: u64 = 0;
+
+/// The number of pings that end the handshake. A second greeting comes between their answers.
+const PINGS: usize = 2;
+
+/// The greeting of a server.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ServerInfo {
+    pub(super) version: String,
+    /// The limit for the headers and the body of a message together.
+    pub(super) max_payload: usize,
+    tls_required: bool,
+    tls_available: bool,
+    nonce: String,
+}
+
+impl ServerInfo {
+    fn read(json: &[u8]) -> Result<Self> {
+        serde_json::from_slice(json).map_err(|_| wire::not_nats())
+    }
+}
+
+#[derive(Serialize)]
+struct Connect {
+    name: &'static str,
+    lang: &'static str,
+    version: &'static str,
+    /// With 1, the server sends a second greeting if the account has a lower `max_payload`.
+    protocol: u8,
+    verbose: bool,
+    headers: bool,
+    no_responders: bool,
+    #[serde(flatten)]
+    login: Login,
+}
+
+/// A connection that is logged in.
+pub(super) struct Opened {
+    pub(super) socket: Socket,
+    /// The bytes that have arrived after the handshake.
+    pub(super) input: BytesMut,
+    pub(super) server: ServerInfo,
+    /// The start of the subjects for replies.
+    pub(super) inbox: String,
+}
+
+/// Connects. The caller sets the time limit.
+pub(super) async fn open(options: &Options, host: Address) -> Result<Opened> {
+    let load = |tls| Encryption::load(tls, Trust::FileAndSystem);
+    let encryption = options.endpoint.tls.as_ref().map(load).transpose()?;
+    let login = Login::load(options).await?;
+    let mut socket = socket::open(&host, encryption.as_ref().filter(|_| options.tls_first)).await?;
+    let mut input = BytesMut::new();
+    let Operation::Info(json) = next(&mut socket, &mut input).await? else { return Err(wire::not_nats()) };
+    let mut server = ServerInfo::read(&json)?;
+    if !options.tls_first && (encryption.is_some() || server.tls_required) {
+        if !server.tls_required && !server.tls_available {
+            let text = "the server does not offer TLS; turn it on there, or remove the settings for TLS";
+            return Err(Error::new(ErrorKind::Disconnected, "connect")
+                .with_message(text)
+                .with_transient(false));
+        }
+        let encryption =
+            encryption.map_or_else(|| Encryption::load(&Tls::default(), Trust::FileAndSystem), Ok)?;
+        let name = encryption.server_name(&host.name)?;
+        socket = Box::new(TlsConnector::from(encryption.config).connect(name, socket).await.map_err(of_io)?);
+        // Bytes that arrived before the encryption must not count as a part of it.
+        input.clear();
+    }
+    let inbox = format!("{}.{}", options.inbox_prefix, Uuid::new_v4().simple());
+    let sent = send(&mut socket, &introduction(login.sign(&server.nonce)?, &inbox)?).await;
+    // Reads even after an error, because a server that has closed the socket may have sent its reason.
+    let mut pongs = 0;
+    while pongs < PINGS {
+        match next(&mut socket, &mut input).await? {
+            Operation::Pong => pongs += 1,
+            Operation::Ping => send(&mut socket, wire::PONG).await.map_err(of_io)?,
+            Operation::Info(json) => server = ServerInfo::read(&json)?,
+            _ => {}
+        }
+    }
+    sent.map(|()| Opened { socket, input, server, inbox }).map_err(of_io)
+}
+
+/// Returns the first operations of a client. The server answers the pings at the end if it accepts the others.
+fn introduction(login: Login, inbox: &str) -> Result<BytesMut> {
+    let connect = Connect {
+        name: "windlass",
+        lang: "rust",
+        version: env!("CARGO_PKG_VERSION"),
+        protocol: 1,
+        verbose: false,
+        headers: true,
+        no_responders: true,
+        login,
+    };
+    let json = serde_json::to_string(&connect);
+    let json = json.map_err(|error| Error::new(ErrorKind::Other, "connect").with_source(error))?;
+    let mut output = BytesMut::from(format!("CONNECT {json}\r\n").as_str());
+    wire::subscribe(&mut output, &format!("{inbox}.*"), REPLIES);
+    output.put_slice(&wire::PING.repeat(PINGS));
+    Ok(output)
+}
+
+async fn send(socket: &mut Socket, bytes: &[u8]) -> io::Result<()> {
+    socket.write_all(bytes).await?;
+    socket.flush().await
+}
+
+async fn next(socket: &mut Socket, input: &mut BytesMut) -> Result<Operation> {
+    loop {
+        match wire::read(input)? {
+            Some(Operation::Error(text)) => return Err(of_server(&text)),
+            Some(operation) => return Ok(operation),
+            None if socket.read_buf(input).await.map_err(of_io)? == 0 => return Err(socket_closed()),
+            None => {}
+        }
+    }
+}

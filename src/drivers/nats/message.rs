@@ -1,0 +1,198 @@
+//! Converts messages to the headers of NATS and back.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
+
+use super::wire::{self, Frame};
+use crate::engine::json;
+use crate::error::Result;
+use crate::message::{HeaderValue, Headers, Message, Route};
+
+const ID: &str = "windlass-id";
+const PROPERTIES: &str = "windlass-properties";
+
+/// The headers of a copy: the first stream and subject of the message, and the consumer that has dead-lettered it.
+const STREAM: &str = "windlass-stream";
+const SUBJECT: &str = "windlass-subject";
+const GROUP: &str = "windlass-group";
+
+/// The header with the sequences of the [parts](super::parts) of a large copy.
+pub(super) const PARTS: &str = "windlass-parts";
+
+/// The header with which the server recognizes duplicates.
+const DEDUPLICATION: &str = "Nats-Msg-Id";
+
+/// The header with which no other stream takes the message.
+const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
+
+/// The headers that a message from windlass has only because of the way to its stream.
+const TRANSPORT: [&str; 3] = [EXPECTED_STREAM, "Nats-Scheduler", "Nats-Schedule-Next"];
+
+/// The bytes that are percent-encoded in the headers above.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+
+/// The metadata of a received message.
+struct Received {
+    /// The block of headers, from which a copy takes unchanged lines.
+    headers: Bytes,
+    group: Option<String>,
+}
+
+/// Returns the consumer that has dead-lettered this message.
+pub(super) fn group(message: &Message) -> Option<&str> {
+    message.metadata::<Received>()?.group.as_deref()
+}
+
+/// A block of headers that is being written.
+pub(super) struct Block(Vec<u8>);
+
+impl Block {
+    /// Starts the headers of a message that only this stream may store.
+    pub(super) fn for_stream(stream: &str) -> Self {
+        Self(wire::VERSION.into()).with(EXPECTED_STREAM, stream)
+    }
+
+    /// Adds a header. Neither text may have a line break.
+    pub(super) fn with(mut self, name: &str, value: &str) -> Self {
+        [name, ": ", value, "\r\n"].iter().for_each(|text| self.0.extend_from_slice(text.as_bytes()));
+        self
+    }
+
+    fn with_escaped(self, name: &str, value: &str) -> Self {
+        self.with(name, &Cow::from(utf8_percent_encode(value, ESCAPED)))
+    }
+
+    pub(super) fn end(mut self) -> Vec<u8> {
+        self.0.extend_from_slice(b"\r\n");
+        self.0
+    }
+
+    /// Ends the headers of a copy. It keeps its route, and names the consumer if it is a dead letter.
+    pub(super) fn end_copy(mut self, message: &Message, group: Option<&str>) -> Result<Vec<u8>> {
+        if let Some(route) = message.route() {
+            self = self.with_escaped(STREAM, &route.exchange).with_escaped(SUBJECT, &route.key);
+        }
+        if let Some(group) = group {
+            self = self.with_escaped(GROUP, group);
+        }
+        self.end_message(message)
+    }
+
+    /// Ends the headers with the id, the headers and the properties of a message.
+    pub(super) fn end_message(mut self, message: &Message) -> Result<Vec<u8>> {
+        self = self.with_escaped(ID, message.id());
+        let (received, mut rest) = (message.metadata::<Received>(), message.headers().clone());
+        if let Some(received) = received {
+            self.keep_lines(&received.headers, &mut rest);
+        }
+        for (name, value) in message.headers().iter() {
+            // The server would drop a received message as a duplicate of itself.
+            let may_be_native = !is_reserved(name) || name == DEDUPLICATION && received.is_none();
+            let text = value.as_str().filter(|text| may_be_native && is_plain(name, text));
+            if let Some(text) = text.filter(|_| rest.remove(name).is_some()) {
+                self = self.with(name, text);
+            }
+        }
+        if let Some(properties) = json::write(&message.clone().with_headers(rest))? {
+            self = self.with(PROPERTIES, &properties);
+        }
+        Ok(self.end())
+    }
+
+    /// Adds the received lines whose headers are unchanged, byte for byte, and removes these from `headers`.
+    fn keep_lines(&mut self, block: &[u8], headers: &mut Headers) {
+        let received = read_headers(block, |name| !is_reserved(name));
+        let is_unchanged =
+            |name: &str| received.get(name).is_some_and(|value| headers.get(name) == Some(value));
+        let kept: Headers =
+            received.iter().filter(|(name, _)| is_unchanged(name)).map(|(name, _)| (name, true)).collect();
+        for line in wire::lines(block) {
+            if wire::field(line).is_none_or(|(name, _)| kept.get(&String::from_utf8_lossy(name)).is_some()) {
+                self.0.extend_from_slice(line);
+                self.0.extend_from_slice(b"\r\n");
+            }
+        }
+        kept.names().for_each(|name| drop(headers.remove(name)));
+    }
+}
+
+fn is_own(name: &str) -> bool {
+    [ID, PROPERTIES, STREAM, SUBJECT, GROUP, PARTS].contains(&name)
+}
+
+/// Returns true for the headers of this driver, and for those that are commands to the server, such as `Nats-Rollup`.
+fn is_reserved(name: &str) -> bool {
+    is_own(name) || name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("Nats-"))
+}
+
+/// Returns true if each client of NATS reads this header unchanged.
+fn is_plain(name: &str, value: &str) -> bool {
+    !name.is_empty()
+        && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
+        && !value.contains(char::is_control)
+        && value.trim() == value
+}
+
+/// Reads the `wanted` headers of a block. The values of a repeated name become a list.
+fn read_headers(block: &[u8], wanted: impl Fn(&str) -> bool) -> Headers {
+    let mut headers = Headers::new();
+    for (name, value) in wire::lines(block).filter_map(wire::field) {
+        let name = String::from_utf8_lossy(name);
+        if !wanted(&name) {
+            continue;
+        }
+        let value =
+            str::from_utf8(value).map_or_else(|_| HeaderValue::RawText(value.to_vec().into()), Into::into);
+        let value = match headers.remove(&name) {
+            None => value,
+            Some(HeaderValue::List(mut list)) => {
+                list.push(value);
+                list.into()
+            }
+            Some(first) => vec![first, value].into(),
+        };
+        headers.insert(name, value);
+    }
+    headers
+}
+
+/// The place of a stored message.
+pub(super) struct Place<'a> {
+    pub(super) queue: &'a str,
+    pub(super) stream: &'a str,
+    pub(super) sequence: u64,
+}
+
+/// Converts a stored message. Invalid properties make it a dead letter.
+pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
+    let (mut own, mut has_others) = ([None; 5], false);
+    for (name, value) in wire::lines(&frame.headers).filter_map(wire::field) {
+        match [ID, STREAM, SUBJECT, GROUP, PROPERTIES].iter().position(|known| known.as_bytes() == name) {
+            Some(index) => own[index] = Some(value),
+            None => has_others = true,
+        }
+    }
+    let [id, stream, subject, group, properties] = own;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let unescape = |bytes: &[u8]| percent_decode(bytes).decode_utf8_lossy().into_owned();
+    let is_from_windlass = id.is_some();
+    let id = id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text));
+    let id = id.unwrap_or_else(|| format!("{}-{}", place.stream, place.sequence));
+    let route = Route::new(
+        stream.map_or_else(|| place.stream.to_owned(), unescape),
+        subject.map_or_else(|| text(&frame.subject), unescape),
+    );
+    let message = Message::identified(id, frame.body.clone()).with_route(route).with_attempt(attempt);
+    let mut message =
+        json::received(message, properties.map(String::from_utf8_lossy).as_deref(), place.queue);
+    if has_others {
+        let wanted = |name: &str| !(is_own(name) || is_from_windlass && TRANSPORT.contains(&name));
+        let mut headers = read_headers(&frame.headers, wanted);
+        message.headers().iter().for_each(|(name, value)| drop(headers.insert(name, value.clone())));
+        message = message.with_headers(headers);
+    }
+    let group = group.map(unescape);
+    message.with_metadata(Received { headers: frame.headers, group })
+}

@@ -1,0 +1,95 @@
+//! Stores a copy in several parts if it is too large for one message.
+//!
+//! The cause of a dead letter needs room, which a message of the largest size does not have. The parts have a subject
+//! that no consumer reads. A small message with their sequences takes the place of the copy.
+
+use bytes::Bytes;
+
+use super::LOG;
+use super::api::Api;
+use super::errors::Refusal;
+use super::message::{self, Block, PARTS, Place};
+use super::names;
+use super::wire::{self, Frame};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Chain, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{Cause, DeadLetter};
+
+/// More parts than any copy has.
+const MAX_PARTS: usize = 64;
+
+/// Stores a copy of a received message in a queue. `group` is the consumer of a dead letter.
+pub(super) async fn store_copy(
+    api: Api<'_>,
+    stream: &str,
+    message: &Message,
+    group: Option<&str>,
+) -> Result<()> {
+    let (headers, body) = (Block::for_stream(stream).end_copy(message, group)?, message.body());
+    let max_payload = api.session.server.max_payload;
+    if headers.len() + body.len() <= max_payload {
+        match api.store(names::subject(stream), &headers, body).await {
+            Err(error) if Refusal::is(&error, &Refusal::TOO_LARGE) => {}
+            stored => return stored.map(drop),
+        }
+    }
+    let (whole, mut sequences) = ([&headers[..], body].concat(), Vec::new());
+    let stored = async {
+        for part in whole.chunks((whole.len().min(max_payload) / 2).max(1)) {
+            sequences.push(api.store(names::parts(stream), &Block::for_stream(stream).end(), part).await?);
+        }
+        let list: Vec<_> = sequences.iter().map(u64::to_string).collect();
+        api.store(names::subject(stream), &Block::for_stream(stream).with(PARTS, &list.join(",")).end(), b"")
+            .await
+    };
+    let Err(error) = stored.await else { return Ok(()) };
+    // Otherwise the copy may exist, and need its parts.
+    if error.kind() == ErrorKind::Refused {
+        delete(api, stream, &sequences).await;
+    }
+    Err(error)
+}
+
+/// Converts a stored message, and loads its parts if it has some. Returns their sequences, too.
+pub(super) async fn read(
+    api: Api<'_>,
+    frame: Frame,
+    place: &Place<'_>,
+    attempt: u32,
+) -> Result<(Message, Vec<u64>)> {
+    let is_head = frame.body.is_empty() && frame.subject == names::subject(place.stream);
+    let Some(list) = is_head.then(|| frame.header(PARTS)).flatten() else {
+        return Ok((message::read(frame, place, attempt), Vec::new()));
+    };
+    let (mut whole, mut sequences, subject) = (Vec::new(), Vec::new(), names::parts(place.stream));
+    let listed: Vec<_> = list.split(|byte| *byte == b',').map(wire::number::<u64>).collect();
+    for sequence in listed.iter().flatten().take(MAX_PARTS) {
+        let part = Box::pin(api.message(place.stream, *sequence, &subject)).await?;
+        if let Some(part) = part.filter(|part| part.seq == *sequence) {
+            whole.extend_from_slice(&part.data);
+            sequences.push(part.seq);
+        }
+    }
+    let end_of_headers = whole.windows(4).position(|bytes| bytes == b"\r\n\r\n");
+    let mut body = Bytes::from(whole);
+    let headers = body.split_to(end_of_headers.map_or(0, |end| end + 4));
+    let message = message::read(Frame { headers, body, ..frame }, place, attempt);
+    if sequences.len() == listed.len() {
+        return Ok((message, sequences));
+    }
+    let cause =
+        Cause::new("unreadable").with_detail("a part of this large message was deleted from its stream");
+    let letter = DeadLetter { cause, attempts: attempt, queue: place.queue.into(), at: SystemClock.wall() };
+    Ok((DeadLetter::mark_pending(letter.write_to(&message)), sequences))
+}
+
+/// Deletes parts that no message needs. A failure only wastes space.
+pub(super) async fn delete(api: Api<'_>, stream: &str, sequences: &[u64]) {
+    for sequence in sequences {
+        if let Err(error) = Box::pin(api.delete_message(stream, *sequence)).await {
+            let error = Chain(&error);
+            tracing::warn!(target: LOG, stream, sequence, %error, "an unused part of a large message stays");
+        }
+    }
+}

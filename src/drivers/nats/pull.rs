@@ -1,0 +1,128 @@
+//! Takes batches of messages from one consumer.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+
+use super::api::Consumer;
+use super::session::{LIMIT, Session};
+use super::wire::{self, Frame};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The limit for a batch. The server ends a connection for which 64 MiB wait.
+const MAX_BYTES: usize = 8 << 20;
+
+/// The pause after the server has refused a request, because those of other clients cover all messages.
+const CROWDED_PAUSE: Duration = Duration::from_millis(25);
+
+/// The header of a status with the number of messages that the request has not got.
+const UNFILLED: &str = "Nats-Pending-Messages";
+
+/// A consumer, with the limits that it sets for requests.
+pub(super) struct Puller {
+    pub(super) stream: String,
+    pub(super) consumer: String,
+    pub(super) lease: Duration,
+    subject: Bytes,
+    max_batch: usize,
+    max_bytes: usize,
+    max_wait: Duration,
+}
+
+impl Puller {
+    pub(super) fn new(api_prefix: &str, consumer: &Consumer) -> Self {
+        let Consumer { name, stream_name, config, .. } = consumer;
+        let limit = |value: i64| usize::try_from(value).ok().filter(|value| *value > 0).unwrap_or(usize::MAX);
+        Self {
+            stream: stream_name.clone(),
+            consumer: name.clone(),
+            lease: config.lease(),
+            subject: format!("{api_prefix}.CONSUMER.MSG.NEXT.{stream_name}.{name}").into(),
+            // A request that reaches `max_ack_pending` keeps its messages back until it expires.
+            max_batch: limit(config.max_batch).min(limit(config.max_ack_pending).div_ceil(4)),
+            max_bytes: limit(config.max_bytes).min(MAX_BYTES),
+            max_wait: Duration::from_nanos(limit(config.max_expires) as u64),
+        }
+    }
+
+    /// Takes the messages that are available. If there are none, waits for up to `wait`.
+    pub(super) async fn pull(
+        &self,
+        session: &Session,
+        max: usize,
+        bytes: usize,
+        wait: Duration,
+    ) -> Result<Vec<Frame>> {
+        let (max, bytes) = (max.min(self.max_batch), bytes.clamp(1, self.max_bytes));
+        match self.request(session, max, bytes, wait).await? {
+            (frames, End::TooLarge) if frames.is_empty() => Ok(self.request(session, 1, 0, wait).await?.0),
+            (frames, End::Crowded) if frames.is_empty() => {
+                SystemClock.sleep(CROWDED_PAUSE).await;
+                Ok(frames)
+            }
+            (frames, _) => Ok(frames),
+        }
+    }
+
+    /// Sends one request. With 0 `bytes`, the size has no limit. Returns an error only if no message has arrived.
+    async fn request(
+        &self,
+        session: &Session,
+        max: usize,
+        bytes: usize,
+        wait: Duration,
+    ) -> Result<(Vec<Frame>, End)> {
+        // Without `expires`, a request to a paused or full consumer would never end.
+        let expires = wait.min(self.max_wait).as_nanos() as u64;
+        let request = json!({ "batch": max, "max_bytes": bytes, "expires": expires, "no_wait": true });
+        let mut replies =
+            session.send_for_many("receive", self.subject.clone(), request.to_string().as_bytes(), max);
+        let (mut frames, mut expected, mut size, mut end) = (Vec::new(), max, 0, End::Done);
+        // The server sends no status after a batch that has exactly the allowed size.
+        while frames.len() < expected && (bytes == 0 || size < bytes) {
+            let status = match replies.next(LIMIT).await {
+                Ok(frame) if !frame.reply.is_empty() => {
+                    size += frame.subject.len() + frame.reply.len() + frame.headers.len() + frame.body.len();
+                    frames.push(frame);
+                    continue;
+                }
+                reply => reply.and_then(|frame| Ok((End::of(&frame)?, frame))),
+            };
+            match status {
+                // In a cluster, the status can overtake messages that are being replicated.
+                Ok((reason, frame)) => {
+                    let unfilled = frame.header(UNFILLED).and_then(wire::number).unwrap_or(max);
+                    (end, expected) = (reason, max.saturating_sub(unfilled));
+                }
+                Err(error) if frames.is_empty() => return Err(error),
+                // The next request meets the same fault.
+                Err(_) => break,
+            }
+        }
+        Ok((frames, end))
+    }
+}
+
+/// The reason for the end of a request.
+enum End {
+    Done,
+    /// The next message exceeds the limit in bytes.
+    TooLarge,
+    Crowded,
+}
+
+impl End {
+    fn of(frame: &Frame) -> Result<Self> {
+        let error =
+            |kind, text| Err(Error::new(kind, "receive").with_message(format!("the server reports: {text}")));
+        match frame.status().unwrap_or((0, "a reply without a status")) {
+            (408, "Requests Pending") => Ok(Self::Crowded),
+            (404 | 408, _) | (409, "Batch Completed" | "Leadership Change") => Ok(Self::Done),
+            (409, "Message Size Exceeds MaxBytes") => Ok(Self::TooLarge),
+            (409, text @ "Consumer Deleted") => error(ErrorKind::NotFound, text),
+            (_, text) => error(ErrorKind::Refused, text),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Creates, finds and deletes the streams and consumers of queues.
+
+use std::num::NonZeroU8;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::api::{Api, Consumer, Stream};
+use super::checks;
+use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
+use super::session::Session;
+use crate::error::{ErrorKind, Result};
+use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
+
+const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
+/// The first version of the server that can delay messages.
+const SCHEDULES_SINCE: (u32, u32) = (2, 12);
+
+/// A stream with one of its consumers.
+pub(super) struct Queue {
+    pub(super) stream: Stream,
+    pub(super) consumer: Consumer,
+}
+
+impl Queue {
+    async fn find(api: Api<'_>, queue: &str, group: &str) -> Result<Option<Self>> {
+        let name = names::stream(queue);
+        let Some(stream) = api.stream(&name).await? else { return Ok(None) };
+        match api.consumer(&name, group).await? {
+            Some(consumer) => Ok(Some(Self { stream, consumer })),
+            None if is_private(&stream, group) => Ok(None),
+            None => Err(api.error(
+                ErrorKind::NotFound,
+                format!(
+                    "stream \"{name}\" has no consumer \"{group}\"; set the option `group` to a durable consumer, \
+                     or create one with `nats consumer add`"
+                ),
+            )),
+        }
+    }
+
+    pub(super) async fn get(api: Api<'_>, queue: &str, group: &str) -> Result<Self> {
+        Self::find(api, queue, group).await?.ok_or_else(|| missing(api.operation, queue))
+    }
+
+    /// Returns the queue, and then its redrive queue if it has one.
+    pub(super) async fn inspect(api: Api<'_>, names: &Names) -> Result<(Self, Option<Self>)> {
+        let main = Self::get(api, &names.queue, &names.group).await?;
+        let redriven = match is_private(&main.stream, &names.group) {
+            true => None,
+            false => Self::find(api, &redrive_queue(&names.queue, &names.group), DEFAULT_GROUP).await?,
+        };
+        Ok((main, redriven))
+    }
+
+    /// Like [`inspect`](Self::inspect), for a source. Checks all settings, and creates the queues for copies.
+    pub(super) async fn open(api: Api<'_>, names: &Names) -> Result<(Self, Option<Self>)> {
+        let main = Self::get(api, &names.queue, &names.group).await?;
+        checks::consumer(&main.consumer, api.session.options.endpoint.lease)?;
+        if !names.is_dead_letter_queue() {
+            checks::warn_of_limits(&main.stream);
+            main.prepare_target(api, &names.dead_letters, names.has_default_dead_letters()).await?;
+        }
+        if is_private(&main.stream, &names.group) {
+            return Ok((main, None));
+        }
+        let name = redrive_queue(&names.queue, &names.group);
+        main.prepare_target(api, &name, true).await?;
+        let redriven = Self::get(api, &name, DEFAULT_GROUP).await?;
+        checks::consumer(&redriven.consumer, None)?;
+        Ok((main, Some(redriven)))
+    }
+
+    /// Checks a queue that gets copies of the messages of this one.
+    async fn prepare_target(&self, api: Api<'_>, queue: &str, may_create: bool) -> Result<()> {
+        let name = names::stream(queue);
+        let mut found = api.stream(&name).await?;
+        // Another source may be creating the queue.
+        if found.as_ref().is_some_and(Stream::is_own) && api.consumer(&name, DEFAULT_GROUP).await?.is_none() {
+            found = None;
+        }
+        let stream = match found {
+            Some(stream) => stream,
+            None if may_create => {
+                let created = create_one(api, queue, Some(self)).await;
+                created.map_err(|error| {
+                    let reason = error.message().map_or_else(|| error.kind().to_string(), Into::into);
+                    error.with_message(format!(
+                        "queue \"{queue}\" is missing; create it with `create_queue`, because a source cannot: {reason}"
+                    ))
+                })?
+            }
+            None => return Err(missing(api.operation, queue)),
+        };
+        checks::target(queue, &stream, &self.stream, api.session.server.max_payload)
+    }
+}
+
+/// Returns true if a message that is published to the stream reaches only this consumer.
+pub(super) fn is_private(stream: &Stream, group: &str) -> bool {
+    stream.is_own() && group == DEFAULT_GROUP
+}
+
+/// Creates a queue and its dead-letter queue. Leaves the stream of another program alone.
+pub(super) async fn create(api: Api<'_>, queue: &str) -> Result<()> {
+    if create_one(api, queue, None).await?.is_own() && !is_dead_letter_queue(queue) {
+        create_one(api, &dead_letter_queue(queue), None).await?;
+    }
+    Ok(())
+}
+
+/// Creates the missing parts of a queue. It gets the replicas and the lease of its `origin`.
+async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result<Stream> {
+    let name = names::stream(queue);
+    let stream = match api.stream(&name).await? {
+        Some(stream) => stream,
+        None => {
+            api.create_stream(&name, stream_config(api.session, queue, origin)).await?;
+            api.stream(&name).await?.ok_or_else(|| missing(api.operation, queue))?
+        }
+    };
+    if stream.is_own() && api.consumer(&name, DEFAULT_GROUP).await?.is_none() {
+        let lease =
+            origin.map(|origin| origin.consumer.config.lease()).or(api.session.options.endpoint.lease);
+        let config = json!({
+            "durable_name": DEFAULT_GROUP,
+            "filter_subject": names::subject(&name),
+            "deliver_policy": "all",
+            "ack_policy": "explicit",
+            "ack_wait": u64::try_from(lease.unwrap_or(DEFAULT_LEASE).as_nanos()).unwrap_or(u64::MAX),
+            "max_deliver": -1,
+            // Messages that wait for a retry count towards this limit.
+            "max_ack_pending": -1,
+        });
+        api.create_consumer(&name, DEFAULT_GROUP, config).await?;
+    }
+    Ok(stream)
+}
+
+fn stream_config(session: &Session, queue: &str, origin: Option<&Queue>) -> Value {
+    let (options, name) = (&session.options, names::stream(queue));
+    let subject = names::subject(&name);
+    let replicas = options.replicas.map(NonZeroU8::get).or(origin.map(|origin| origin.stream.num_replicas));
+    let mut config = json!({
+        "name": name,
+        "subjects": [subject, format!("{subject}.>")],
+        "retention": "workqueue",
+        "storage": "file",
+        "num_replicas": replicas.unwrap_or(1),
+        "max_bytes": options.max_bytes.map_or(json!(-1), |bytes| json!(bytes)),
+        "discard": "new",
+    });
+    let is_for_copies = origin.is_some() || is_dead_letter_queue(queue);
+    // The server allows schedules only with `discard: old`, which deletes nothing while there is no limit.
+    if options.max_bytes.is_none() && !is_for_copies && has_schedules(&session.server.version) {
+        (config["discard"], config["allow_msg_schedules"]) = ("old".into(), true.into());
+    }
+    config
+}
+
+fn has_schedules(version: &str) -> bool {
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
+    numbers.next().zip(numbers.next()).is_some_and(|version| version >= SCHEDULES_SINCE)
+}
+
+pub(super) async fn delete(api: Api<'_>, queue: &str) -> Result<()> {
+    match api.stream(&names::stream(queue)).await? {
+        Some(stream) if stream.is_own() => api.delete_stream(&stream.name).await,
+        Some(Stream { name, .. }) => Err(api.error(
+            ErrorKind::Unsupported,
+            format!("stream \"{name}\" belongs to another program; delete it with `nats stream rm`"),
+        )),
+        None => Ok(()),
+    }
+}

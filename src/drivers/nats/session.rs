@@ -1,0 +1,328 @@
+//! One connection: sends requests, passes each reply to its caller, and notices a silent server.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::mem::{swap, take};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::errors::{denied, denied_subject, no_responders, of_io, of_server, socket_closed};
+use super::handshake::{self, Opened, REPLIES, ServerInfo};
+use super::options::Options;
+use super::wire::{self, Frame, Operation};
+use crate::clock::{SystemClock, within};
+use crate::drivers::common::dialer::{Dialer, Watch};
+use crate::drivers::common::reconnect::{Link, Reconnecting};
+use crate::drivers::common::socket::Socket;
+use crate::error::{Error, ErrorKind, Result};
+
+/// The time limit for connecting to one host, and for one reply.
+pub(super) const LIMIT: Duration = Duration::from_secs(5);
+
+/// After this time without a byte, the server gets a ping. After the same time again, the connection counts as lost.
+const SILENCE: Duration = Duration::from_secs(4);
+
+const BUFFER: usize = 64 * 1024;
+
+/// Creates a connection that opens at its first use. `purpose` is a word for the log.
+pub(super) fn connection(
+    options: &Arc<Options>,
+    dialer: &Arc<Dialer>,
+    purpose: &'static str,
+) -> Reconnecting<Session> {
+    let (options, shared) = (Arc::clone(options), Arc::clone(dialer));
+    Reconnecting::new(dialer, move || Session::open(Arc::clone(&options), Arc::clone(&shared), purpose))
+}
+
+/// An open connection. Dropping it closes the socket.
+pub(super) struct Session {
+    pub(super) options: Arc<Options>,
+    pub(super) server: ServerInfo,
+    inbox: String,
+    shared: Arc<Shared>,
+    watch: Watch,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The state that a session shares with its task.
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    has_output: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    output: BytesMut,
+    /// The requests without their last reply, by number. Empty once there is an `end`.
+    waiters: HashMap<u64, Waiter>,
+    last_number: u64,
+    /// The reason for the end of the connection.
+    end: Option<Error>,
+}
+
+struct Waiter {
+    operation: &'static str,
+    /// The server names only the subject if it denies a request.
+    subject: Bytes,
+    sink: Sink,
+}
+
+enum Sink {
+    One(oneshot::Sender<Result<Frame>>),
+    Many(mpsc::Sender<Result<Frame>>),
+}
+
+impl Sink {
+    /// Passes on the last reply. The caller may have given up.
+    fn finish(self, reply: Result<Frame>) {
+        match self {
+            Self::One(sender) => drop(sender.send(reply)),
+            Self::Many(sender) => drop(sender.try_send(reply)),
+        }
+    }
+}
+
+impl Session {
+    async fn open(options: Arc<Options>, dialer: Arc<Dialer>, purpose: &'static str) -> Result<Self> {
+        let (opened, host) =
+            dialer.any(&options.hosts, LIMIT, |host| Box::pin(handshake::open(&options, host))).await?;
+        let Opened { socket, input, server, inbox } = opened;
+        let (shared, watch) = (Arc::<Shared>::default(), dialer.connected(purpose, &host));
+        let task = tokio::spawn(Arc::clone(&shared).run(socket, input, watch.clone()));
+        Ok(Self { options, server, inbox, shared, watch, _task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Sends a request at once. The caller sets the time limit for its reply.
+    pub(super) fn send(
+        &self,
+        operation: &'static str,
+        subject: Bytes,
+        headers: &[u8],
+        body: &[u8],
+    ) -> Reply<'_> {
+        let (sender, receiver) = oneshot::channel();
+        let number = self.start(Waiter { operation, subject, sink: Sink::One(sender) }, headers, body);
+        Reply { request: Request { session: self, number, operation, is_open: true }, receiver }
+    }
+
+    /// Sends a request that gets up to `count` messages and a status.
+    pub(super) fn send_for_many(
+        &self,
+        operation: &'static str,
+        subject: Bytes,
+        body: &[u8],
+        count: usize,
+    ) -> Replies<'_> {
+        // There is room for the status, and for the error of the connection.
+        let (sender, receiver) = mpsc::channel(count + 2);
+        let number = self.start(Waiter { operation, subject, sink: Sink::Many(sender) }, b"", body);
+        Replies { request: Request { session: self, number, operation, is_open: true }, receiver }
+    }
+
+    fn start(&self, waiter: Waiter, headers: &[u8], body: &[u8]) -> u64 {
+        let mut state = self.shared.lock();
+        state.last_number += 1;
+        let number = state.last_number;
+        if let Some(reason) = &state.end {
+            waiter.sink.finish(Err(lost(waiter.operation, reason)));
+            return number;
+        }
+        let reply = match waiter.sink {
+            Sink::One(_) => format!("{}.{number}", self.inbox),
+            // Delivered messages keep their own subject, so only a subscription can connect them to their request.
+            Sink::Many(_) => {
+                let inbox = format!("{}-pull.{number}", self.inbox);
+                wire::subscribe(&mut state.output, &inbox, number);
+                inbox
+            }
+        };
+        wire::publish(&mut state.output, &waiter.subject, &reply, headers, body);
+        state.waiters.insert(number, waiter);
+        drop(state);
+        self.shared.has_output.notify_one();
+        number
+    }
+}
+
+impl Link for Session {
+    fn is_usable(&self) -> bool {
+        self.shared.lock().end.is_none()
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // The session can be replaced before its task has reported the end.
+        let end = self.shared.lock().end.clone();
+        end.map_or_else(|| self.watch.end(), |reason| self.watch.lose(reason));
+    }
+}
+
+fn lost(operation: &'static str, reason: &Error) -> Error {
+    Error::new(ErrorKind::Disconnected, operation).with_source(reason.clone())
+}
+
+/// A request that was sent. Dropping it forgets its waiter, and ends its subscription.
+struct Request<'a> {
+    session: &'a Session,
+    number: u64,
+    operation: &'static str,
+    is_open: bool,
+}
+
+impl Request<'_> {
+    fn check(&self, reply: Option<Result<Frame>>) -> Result<Frame> {
+        let frame = reply.unwrap_or_else(|| Err(Error::new(ErrorKind::Disconnected, self.operation)))?;
+        if matches!(frame.status(), Some((503, _))) { Err(no_responders(self.operation)) } else { Ok(frame) }
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        if self.is_open {
+            self.session.shared.lock().waiters.remove(&self.number);
+        }
+    }
+}
+
+/// The reply to a request.
+pub(super) struct Reply<'a> {
+    request: Request<'a>,
+    receiver: oneshot::Receiver<Result<Frame>>,
+}
+
+impl Reply<'_> {
+    /// Waits for the reply. Returns `NotFound` if the request has reached no receiver.
+    pub(super) async fn get(mut self) -> Result<Frame> {
+        let reply = self.receiver.await.ok();
+        self.request.is_open = false;
+        self.request.check(reply)
+    }
+}
+
+/// The replies to a request. After they are dropped, the server delivers no more messages for it.
+pub(super) struct Replies<'a> {
+    request: Request<'a>,
+    receiver: mpsc::Receiver<Result<Frame>>,
+}
+
+impl Replies<'_> {
+    /// Waits for the next reply, like [`Reply::get`], for at most `limit`.
+    pub(super) async fn next(&mut self, limit: Duration) -> Result<Frame> {
+        let reply = match self.receiver.try_recv() {
+            Ok(reply) => Some(reply),
+            Err(_) => within(&SystemClock, limit, self.receiver.recv())
+                .await
+                .ok_or_else(|| Error::new(ErrorKind::Timeout, self.request.operation))?,
+        };
+        self.request.check(reply)
+    }
+}
+
+impl Drop for Replies<'_> {
+    fn drop(&mut self) {
+        let shared = &self.request.session.shared;
+        wire::unsubscribe(&mut shared.lock().output, self.request.number);
+        shared.has_output.notify_one();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads and writes until the connection ends. Then fails all requests.
+    async fn run(self: Arc<Self>, socket: Socket, input: BytesMut, watch: Watch) {
+        let (reader, writer) = tokio::io::split(socket);
+        let Err(reason) = tokio::select! {
+            biased;
+            ended = self.read(reader, input) => ended,
+            ended = self.write(writer) => ended,
+        };
+        let waiters = {
+            let mut state = self.lock();
+            (state.end, state.output) = (Some(reason.clone()), BytesMut::new());
+            take(&mut state.waiters)
+        };
+        watch.lose(reason.clone());
+        for waiter in waiters.into_values() {
+            waiter.sink.finish(Err(lost(waiter.operation, &reason)));
+        }
+    }
+
+    async fn write(&self, mut socket: WriteHalf<Socket>) -> Result<Infallible> {
+        let mut output = BytesMut::new();
+        loop {
+            self.has_output.notified().await;
+            swap(&mut output, &mut self.lock().output);
+            socket.write_all(&output).await.map_err(of_io)?;
+            socket.flush().await.map_err(of_io)?;
+            // A burst of large messages must not keep its memory.
+            if output.capacity() > BUFFER * 16 { output = BytesMut::new() } else { output.clear() }
+        }
+    }
+
+    async fn read(&self, mut socket: ReadHalf<Socket>, mut input: BytesMut) -> Result<Infallible> {
+        let mut is_silent = false;
+        loop {
+            while let Some(operation) = wire::read(&mut input)? {
+                self.handle(operation)?;
+            }
+            input.reserve(BUFFER);
+            let read = within(&SystemClock, SILENCE, socket.read_buf(&mut input)).await;
+            is_silent = match read.transpose().map_err(of_io)? {
+                Some(0) => return Err(socket_closed()),
+                Some(_) => false,
+                None if is_silent => {
+                    return Err(
+                        Error::new(ErrorKind::Timeout, "read").with_message("the server answers no ping")
+                    );
+                }
+                None => {
+                    self.put(wire::PING);
+                    true
+                }
+            };
+        }
+    }
+
+    fn put(&self, operation: &[u8]) {
+        self.lock().output.put_slice(operation);
+        self.has_output.notify_one();
+    }
+
+    fn handle(&self, operation: Operation) -> Result<()> {
+        match operation {
+            Operation::Message { subscription: REPLIES, frame } => {
+                let number = frame.subject.rsplit(|byte| *byte == b'.').next().and_then(wire::number);
+                let waiter = number.and_then(|number| self.lock().waiters.remove(&number));
+                if let Some(waiter) = waiter {
+                    waiter.sink.finish(Ok(frame));
+                }
+            }
+            // A message for which no caller waits returns when its lease ends.
+            Operation::Message { subscription, frame } => {
+                if let Some(Waiter { sink: Sink::Many(sender), .. }) = self.lock().waiters.get(&subscription)
+                {
+                    drop(sender.try_send(Ok(frame)));
+                }
+            }
+            Operation::Error(text) => {
+                let subject = denied_subject(&text).ok_or_else(|| of_server(&text))?;
+                for (_, waiter) in self.lock().waiters.extract_if(|_, waiter| waiter.subject == subject) {
+                    waiter.sink.finish(Err(denied(waiter.operation, &subject)));
+                }
+            }
+            Operation::Ping => self.put(wire::PONG),
+            Operation::Info(_) | Operation::Pong | Operation::Ok => {}
+        }
+        Ok(())
+    }
+}

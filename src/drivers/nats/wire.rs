@@ -1,0 +1,198 @@
+//! The client protocol of NATS, as bytes.
+//!
+//! The crate `async-nats` drops its connection at a header that is not UTF-8, or has a space in its name. The server
+//! delivers such a message again and again, so it would block its consumer. Here, headers and subjects stay bytes.
+
+use std::str::FromStr;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::error::{Error, ErrorKind, Result};
+
+pub(super) const PING: &[u8] = b"PING\r\n";
+pub(super) const PONG: &[u8] = b"PONG\r\n";
+
+/// The first line of a block of headers. An empty line ends the block.
+pub(super) const VERSION: &[u8] = b"NATS/1.0\r\n";
+
+/// Limits that no server exceeds. They bound the memory if the peer is something else.
+const LONGEST_LINE: usize = 1 << 20;
+const LARGEST_MESSAGE: usize = 1 << 31;
+
+/// An operation that the server sends.
+#[derive(Debug, PartialEq)]
+pub(super) enum Operation {
+    Message { subscription: u64, frame: Frame },
+    Info(Bytes),
+    Error(String),
+    Ping,
+    Pong,
+    Ok,
+}
+
+/// A message, a reply or a status.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Frame {
+    pub(super) subject: Bytes,
+    /// The subject for acks. Empty unless a consumer has delivered the message.
+    pub(super) reply: Bytes,
+    /// The whole block, from its first line on. Empty if there is none.
+    pub(super) headers: Bytes,
+    pub(super) body: Bytes,
+}
+
+impl Frame {
+    /// Returns the code and the text of a status, such as 503.
+    pub(super) fn status(&self) -> Option<(u16, &str)> {
+        let line = self.headers.split(|byte| *byte == b'\r').next().filter(|_| self.reply.is_empty())?;
+        let status = str::from_utf8(line).ok()?.strip_prefix("NATS/1.0 ")?;
+        let (code, text) = status.split_once(' ').unwrap_or((status, ""));
+        Some((code.parse().ok()?, text))
+    }
+
+    /// Returns the value of the first header with this name.
+    pub(super) fn header(&self, name: &str) -> Option<&[u8]> {
+        lines(&self.headers)
+            .filter_map(field)
+            .find_map(|(found, value)| (found == name.as_bytes()).then_some(value))
+    }
+}
+
+/// Returns the lines of a block of headers, without the first one.
+pub(super) fn lines(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let lines = headers.split(|byte| *byte == b'\n').skip(1);
+    lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).filter(|line| !line.is_empty())
+}
+
+/// Returns the name and the value of a header, or `None` if the line has no colon.
+pub(super) fn field(line: &[u8]) -> Option<(&[u8], &[u8])> {
+    let colon = line.iter().position(|byte| *byte == b':')?;
+    Some((&line[..colon], line[colon + 1..].trim_ascii()))
+}
+
+pub(super) fn number<T: FromStr>(digits: &[u8]) -> Option<T> {
+    str::from_utf8(digits).ok()?.parse().ok()
+}
+
+/// Takes the next operation from `input`. Returns `None` if it has not arrived completely.
+pub(super) fn read(input: &mut BytesMut) -> Result<Option<Operation>> {
+    let Some(end) = input.iter().position(|byte| *byte == b'\n') else {
+        return if input.len() < LONGEST_LINE { Ok(None) } else { Err(not_nats()) };
+    };
+    let line = input[..end].trim_ascii_end();
+    let (name, rest) = line.split_at(line.iter().position(|byte| *byte == b' ').unwrap_or(line.len()));
+    let operation = match name {
+        b"MSG" => return read_message(input, end + 1, false),
+        b"HMSG" => return read_message(input, end + 1, true),
+        b"INFO" => Operation::Info(Bytes::copy_from_slice(rest)),
+        b"-ERR" => Operation::Error(String::from_utf8_lossy(rest).trim().trim_matches('\'').to_owned()),
+        b"PING" => Operation::Ping,
+        b"PONG" => Operation::Pong,
+        b"+OK" => Operation::Ok,
+        _ => return Err(not_nats()),
+    };
+    input.advance(end + 1);
+    Ok(Some(operation))
+}
+
+/// Reads `MSG subject subscription [reply] size`, and the content from `start` on. `HMSG` has the size of the headers
+/// before the total size.
+fn read_message(input: &mut BytesMut, start: usize, has_headers: bool) -> Result<Option<Operation>> {
+    let size = input[..start].trim_ascii_end().rsplit(|byte| *byte == b' ').next().and_then(number::<usize>);
+    let end = start + size.filter(|size| *size < LARGEST_MESSAGE).ok_or_else(not_nats)?;
+    if input.len() < end + 2 {
+        return Ok(None);
+    }
+    // Without a copy, each message that waits would keep the whole buffer alive.
+    let all = Bytes::copy_from_slice(&input[..end]);
+    input.advance(end + 2);
+    let parse = || {
+        let mut words =
+            all[..start].trim_ascii_end().split(|byte| *byte == b' ').filter(|word| !word.is_empty());
+        let (subject, subscription) = (all.slice_ref(words.nth(1)?), number(words.next()?)?);
+        words.next_back()?;
+        let headers = if has_headers { number(words.next_back()?)? } else { 0 };
+        let middle = start.checked_add(headers).filter(|middle| *middle <= end)?;
+        let reply = all.slice_ref(words.next().unwrap_or_default());
+        let frame = Frame { subject, reply, headers: all.slice(start..middle), body: all.slice(middle..) };
+        Some(Operation::Message { subscription, frame })
+    };
+    parse().map(Some).ok_or_else(not_nats)
+}
+
+pub(super) fn not_nats() -> Error {
+    Error::new(ErrorKind::Disconnected, "read").with_message("the answer is not from NATS; check the port")
+}
+
+/// Appends a message. The subjects must have no whitespace.
+pub(super) fn publish(output: &mut BytesMut, subject: &[u8], reply: &str, headers: &[u8], body: &[u8]) {
+    let (name, sizes) = match headers.len() {
+        0 => ("PUB ", format!(" {}\r\n", body.len())),
+        size => ("HPUB ", format!(" {size} {}\r\n", size + body.len())),
+    };
+    for part in [name.as_bytes(), subject, b" ", reply.as_bytes(), sizes.as_bytes(), headers, body, b"\r\n"] {
+        output.put_slice(part);
+    }
+}
+
+pub(super) fn subscribe(output: &mut BytesMut, subject: &str, subscription: u64) {
+    output.put_slice(format!("SUB {subject} {subscription}\r\n").as_bytes());
+}
+
+pub(super) fn unsubscribe(output: &mut BytesMut, subscription: u64) {
+    output.put_slice(format!("UNSUB {subscription}\r\n").as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{BufMut, BytesMut};
+    use proptest::prelude::*;
+
+    use super::{Frame, Operation, read};
+
+    fn frame(
+        subject: &'static [u8],
+        reply: &'static str,
+        headers: &'static [u8],
+        body: &'static str,
+    ) -> Frame {
+        Frame { subject: subject.into(), reply: reply.into(), headers: headers.into(), body: body.into() }
+    }
+
+    #[test]
+    fn operations_are_read_from_single_bytes() {
+        let bytes = b"PING\r\nMSG a 1 2\r\n\r\n\r\nHMSG \xff 7 ack 20 21\r\nNATS/1.0\r\na b: \xff\r\n\r\n!\r\n-ERR 'No'\r\n";
+        let (mut input, mut found) = (BytesMut::new(), Vec::new());
+        for byte in bytes.iter().copied() {
+            input.put_u8(byte);
+            found.extend(read(&mut input).unwrap());
+        }
+        let odd = frame(b"\xff", "ack", b"NATS/1.0\r\na b: \xff\r\n\r\n", "!");
+        assert_eq!(odd.header("a b"), Some(&b"\xff"[..]));
+        let expected = [
+            Operation::Ping,
+            Operation::Message { subscription: 1, frame: frame(b"a", "", b"", "\r\n") },
+            Operation::Message { subscription: 7, frame: odd },
+            Operation::Error("No".into()),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_delivered_message_is_never_a_status() {
+        let headers = b"NATS/1.0 404 No Messages\r\n\r\n";
+        assert_eq!(frame(b"a", "", headers, "").status(), Some((404, "No Messages")));
+        assert_eq!(frame(b"a", "ack", headers, "").status(), None);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_message_is_never_larger_than_its_input(text in "H?MSG( +(a|0|3|9|18446744073709551615)){0,6}\r?\n.{0,12}") {
+            if let Ok(Some(Operation::Message { frame, .. })) = read(&mut text.as_str().into()) {
+                prop_assert!(frame.headers.len() + frame.body.len() < text.len());
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! A network that is slow, silent or cut.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use windlass::connection::{ConnectionEvent, Settings};
+use windlass::dead_letters::DeadLetters;
+use windlass::source::Nack;
+use windlass::{Broker, Connector, ErrorKind};
+
+use crate::steps::{ack_next, assert_error, fill, group, with_queue, with_stream};
+use crate::support::ledger::Ledger;
+use crate::support::{Direction, Proxy, bounded, receive, until};
+
+fn url(proxy: &Proxy) -> String {
+    format!("nats://127.0.0.1:{}", proxy.port())
+}
+
+async fn through(proxy: &Proxy) -> Broker {
+    windlass::open(&url(proxy)).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_distant_server_gets_few_requests() {
+    let (nats, near) = with_queue().await;
+    let proxy = Proxy::start(nats.server.port());
+    for direction in [Direction::ToBroker, Direction::ToClient] {
+        proxy.delay(direction, Duration::from_millis(10));
+    }
+    let (broker, ledger) = (through(&proxy).await, Ledger::default());
+    fill(&near, "orders", 2_000).await;
+    assert_eq!(broker.browse("orders", 2_000).await.unwrap().len(), 2_000);
+    let consumer = ledger.consume(&broker, "orders").await;
+    ledger.check("20 ms away", &near, "orders", &(0..2_000).collect()).await;
+    consumer.stop().await;
+    let requests = proxy.counts().requests;
+    println!("{requests} requests for browsing and consuming 2,000 messages");
+    assert!(requests < 1_000);
+}
+
+#[tokio::test]
+async fn a_delivery_is_settled_over_a_new_connection() {
+    let (nats, near) = with_queue().await;
+    let proxy = Proxy::start(nats.server.port());
+    let (source, plain) = (through(&proxy).await.source("orders").await.unwrap(), nats.plain().await);
+    near.publish("orders", "").await.unwrap();
+    let delivery = receive(&source).await;
+    source.release().await.unwrap();
+    proxy.cut().await;
+    source.nack(delivery.receipt, Nack::dead_letter("test")).await.unwrap();
+    assert_eq!(DeadLetters::new(&near, "orders").count().await.unwrap(), 1);
+    until("the message is deleted", async || plain.count("orders").await == 0).await;
+}
+
+/// A new consumer stands for one that has lost its latest changes in a crash.
+#[tokio::test]
+async fn a_delivery_that_the_server_has_forgotten_is_not_acked() {
+    let (nats, plain, _near) = with_stream().await;
+    let proxy = Proxy::start(nats.server.port());
+    let source = through(&proxy).await.source_with("ORDERS", &group("billing")).await.unwrap();
+    for body in ["a", "b"] {
+        plain.publish("orders.paid", body).await;
+    }
+    let (_a, b) = (receive(&source).await, receive(&source).await);
+    source.release().await.unwrap();
+    plain.call("CONSUMER.DELETE.ORDERS.billing", Value::Null).await;
+    plain.add_consumer("ORDERS", "billing", json!({})).await;
+    proxy.cut().await;
+    let error = source.ack(b.receipt).await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Stale | ErrorKind::Disconnected), "{error}");
+    for body in ["a", "b"] {
+        assert_eq!(ack_next(&source).await.body(), body);
+    }
+}
+
+#[tokio::test]
+async fn a_silent_connection_is_reported_and_replaced() {
+    let (nats, near) = with_queue().await;
+    let (proxy, (report, mut events)) = (Proxy::start(nats.server.port()), mpsc::unbounded_channel());
+    let settings = Settings::new(format!("{}?publish_timeout_ms=2000", url(&proxy)));
+    let broker =
+        Connector::new(settings).on_event(move |event| drop(report.send(event))).connect().await.unwrap();
+    let mut next = async || bounded("an event", events.recv()).await.unwrap();
+    assert!(matches!(next().await, ConnectionEvent::Connected { .. }));
+
+    proxy.swallow(Direction::ToClient, true);
+    assert_error(broker.publish("orders", "unconfirmed").await, ErrorKind::Unconfirmed, "did not answer");
+    assert!(next().await.to_string().contains("answers no ping"));
+    proxy.swallow(Direction::ToClient, false);
+    until("publishing works", async || broker.publish("orders", "confirmed").await.is_ok()).await;
+    assert!(matches!(next().await, ConnectionEvent::Connected { .. }));
+    assert_eq!(ack_next(&near.source("orders").await.unwrap()).await.body(), "unconfirmed");
+}
+
+#[tokio::test]
+async fn a_message_is_not_sent_while_the_server_is_down() {
+    let (nats, near) = with_queue().await;
+    let (report, mut events) = mpsc::unbounded_channel();
+    let connector = Connector::new(Settings::new(nats.url())).on_event(move |event| drop(report.send(event)));
+    let broker = connector.connect().await.unwrap();
+    nats.server.kill();
+    while !matches!(bounded("an event", events.recv()).await.unwrap(), ConnectionEvent::Lost { .. }) {}
+    assert_error(broker.publish("orders", "").await, ErrorKind::Disconnected, &nats.address());
+    nats.server.restart().await;
+    broker.publish("orders", "").await.unwrap();
+    until("one message is ready", async || near.stats("orders").await.is_ok_and(|stats| stats.ready == 1))
+        .await;
+}
+
+#[tokio::test]
+async fn closing_ends_all_connections() {
+    let (nats, _near) = with_queue().await;
+    let proxy = Proxy::start(nats.server.port());
+    let broker = through(&proxy).await;
+    let _source = broker.source("orders").await.unwrap();
+    assert!(broker.source("missing").await.is_err());
+    bounded("two connections are left", proxy.until(|counts| counts.open() == 2)).await;
+    broker.close().await.unwrap();
+    bounded("no connection is left", proxy.until(|counts| counts.open() == 0)).await;
+}

@@ -1,0 +1,24 @@
+//! Tests of the driver for NATS JetStream. `NATS_SERVER` has the command of a server.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
+
+mod broker;
+#[cfg(feature = "cli")]
+mod cli;
+mod cluster;
+mod conformance;
+mod dead_letters;
+mod delays;
+mod existing;
+mod faults;
+mod ledger;
+mod messages;
+mod mixed;
+mod permissions;
+mod refusals;
+mod security;
+mod settings;
+mod steps;
+mod stored;
+#[path = "../support/mod.rs"]
+mod support;

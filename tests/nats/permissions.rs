@@ -1,0 +1,139 @@
+//! Users with few permissions. The rules are those of the manual.
+
+use std::time::Duration;
+
+use serde_json::json;
+use windlass::dead_letters::DeadLetters;
+use windlass::source::Nack;
+use windlass::{Broker, ErrorKind};
+
+use crate::steps::{ack_next, assert_error, assert_works, dead_letter_next, group, nack_next};
+use crate::support::nats::Nats;
+use crate::support::{bounded, receive};
+
+/// The subjects to which each task publishes, if `NAME` stands for each stream that it uses.
+const PUBLISH: &str = "windlass.NAME";
+const DELAY: &str = "windlass.NAME.> $JS.API.STREAM.INFO.NAME";
+const FIND: &str = "$JS.API.STREAM.INFO.NAME $JS.API.CONSUMER.INFO.NAME.*";
+const RECEIVE: &str = "$JS.API.CONSUMER.MSG.NEXT.NAME.* $JS.ACK.>";
+const BROWSE: &str = "$JS.API.STREAM.MSG.GET.NAME";
+const CREATE: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.windlass";
+
+/// Starts a server. Each user has rules for streams. A client without a login may do anything.
+async fn start(users: &[(&str, &[(&str, &str)])]) -> Nats {
+    let user = |(name, rules): &(&str, &[(&str, &str)])| {
+        let rules: Vec<_> = rules.iter().map(|(stream, rules)| rules.replace("NAME", stream)).collect();
+        let subjects: Vec<_> = rules.iter().flat_map(|rules| rules.split(' ')).collect();
+        json!({ "user": name, "password": "x", "permissions": { "publish": subjects, "subscribe": "_INBOX.>" } })
+    };
+    let users: Vec<_> = users.iter().map(user).chain([json!({ "user": "owner", "password": "x" })]).collect();
+    Nats::with_config(&format!("no_auth_user: owner\nauthorization {{ users: {} }}", json!(users)), &[]).await
+}
+
+async fn login(nats: &Nats, user: &str) -> Broker {
+    windlass::open(&format!("nats://{user}:x@{}", nats.address())).await.unwrap()
+}
+
+#[tokio::test]
+async fn each_task_works_with_its_rules() {
+    let (queue, dlq) = ("orders", "orders~dlq");
+    let nats = start(&[
+        ("creator", &[(queue, FIND), (queue, CREATE), (dlq, FIND), (dlq, CREATE)]),
+        ("publisher", &[(queue, PUBLISH)]),
+        ("scheduler", &[(queue, DELAY)]),
+        ("consumer", &[(queue, FIND), (queue, RECEIVE), (dlq, FIND), (dlq, PUBLISH)]),
+        ("inspector", &[(dlq, FIND), (dlq, BROWSE)]),
+        ("operator", &[(queue, FIND), (queue, PUBLISH), (dlq, FIND), (dlq, RECEIVE), (dlq, PUBLISH)]),
+    ])
+    .await;
+    login(&nats, "creator").await.create_queue(queue).await.unwrap();
+    login(&nats, "publisher").await.publish(queue, "lamp").await.unwrap();
+    if nats.plain().await.has_schedules() {
+        login(&nats, "scheduler").await.publish_after(queue, "", Duration::MAX).await.unwrap();
+    }
+    let consumer = login(&nats, "consumer").await;
+    consumer.create_queue(queue).await.unwrap();
+    let source = consumer.source(queue).await.unwrap();
+    nack_next(&source, Nack::retry_after(Duration::from_millis(10), "test")).await;
+    dead_letter_next(&source).await;
+    assert_eq!(DeadLetters::new(&login(&nats, "inspector").await, queue).list().await.unwrap().len(), 1);
+    assert_eq!(DeadLetters::new(&login(&nats, "operator").await, queue).redrive().await.unwrap().done, 1);
+    assert_eq!(ack_next(&source).await.body(), "lamp");
+}
+
+#[tokio::test]
+async fn an_existing_stream_needs_no_permission_to_publish_to_it_or_to_create() {
+    let (redriven, dlq) = ("ORDERS@billing", "ORDERS@billing~dlq");
+    let all = [
+        ("ORDERS", FIND),
+        ("ORDERS", RECEIVE),
+        (redriven, FIND),
+        (redriven, RECEIVE),
+        (dlq, FIND),
+        (dlq, PUBLISH),
+    ];
+    let nats = start(&[("consumer", &all)]).await;
+    let (plain, owner, consumer) = (nats.plain().await, nats.broker().await, login(&nats, "consumer").await);
+    plain.add_stream("ORDERS", json!({})).await;
+    plain.add_consumer("ORDERS", "billing", json!({})).await;
+    plain.publish("orders.paid", "lamp").await;
+    let refused = consumer.source_with("ORDERS", &group("billing")).await;
+    let error = assert_error(refused, ErrorKind::Refused, "\"ORDERS@billing.dlq\" is missing; create it");
+    assert!(error.to_string().contains("`$JS.API.STREAM.CREATE.ORDERS@billing~dlq`"), "{error}");
+
+    owner.create_queue(redriven).await.unwrap();
+    let source = consumer.source_with("ORDERS", &group("billing")).await.unwrap();
+    dead_letter_next(&source).await;
+    DeadLetters::new(&owner, "ORDERS").options(group("billing")).redrive().await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "lamp");
+}
+
+#[tokio::test]
+async fn an_error_names_the_subject_to_allow() {
+    let nats = start(&[
+        ("stranger", &[("other", PUBLISH)]),
+        ("finder", &[("*", FIND)]),
+        ("receiver", &[("*", FIND), ("*", "$JS.API.CONSUMER.MSG.NEXT.NAME.*")]),
+    ])
+    .await;
+    let owner = nats.broker().await;
+    for queue in ["orders", "other"] {
+        owner.create_queue(queue).await.unwrap();
+    }
+    let denied = |result: windlass::Result<()>, subject: &str| {
+        assert!(!assert_error(result, ErrorKind::Refused, subject).is_transient());
+    };
+    let stranger = login(&nats, "stranger").await;
+    let (forbidden, allowed) = tokio::join!(stranger.publish("orders", ""), stranger.publish("other", ""));
+    allowed.unwrap();
+    denied(forbidden, "allow it to publish to `windlass.orders`");
+    denied(stranger.publish("\"ä\"", "").await, "`windlass.\"ä\"`");
+    denied(stranger.source("orders").await.map(drop), "`$JS.API.STREAM.INFO.orders`");
+
+    let finder = login(&nats, "finder").await;
+    denied(finder.create_queue("new").await, "`$JS.API.STREAM.CREATE.new`");
+    denied(finder.browse("orders", 1).await.map(drop), "`$JS.API.STREAM.MSG.GET.orders`");
+    let source = finder.source("orders").await.unwrap();
+    denied(
+        bounded("a denial", source.receive()).await.map(drop),
+        "`$JS.API.CONSUMER.MSG.NEXT.orders.windlass`",
+    );
+
+    let receiver = login(&nats, "receiver").await;
+    for (queue, subject) in [("orders", "orders.windlass.>`"), ("other", "`windlass.other~dlq`")] {
+        owner.publish(queue, "").await.unwrap();
+        let source = receiver.source(queue).await.unwrap();
+        let nack = if queue == "orders" { Nack::requeue_now("test") } else { Nack::dead_letter("test") };
+        denied(source.nack(receive(&source).await.receipt, nack).await, subject);
+        assert!(!owner.browse(queue, 1).await.unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn replies_can_have_another_prefix() {
+    let config = "authorization { users: [{ user: a, password: x, permissions: { subscribe: 'mine.>' } }] }";
+    let nats = Nats::with_config(config, &[]).await;
+    let url = format!("nats://a:x@{}", nats.address());
+    assert_error(windlass::open(&url).await, ErrorKind::Refused, "`inbox_prefix`");
+    assert_works(&windlass::open(&format!("{url}?inbox_prefix=mine")).await.unwrap(), "orders").await;
+}
