@@ -7,7 +7,13 @@ use tokio::process::Command;
 use windlass::clock::ControlledClock;
 use windlass::memory::MemoryBroker;
 
-#[cfg(any(feature = "bullmq", feature = "postgres", feature = "redis", feature = "sqs"))]
+#[cfg(any(
+    feature = "bullmq",
+    feature = "nats",
+    feature = "postgres",
+    feature = "redis",
+    feature = "sqs"
+))]
 use crate::support::Server;
 use crate::support::bounded;
 #[cfg(feature = "rabbitmq")]
@@ -102,6 +108,13 @@ async fn the_quickstart_runs_on_redis() {
 async fn the_quickstart_runs_on_bullmq() {
     let server = Server::start("REDIS_SERVER", &[]).await;
     run_quickstart(&format!("bullmq://127.0.0.1:{}", server.port())).await;
+}
+
+#[cfg(feature = "nats")]
+#[tokio::test]
+async fn the_quickstart_runs_on_nats() {
+    let server = Server::start("NATS_SERVER", &[]).await;
+    run_quickstart(&format!("nats://127.0.0.1:{}", server.port())).await;
 }
 
 #[cfg(feature = "sqs")]
