@@ -122,6 +122,7 @@ impl Broker {
     /// # Errors
     ///
     /// The errors of [`publish`](Self::publish), and `Unsupported` over AMQP 1.0, on Kafka and for FIFO queues of SQS.
+    /// NATS needs version 2.12, and a queue from `create_queue`.
     pub async fn publish_after(
         &self,
         queue: &str,
@@ -176,6 +177,8 @@ impl Broker {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// On NATS, the exchange is a stream, and the key is one of its subjects.
     ///
     /// # Errors
     ///
@@ -308,7 +311,7 @@ impl Broker {
     /// Deletes a queue with its messages. Its dead-letter queue stays. Succeeds if the queue does not exist.
     ///
     /// On RabbitMQ over `amqp://`, delayed messages stay, too, and arrive if the queue is created again. **On Kafka,
-    /// this deletes the topic for all groups.**
+    /// this deletes the topic for all groups.** On NATS, the streams of other programs are refused.
     ///
     /// # Errors
     ///

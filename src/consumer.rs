@@ -203,7 +203,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Receives messages only while `ready` is true. Its value can be the result of a health check.
     ///
-    /// While it is false, failed messages are requeued as the same attempt (on SQS, as the next one). When it becomes
+    /// While it is false, failed messages are requeued as the same attempt (on SQS and NATS, as the next one). When it becomes
     /// true again, one message must succeed before the others follow. Dropping the sender has the effect of `true`.
     pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
         self.readiness = Some(ready);

@@ -1,4 +1,4 @@
-//! Runs async handlers for messages from RabbitMQ, Kafka, PostgreSQL, Redis or Amazon SQS, with the same code.
+//! Runs async handlers for messages from RabbitMQ, Kafka, NATS, PostgreSQL, Redis, BullMQ or Amazon SQS, with the same code.
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
 //! If your program crashes, stops or loses its connection, no message is lost. A message can arrive twice, so handlers
@@ -25,7 +25,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> windlass::Result<()> {
-//!     let broker = windlass::open("memory:").await?; // or amqp://, kafka://, postgres://, redis://, sqs://
+//!     let broker = windlass::open("memory:").await?; // or amqp://, kafka://, nats://, postgres://, redis://, …
 //!     broker.create_queue("orders").await?;
 //!     broker.publish("orders", r#"{"item": "lamp", "count": 2}"#).await?;
 //!
@@ -63,7 +63,7 @@
 //! | [`memory`], [`clock`] | tests without a broker and without sleeps |
 //! | [`source`] | receiving and settling messages without a consumer |
 //! | [`engine`] | writing a driver for another broker |
-//! | `rabbitmq`, `amqp10`, `kafka`, `postgres`, `redis`, `sqs` | the settings and limits of each broker |
+//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `redis`, `bullmq`, `sqs` | the settings and limits of each broker |
 //! | `admin` | creating the queues of a service on RabbitMQ before it connects |
 //!
 //! # Features
@@ -72,7 +72,7 @@
 //! |---|---|---|
 //! | `json` | yes | JSON payloads: [`QueueConsumer::new`] |
 //! | `lz4` | no | compressed payloads: `codec::Lz4` |
-//! | `rabbitmq`, `amqp10`, `kafka`, `postgres`, `redis`, `sqs` | no | the broker in the module of the same name |
+//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
 //! | `metrics` | no | metrics of consumers: `metrics::recorder` |
 //! | `otel` | no | trace contexts of OpenTelemetry in message headers |

@@ -141,6 +141,8 @@ impl Message {
     }
 
     /// Returns the exchange and the routing key. `None` if the message was published directly to a queue.
+    ///
+    /// On NATS, returns the stream and the subject.
     pub fn route(&self) -> Option<&Route> {
         self.content.route.as_deref()
     }

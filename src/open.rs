@@ -25,7 +25,9 @@ use crate::error::{Error, ErrorKind, Result};
 /// | `amqp10://`, `amqps10://` | RabbitMQ 4.3 and later, over AMQP 1.0 | `amqp10` |
 /// | `postgres://`, `postgresql://` | PostgreSQL | `postgres` |
 /// | `redis://`, `rediss://`, `valkey://`, `valkeys://`, `redis+sentinel://`, `rediss+sentinel://` | Redis or Valkey | `redis` |
+/// | `bullmq://`, `bullmqs://`, `bullmq+sentinel://`, `bullmqs+sentinel://` | BullMQ | `bullmq` |
 /// | `kafka://` | Apache Kafka | `kafka` |
+/// | `nats://` | NATS JetStream | `nats` |
 /// | `sqs:`, `sqs://region` | Amazon SQS, which connects at the first use | `sqs` |
 ///
 /// Each URL can have the parameters of [`Settings`], besides those of its broker. [`Connector`] has more options.
@@ -154,7 +156,8 @@ fn feature(scheme: &str) -> Result<&'static str> {
         "nats" => Ok("nats"),
         "sqs" => Ok("sqs"),
         _ => Err(invalid(
-            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://`, `kafka://` or `sqs:`",
+            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://`, `bullmq://`, `kafka://`, \
+             `nats://` or `sqs:`",
         )),
     }
 }

@@ -199,7 +199,7 @@ impl Receipt {
 pub struct Capabilities {
     /// The time after which the broker delivers an unsettled message again. `None` if only a lost connection does that.
     pub lease: Option<Duration>,
-    /// True if only retries add to [`Message::attempt`]. False if every delivery does, as on SQS.
+    /// True if only retries add to [`Message::attempt`]. False if every delivery does, as on SQS and NATS.
     pub exact_attempts: bool,
     /// True if a message whose delay is over can overtake the messages that wait in the queue.
     pub retries_overtake: bool,

@@ -88,7 +88,8 @@ impl Context {
     ///
     /// This happens when a shutdown takes too long, when a [time limit](super::WithPolicies::timeout) is over, and when
     /// the [lease](crate::source::Capabilities::lease) or the partition of the message is lost. Return
-    /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an attempt, except on SQS.
+    /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an
+    /// attempt, except on SQS and NATS.
     pub fn cancellation(&self) -> &CancellationToken {
         &self.cancellation
     }

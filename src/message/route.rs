@@ -1,6 +1,8 @@
 //! The way by which a message reached its queue.
 
 /// The exchange and the routing key with which a message was published. Retries and redrives keep them.
+///
+/// On NATS, these are the stream and the subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Route {

@@ -23,13 +23,14 @@ use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 #[non_exhaustive]
 pub struct SourceOptions {
     /// The queue for dead letters, which must exist. Default: `<queue>.dlq`, or on SQS the target of the redrive policy.
+    /// BullMQ has only the default.
     pub dead_letter_queue: Option<String>,
     /// True if dead letters follow the broker's own rule: the dead-letter exchange of a RabbitMQ queue. Then
     /// `dead_letter_queue` is the queue behind it. The broker can delete messages that the rule does not route, as the
     /// module of each driver explains. Default: false.
     pub native_dead_letters: bool,
-    /// The consumer group, on Redis and Kafka. Each group receives each message. Default: `windlass` on Redis, and the
-    /// group in the URL on Kafka.
+    /// The consumer group on Redis and Kafka, or the durable consumer on NATS. Each group receives each message. Default:
+    /// `windlass`, or on Kafka the group in the URL.
     pub group: Option<String>,
     /// The place of the body in a stored message.
     pub body: Body,

@@ -44,12 +44,12 @@ pub enum Nack {
         /// The reason. The dead letter has it in its headers.
         cause: Cause,
     },
-    /// Returns the message to the queue at once. This is not a new attempt, except on SQS.
+    /// Returns the message to the queue at once. This is not a new attempt, except on SQS and NATS.
     RequeueNow {
         /// The reason.
         cause: Cause,
     },
-    /// Delivers the message again after a delay, as the same attempt. On SQS, only the same source knows that.
+    /// Delivers the message again after a delay, as the same attempt. On SQS and NATS, only the same source knows that.
     #[non_exhaustive]
     RequeueAfter {
         /// The delay.

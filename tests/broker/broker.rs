@@ -57,6 +57,8 @@ async fn a_url_whose_feature_is_off_names_the_feature() {
         ("amqp10://host", "amqp10", cfg!(feature = "amqp10")),
         ("postgresql://host", "postgres", cfg!(feature = "postgres")),
         ("rediss://host", "redis", cfg!(feature = "redis")),
+        ("bullmqs://host", "bullmq", cfg!(feature = "bullmq")),
+        ("nats://host", "nats", cfg!(feature = "nats")),
         ("sqs://eu-central-1", "sqs", cfg!(feature = "sqs")),
         ("sqs:", "sqs", cfg!(feature = "sqs")),
     ] {

@@ -16,7 +16,7 @@ Exit codes:
   4  you did not confirm a purge, or a redrive or a purge ended early; run it again
 
 Broker URLs:
-  amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  sqs://REGION
+  amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  bullmq://  bullmqs://  nats://  sqs://REGION
   kafka://HOST?group=NAME, if the program was built with `--features cli,kafka`
 
 Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FILE and WINDLASS_TLS_CA_FILE override
@@ -48,12 +48,12 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options with which the queue is consumed")]
 struct Source {
-    /// The queue that has the dead letters [default: QUEUE.dlq, the topic QUEUE.GROUP.dlq on Kafka, or the target of the
-    /// redrive policy on SQS]
+    /// The queue that has the dead letters [default: QUEUE.dlq, the topic QUEUE.GROUP.dlq on Kafka, QUEUE@GROUP.dlq
+    /// on NATS, or the target of the redrive policy on SQS]
     #[arg(long, global = true, value_name = "NAME")]
     dead_letter_queue: Option<String>,
 
-    /// The consumer group [default: windlass on Redis, the group in the URL on Kafka]
+    /// The consumer group, or the durable consumer on NATS [default: windlass on Redis and NATS, the group in the URL on Kafka]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 
