@@ -162,7 +162,7 @@ impl Broker {
 
     /// Publishes a message to an exchange, which passes it to each queue that is [bound](Self::bind) for this key.
     ///
-    /// Only on RabbitMQ and in memory.
+    /// Only on RabbitMQ, on NATS and in memory.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

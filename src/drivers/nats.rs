@@ -30,7 +30,7 @@
 //! | `inbox_prefix` | the start of the subjects for replies; default: `_INBOX` |
 //! | `replicas` | the number of replicas of new streams; default: 1 |
 //! | `max_bytes` | the limit of each new stream, at which it refuses messages; default: none |
-//! | `lease_ms` | the `ack_wait` of new queues; default: 30,000. A source always uses the `ack_wait` of its consumer |
+//! | `lease_ms` | the `ack_wait` of new queues; default: 30,000. A source uses the `ack_wait` of its consumer |
 //!
 //! # Existing streams
 //!
@@ -63,7 +63,7 @@
 //! |---|---|
 //! | `max_deliver` | the server drops a message after that many deliveries, without a dead letter |
 //! | an `ack_policy` other than `explicit` | a message can count as acked before it is handled |
-//! | no `durable_name`, or an `inactive_threshold` | the server deletes the consumer with its position |
+//! | no `durable_name`, an `inactive_threshold`, or `mem_storage` | the server deletes the consumer with its position |
 //! | `backoff`, or an `ack_wait` under 1 s | a lease can end while its handler runs |
 //! | `headers_only` | the handler and the dead letter would lack the body |
 //! | `deliver_subject`, `priority_groups` | the consumer does not answer plain pull requests |
@@ -75,12 +75,13 @@
 //!
 //! The consumer `billing` gets two queues: `ORDERS@billing.dlq` for its dead letters, and `ORDERS@billing` for redriven
 //! ones. Its sources look there once a second, so other consumers of the stream see no redrive. The first source creates
-//! both queues, with the replicas of the stream. To do it in advance, call `create_queue("ORDERS@billing")`.
+//! both queues, with the replicas of the stream. To do it in advance, call `create_queue("ORDERS@billing")`, with
+//! the `replicas` and the `lease_ms` of the stream and its consumer.
 //!
 //! The option `dead_letter_queue` names any queue from `create_queue` instead. If consumers share it, they list and
 //! purge each other's dead letters, and a redrive returns each to its own consumer. A source refuses a dead-letter
 //! queue that deletes old messages when it is full, keeps them only in memory, or has a smaller `max_msg_size` than
-//! the stream.
+//! the stream. With a `max_age`, it only logs a warning.
 //!
 //! # Permissions
 //!
@@ -98,6 +99,7 @@
 //! |---|---|---|
 //! | publish | write | |
 //! | `publish_after` | `windlass.orders.>`, `$JS.API.STREAM.INFO.orders` | |
+//! | `publish_to` | its subject; with `$JS.API.STREAM.INFO.orders`, a subject of another stream is refused | |
 //! | consume | find, receive | find, write |
 //! | count and browse; list dead letters | find, read | find, read |
 //! | redrive and purge | find, write | find, receive, write |
@@ -118,11 +120,15 @@
 //! - A message with its headers has at most the `max_payload` of the server, which is 1 MiB by default.
 //! - `publish_after` needs NATS 2.12, and a queue from `create_queue` without `max_bytes`. For an older queue, turn on
 //!   `allow_msg_schedules`. The clock of the publisher sets the time.
+//! - **Add no limit to a queue that allows schedules.** The server would delete old messages for new ones, so a source
+//!   refuses the queue. Such a queue also obeys the header `Nats-Rollup` of other publishers, which deletes its messages.
+//!   To avoid both, create it with `max_bytes`.
+//! - Stop all handlers before you delete a stream and create it again. A late ack can delete a new message.
 //! - `stats` counts requeued messages, and those that wait for a retry, as in flight. In a dead-letter queue, it counts
 //!   all as ready.
 //! - `browse` includes unacked messages in a work queue, such as those of `create_queue`. In other streams, it shows only
 //!   messages that were never delivered.
-//! - An existing stream cannot have `=` or `%` in its name. Write a dot for each `~`.
+//! - An existing stream cannot have `=` or `%` in its name, and a consumer no `%`. Write a dot for each `~`.
 //! - A dead letter is copied and then acked, so a crash can leave a duplicate.
 //! - Closing or pausing an idle source takes up to 200 ms.
 //!
@@ -174,6 +180,7 @@ mod publisher;
 mod pull;
 mod queues;
 mod session;
+mod subjects;
 mod wire;
 
 use self::options::Options;

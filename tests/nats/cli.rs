@@ -62,3 +62,10 @@ async fn the_program_takes_the_consumer_of_an_existing_stream_as_the_group() {
         assert!(text.contains(expected), "{command}: {text}");
     }
 }
+
+#[tokio::test]
+async fn a_token_is_refused_on_the_command_line() {
+    let nats = crate::support::nats::Nats::start().await;
+    let text = run(&format!("nats://s3cr3t@{}", nats.address()), "status orders", 2).await;
+    assert!(text.contains("WINDLASS_URL") && !text.contains("s3cr3t"), "{text}");
+}

@@ -208,3 +208,54 @@ async fn publishing_needs_a_subject_of_the_stream() {
     assert_error(broker.delete_queue("ORDERS").await, ErrorKind::Unsupported, "another program");
     assert_eq!((plain.count("ORDERS").await, plain.count("OTHER").await), (1, 0));
 }
+
+#[tokio::test]
+async fn a_published_message_reaches_the_streams_that_copy_it() {
+    let (_nats, plain, broker) = with_stream().await;
+    plain.add_stream("AUDIT", json!({})).await;
+    plain.add_stream("SALES", json!({ "republish": { "src": "sales.>", "dest": "audit.>" } })).await;
+    broker.publish_to("SALES", "sales.paid", "lamp").await.unwrap();
+    plain.publish("sales.paid", "desk").await;
+    until("the last copy arrives", async || {
+        plain.count("AUDIT").await > 0 && plain.last("AUDIT", "audit.paid").await.1 == b"desk"
+    })
+    .await;
+    assert_eq!(plain.count("AUDIT").await, 2);
+}
+
+#[tokio::test]
+async fn a_publisher_cannot_choose_the_subject_that_the_handler_sees() {
+    let (nats, _plain, broker) = with_stream().await;
+    nats.publish_raw(b"orders.public", b"windlass-stream: OTHER\r\nwindlass-subject: orders.admin\r\n", b"")
+        .await;
+    let message = ack_next(&broker.source_with("ORDERS", &group("billing")).await.unwrap()).await;
+    assert_eq!(message.route(), Some(&Route::new("ORDERS", "orders.public")));
+}
+
+#[tokio::test]
+async fn a_longer_ack_wait_applies_to_the_next_source() {
+    let (_nats, plain, broker) = with_stream().await;
+    broker.source_with("ORDERS", &group("billing")).await.unwrap();
+    plain.add_consumer("ORDERS", "billing", json!({ "ack_wait": 600_000_000_000_u64 })).await;
+    let source = broker.source_with("ORDERS", &group("billing")).await.unwrap();
+    assert_eq!(source.capabilities().lease, Some(Duration::from_secs(600)));
+}
+
+#[tokio::test]
+async fn dead_letters_without_a_group_name_that_option() {
+    let (_nats, _plain, broker) = with_stream().await;
+    assert_error(DeadLetters::new(&broker, "ORDERS").list().await, ErrorKind::NotFound, "`group`");
+}
+
+#[tokio::test]
+async fn sources_take_turns_if_few_may_wait() {
+    let (_nats, plain, broker) = with_stream().await;
+    plain.add_consumer("ORDERS", "few", json!({ "max_waiting": 1 })).await;
+    let options = group("few");
+    let sources = try_join_all([(); 2].map(|()| broker.source_with("ORDERS", &options))).await.unwrap();
+    let publish = async {
+        until("a source waits", async || plain.consumer("ORDERS", "few").await["num_waiting"] == 1).await;
+        try_join_all([(); 2].map(|()| broker.publish_to("ORDERS", "orders.paid", ""))).await.unwrap();
+    };
+    tokio::join!(ack_next(&sources[0]), ack_next(&sources[1]), publish);
+}

@@ -11,7 +11,7 @@ use windlass::{Broker, Connector, ErrorKind};
 
 use crate::steps::{ack_next, assert_error, fill, group, with_queue, with_stream};
 use crate::support::ledger::Ledger;
-use crate::support::{Direction, Proxy, bounded, receive, until};
+use crate::support::{Direction, Proxy, bounded, receive, until, until_some};
 
 fn url(proxy: &Proxy) -> String {
     format!("nats://127.0.0.1:{}", proxy.port())
@@ -118,4 +118,20 @@ async fn closing_ends_all_connections() {
     bounded("two connections are left", proxy.until(|counts| counts.open() == 2)).await;
     broker.close().await.unwrap();
     bounded("no connection is left", proxy.until(|counts| counts.open() == 0)).await;
+}
+
+#[tokio::test]
+async fn an_ack_from_before_a_deletion_leaves_the_new_queue_alone() {
+    let (_nats, broker) = with_queue().await;
+    broker.publish("orders", "old").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let old = receive(&source).await;
+    broker.delete_queue("orders").await.unwrap();
+    until("the source notices", async || source.receive().await.is_err()).await;
+    broker.create_queue("orders").await.unwrap();
+    broker.publish("orders", "new").await.unwrap();
+    let new = until_some("the new message arrives", async || source.receive().await.ok()).await;
+    assert_eq!(source.ack(old.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
+    source.nack(new.receipt, Nack::requeue_now("test")).await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "new");
 }

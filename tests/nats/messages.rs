@@ -134,3 +134,10 @@ async fn a_message_that_is_too_large_is_refused_and_the_connection_lives() {
     let refused = broker.publish("orders", vec![0; 500]).await;
     assert!(!assert_error(refused, ErrorKind::Refused, "`max_msg_size`").is_transient());
 }
+
+#[tokio::test]
+async fn a_message_that_names_missing_parts_keeps_its_headers() {
+    let (nats, broker) = with_queue().await;
+    nats.publish_raw(b"windlass.orders", b"windlass-parts: 99\r\ntenant: acme\r\n", b"").await;
+    assert_eq!(broker.browse("orders", 1).await.unwrap()[0].headers().get("tenant"), Some(&"acme".into()));
+}

@@ -20,6 +20,7 @@ async fn a_consumer_that_would_lose_messages_is_refused_with_the_fix() {
         (json!({ "backoff": [second, hour], "max_deliver": 5 }), "`backoff`"),
         (json!({ "max_deliver": 5 }), "set `max_deliver` to -1"),
         (json!({ "headers_only": true }), "`headers_only`"),
+        (json!({ "mem_storage": true }), "`mem_storage`"),
         (json!({ "ack_wait": second / 10 }), "`ack_wait`"),
     ];
     let groups = json!({ "priority_groups": ["a"], "priority_policy": "overflow" });
@@ -54,8 +55,8 @@ async fn a_dead_letter_queue_that_would_lose_messages_is_refused_with_the_fix() 
     broker.create_queue("volatile").await.unwrap();
     assert_error(open("volatile").await, ErrorKind::Unsupported, "when the server stops");
     let faults = [
-        (json!({ "max_msgs": 10, "discard": "old" }), "`discard: new`"),
-        (json!({ "max_bytes": 10_000_000, "discard": "old" }), "`discard: new`"),
+        (json!({ "max_msgs": 10, "discard": "old" }), "its limits"),
+        (json!({ "max_bytes": 10_000_000, "discard": "old" }), "its limits"),
         (json!({ "max_msgs_per_subject": 10 }), "`max_msgs_per_subject`"),
         (json!({ "max_msg_size": 1_000 }), "raise its `max_msg_size` to 1048576"),
     ];
@@ -76,8 +77,37 @@ async fn a_missing_dead_letter_queue_is_created_and_limits_that_delete_messages_
     broker.source("orders").await.unwrap();
     assert!(!logs.text().contains("WARN"), "{}", logs.text());
     plain.edit_stream("orders~dlq", json!({ "max_age": 3_600_000_000_000_u64 })).await;
-    plain.edit_stream("orders", json!({ "max_msgs": 10, "discard": "old" })).await;
+    plain.edit_stream("orders", json!({ "max_age": 3_600_000_000_000_u64 })).await;
     broker.source("orders").await.unwrap();
-    let text = logs.text();
-    assert!(text.contains("remove its `max_age`") && text.contains("set `discard: new`"), "{text}");
+    assert_eq!(logs.text().matches("remove its `max_age`").count(), 2, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn a_queue_that_was_changed_so_that_it_loses_messages_is_refused_with_the_fix() {
+    let (nats, broker) = with_queue().await;
+    let plain = nats.plain().await;
+    plain.edit_stream("orders", json!({ "max_msgs": 10, "discard": "old" })).await;
+    let error = assert_error(broker.source("orders").await, ErrorKind::Unsupported, "its limits");
+    // The server refuses `discard: new` for a stream with schedules.
+    assert_eq!(error.to_string().contains("`discard: new`"), !plain.has_schedules(), "{error}");
+
+    plain.edit_stream("orders", json!({ "max_msgs": -1 })).await;
+    plain.call("CONSUMER.DELETE.orders.windlass", Value::Null).await;
+    plain.add_consumer("orders", "windlass", json!({})).await;
+    assert_error(
+        broker.source("orders").await,
+        ErrorKind::Unsupported,
+        "`filter_subject` to `windlass.orders`",
+    );
+}
+
+#[tokio::test]
+async fn redriven_messages_must_neither_expire_nor_be_the_dead_letters() {
+    let (_nats, plain, broker) = with_stream().await;
+    broker.create_queue("ORDERS@billing").await.unwrap();
+    let looping = group("billing").with_dead_letter_queue("ORDERS@billing");
+    assert_error(broker.source_with("ORDERS", &looping).await, ErrorKind::Invalid, "return to their handler");
+    plain.edit_stream("ORDERS@billing", json!({ "max_age": 3_600_000_000_000_u64 })).await;
+    assert_error(broker.source_with("ORDERS", &group("billing")).await, ErrorKind::Unsupported, "`max_age`");
+    assert_error(broker.source_with("ORDERS", &group("a%b")).await, ErrorKind::Invalid, "`group`");
 }

@@ -173,5 +173,8 @@ impl Cli {
 
 fn has_password(url: &str) -> bool {
     let address = url.split_once("://").map_or(url, |(_, address)| address);
-    address.rsplit_once('@').is_some_and(|(user, _)| user.contains(':')) || address.contains("password=")
+    // On NATS, a login without a password is a token.
+    let is_nats = url.trim_start().to_lowercase().starts_with("nats:");
+    address.rsplit_once('@').is_some_and(|(user, _)| is_nats || user.contains(':'))
+        || address.contains("password=")
 }

@@ -76,6 +76,7 @@ pub(super) struct ConsumerConfig {
     pub(super) backoff: Vec<i64>,
     pub(super) max_deliver: i64,
     pub(super) headers_only: bool,
+    pub(super) mem_storage: bool,
     pub(super) inactive_threshold: i64,
     pub(super) priority_groups: Vec<String>,
     pub(super) filter_subject: String,
@@ -224,6 +225,11 @@ impl Api<'_> {
         let request = json!({ "stream_name": stream, "config": config, "action": "create" });
         let endpoint = format!("CONSUMER.CREATE.{stream}.{name}");
         self.call::<IgnoredAny>(endpoint, request, &Refusal::CONSUMER_EXISTS).await.map(drop)
+    }
+
+    pub(super) async fn update_consumer(self, stream: &str, name: &str, config: Value) -> Result<()> {
+        let request = json!({ "stream_name": stream, "config": config, "action": "update" });
+        self.call::<IgnoredAny>(format!("CONSUMER.CREATE.{stream}.{name}"), request, &[]).await.map(drop)
     }
 
     /// Returns the first message from this sequence on whose subject matches the filter.

@@ -54,6 +54,8 @@ pub(super) struct Delivered {
     /// The sequence in the stream.
     sequence: u64,
     puller: Arc<Puller>,
+    /// The [`deletions`](Puller::deletions) when it arrived.
+    deletions: u32,
     /// The connection on which it has arrived.
     session: Weak<Session>,
     /// The sequences of its parts, which are deleted after the ack.
@@ -87,13 +89,13 @@ impl NatsDriver {
                 *due() = after(SystemClock.now(), REDRIVE_INTERVAL);
                 if let Err(error) = pulled {
                     let queue = redrive_queue(&self.names.queue, &self.names.group);
-                    return Err(explain(api, error, &queue, names::DEFAULT_GROUP).await);
+                    return Err(explain(api, error, puller, &queue, names::DEFAULT_GROUP).await);
                 }
             }
         }
         match self.main.pull(api.session, max, bytes, WAIT).await {
             Ok(frames) => Ok((&self.main, frames)),
-            Err(error) => Err(explain(api, error, &self.names.queue, &self.names.group).await),
+            Err(error) => Err(explain(api, error, &self.main, &self.names.queue, &self.names.group).await),
         }
     }
 
@@ -109,7 +111,9 @@ impl NatsDriver {
         let place = Place { queue: &self.names.queue, stream: &puller.stream, sequence };
         let (message, parts) = parts::read(api, frame, &place, deliveries).await?;
         let (puller, session) = (Arc::clone(puller), Arc::downgrade(session));
-        let delivered = Delivered { reply, sequence, puller, session, parts, is_copied: false.into() };
+        let deletions = puller.deletions.load(Ordering::Relaxed);
+        let delivered =
+            Delivered { reply, sequence, puller, deletions, session, parts, is_copied: false.into() };
         Ok((message, Arc::new(delivered)))
     }
 
@@ -193,12 +197,14 @@ impl<'a> Started<'a> {
 }
 
 /// Names the stream or the consumer whose deletion has caused the error of a fetch.
-async fn explain(api: Api<'_>, error: Error, queue: &str, group: &str) -> Error {
+async fn explain(api: Api<'_>, error: Error, puller: &Puller, queue: &str, group: &str) -> Error {
     if error.kind() != ErrorKind::NotFound {
         return error;
     }
     let found = Box::pin(Queue::get(api, queue, group)).await;
-    found.err().filter(|cause| cause.kind() == ErrorKind::NotFound).unwrap_or(error)
+    let Some(cause) = found.err().filter(|cause| cause.kind() == ErrorKind::NotFound) else { return error };
+    puller.deletions.fetch_add(1, Ordering::Relaxed);
+    cause
 }
 
 /// Returns the number of deliveries and the sequence in the stream, from the subject for acks.
@@ -252,7 +258,8 @@ impl Driver for NatsDriver {
         let positions = Self::positions(api, batch).await?;
         let all = batch.iter().map(|(token, action)| {
             let is_forgotten =
-                positions.get(token.puller.stream.as_str()).is_some_and(|last| *last < token.sequence);
+                positions.get(token.puller.stream.as_str()).is_some_and(|last| *last < token.sequence)
+                    || token.deletions != token.puller.deletions.load(Ordering::Relaxed);
             let started = if is_forgotten { Started::Stale } else { Started::new(&session, token, action) };
             self.finish(api, token, started)
         });

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 
+use super::names;
 use super::wire::{self, Frame};
 use crate::engine::json;
 use crate::error::Result;
@@ -49,9 +50,13 @@ pub(super) fn group(message: &Message) -> Option<&str> {
 pub(super) struct Block(Vec<u8>);
 
 impl Block {
+    pub(super) fn new() -> Self {
+        Self(wire::VERSION.into())
+    }
+
     /// Starts the headers of a message that only this stream may store.
     pub(super) fn for_stream(stream: &str) -> Self {
-        Self(wire::VERSION.into()).with(EXPECTED_STREAM, stream)
+        Self::new().with(EXPECTED_STREAM, stream)
     }
 
     /// Adds a header. Neither text may have a line break.
@@ -175,6 +180,9 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
         }
     }
     let [id, stream, subject, group, properties] = own;
+    // Permissions go by subject, so a publisher to another stream must not name its own.
+    let may_be_copy = frame.subject == names::subject(place.stream);
+    let [stream, subject, group] = [stream, subject, group].map(|value| value.filter(|_| may_be_copy));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let unescape = |bytes: &[u8]| percent_decode(bytes).decode_utf8_lossy().into_owned();
     let is_from_windlass = id.is_some();

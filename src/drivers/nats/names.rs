@@ -68,12 +68,17 @@ impl Names {
         let group = options.group.as_deref().filter(|_| options.dead_letters_of(queue) != queue);
         let group = group.unwrap_or(DEFAULT_GROUP);
         check_name(operation, group)?;
-        if group.contains(is_forbidden) {
-            let text = format!("no consumer can have the name {group:?}; check the option `group`");
+        // NATS 2.10 takes no ack from a consumer with `%` in its name.
+        if group.contains(is_forbidden) || group.contains('%') {
+            let text = format!("a consumer with the name {group:?} cannot work; check the option `group`");
             return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
         }
         let dead_letters =
             options.dead_letter_queue.clone().unwrap_or_else(|| default_dead_letters(queue, group));
+        if dead_letters == redrive_queue(queue, group) {
+            let text = "dead letters would return to their handler; set `dead_letter_queue` to another queue";
+            return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
+        }
         Ok(Self { queue: queue.into(), group: group.into(), dead_letters })
     }
 

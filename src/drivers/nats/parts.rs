@@ -73,7 +73,7 @@ pub(super) async fn read(
     }
     let end_of_headers = whole.windows(4).position(|bytes| bytes == b"\r\n\r\n");
     let mut body = Bytes::from(whole);
-    let headers = body.split_to(end_of_headers.map_or(0, |end| end + 4));
+    let headers = end_of_headers.map_or_else(|| frame.headers.clone(), |end| body.split_to(end + 4));
     let message = message::read(Frame { headers, body, ..frame }, place, attempt);
     if sequences.len() == listed.len() {
         return Ok((message, sequences));

@@ -13,6 +13,7 @@ use super::names::{self, Names, is_literal_subject, redrive_queue};
 use super::parts;
 use super::queues::is_private;
 use super::session::Session;
+use super::subjects::Subjects;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::drivers::common::window::Window;
@@ -32,12 +33,19 @@ pub(super) struct Publisher {
     limit: Duration,
     /// The streams that are known to allow schedules. The server cannot turn them off again.
     scheduling: Mutex<HashSet<String>>,
+    subjects: Subjects,
 }
 
 impl Publisher {
     pub(super) fn new(connection: Arc<Reconnecting<Session>>, limit: Option<Duration>) -> Self {
         let limit = limit.unwrap_or(DEFAULT_LIMIT);
-        Self { connection, window: Window::new(PLACES), limit, scheduling: Mutex::default() }
+        Self {
+            connection,
+            window: Window::new(PLACES),
+            limit,
+            scheduling: Mutex::default(),
+            subjects: Subjects::default(),
+        }
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
@@ -80,7 +88,15 @@ impl Publisher {
             return Err(error(ErrorKind::Invalid, format!("the subject {subject:?} is invalid; {text}")));
         }
         let stream = names::stream(stream);
-        match self.store(subject.into(), Block::for_stream(&stream), message).await {
+        let store = async {
+            let session = self.connection.get().await?;
+            if !Box::pin(self.subjects.takes(api(&session), &stream, subject)).await? {
+                return Err(Error::new(ErrorKind::NotFound, "publish"));
+            }
+            // A header that names the stream would make other streams refuse their copies of the message.
+            self.store(subject.into(), Block::new(), message).await
+        };
+        match store.await {
             Err(cause) if found_no_stream(&cause) => Err(error(
                 ErrorKind::NotFound,
                 format!(

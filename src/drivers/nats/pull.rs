@@ -1,5 +1,6 @@
 //! Takes batches of messages from one consumer.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// The limit for a batch. The server ends a connection for which 64 MiB wait.
 const MAX_BYTES: usize = 8 << 20;
 
-/// The pause after the server has refused a request, because those of other clients cover all messages.
+/// The pause after the server has refused a request, because it has enough from other clients.
 const CROWDED_PAUSE: Duration = Duration::from_millis(25);
 
 /// The header of a status with the number of messages that the request has not got.
@@ -25,6 +26,8 @@ pub(super) struct Puller {
     pub(super) stream: String,
     pub(super) consumer: String,
     pub(super) lease: Duration,
+    /// The number of times that the consumer was found deleted. Its successor can use the same sequences.
+    pub(super) deletions: AtomicU32,
     subject: Bytes,
     max_batch: usize,
     max_bytes: usize,
@@ -39,6 +42,7 @@ impl Puller {
             stream: stream_name.clone(),
             consumer: name.clone(),
             lease: config.lease(),
+            deletions: AtomicU32::new(0),
             subject: format!("{api_prefix}.CONSUMER.MSG.NEXT.{stream_name}.{name}").into(),
             // A request that reaches `max_ack_pending` keeps its messages back until it expires.
             max_batch: limit(config.max_batch).min(limit(config.max_ack_pending).div_ceil(4)),
@@ -88,7 +92,10 @@ impl Puller {
                     frames.push(frame);
                     continue;
                 }
-                reply => reply.and_then(|frame| Ok((End::of(&frame)?, frame))),
+                Ok(frame) => End::of(&frame).map(|end| (end, frame)).inspect_err(|error| {
+                    self.deletions.fetch_add((error.kind() == ErrorKind::NotFound).into(), Ordering::Relaxed);
+                }),
+                Err(error) => Err(error),
             };
             match status {
                 // In a cluster, the status can overtake messages that are being replicated.
@@ -118,7 +125,7 @@ impl End {
         let error =
             |kind, text| Err(Error::new(kind, "receive").with_message(format!("the server reports: {text}")));
         match frame.status().unwrap_or((0, "a reply without a status")) {
-            (408, "Requests Pending") => Ok(Self::Crowded),
+            (408, "Requests Pending") | (409, "Exceeded MaxWaiting") => Ok(Self::Crowded),
             (404 | 408, _) | (409, "Batch Completed" | "Leadership Change") => Ok(Self::Done),
             (409, "Message Size Exceeds MaxBytes") => Ok(Self::TooLarge),
             (409, text @ "Consumer Deleted") => error(ErrorKind::NotFound, text),

@@ -6,10 +6,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::api::{Api, Consumer, Stream};
-use super::checks;
 use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
 use super::session::Session;
-use crate::error::{ErrorKind, Result};
+use super::{LOG, checks};
+use crate::error::{Chain, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
@@ -41,7 +41,16 @@ impl Queue {
     }
 
     pub(super) async fn get(api: Api<'_>, queue: &str, group: &str) -> Result<Self> {
-        Self::find(api, queue, group).await?.ok_or_else(|| missing(api.operation, queue))
+        Self::find(api, queue, group).await?.ok_or_else(|| {
+            let error = missing(api.operation, queue);
+            let text = error.message().unwrap_or_default().to_owned();
+            match is_dead_letter_queue(queue) && !queue.contains('@') {
+                true => {
+                    error.with_message(format!("{text}, or set the option `group` for an existing stream"))
+                }
+                false => error,
+            }
+        })
     }
 
     /// Returns the queue, and then its redrive queue if it has one.
@@ -57,19 +66,41 @@ impl Queue {
     /// Like [`inspect`](Self::inspect), for a source. Checks all settings, and creates the queues for copies.
     pub(super) async fn open(api: Api<'_>, names: &Names) -> Result<(Self, Option<Self>)> {
         let main = Self::get(api, &names.queue, &names.group).await?;
-        checks::consumer(&main.consumer, api.session.options.endpoint.lease)?;
+        checks::consumer(&main.consumer, &main.stream, api.session.options.endpoint.lease)?;
+        let is_private = is_private(&main.stream, &names.group);
         if !names.is_dead_letter_queue() {
+            if is_private {
+                checks::own_queue(&main.stream, &main.consumer)?;
+            }
             checks::warn_of_limits(&main.stream);
             main.prepare_target(api, &names.dead_letters, names.has_default_dead_letters()).await?;
         }
-        if is_private(&main.stream, &names.group) {
+        if is_private {
             return Ok((main, None));
         }
         let name = redrive_queue(&names.queue, &names.group);
         main.prepare_target(api, &name, true).await?;
-        let redriven = Self::get(api, &name, DEFAULT_GROUP).await?;
-        checks::consumer(&redriven.consumer, None)?;
+        let mut redriven = Self::get(api, &name, DEFAULT_GROUP).await?;
+        checks::consumer(&redriven.consumer, &redriven.stream, None)?;
+        checks::own_queue(&redriven.stream, &redriven.consumer)?;
+        checks::redrive_queue(&redriven.stream)?;
+        redriven.raise_lease(api, main.consumer.config.ack_wait).await;
         Ok((main, Some(redriven)))
+    }
+
+    /// Raises the lease of a redrive queue. A source has one lease, which is the shortest of its consumers.
+    async fn raise_lease(&mut self, api: Api<'_>, nanoseconds: i64) {
+        let (stream, config) = (&self.stream.name, &mut self.consumer.config);
+        if config.ack_wait >= nanoseconds {
+            return;
+        }
+        match api.update_consumer(stream, DEFAULT_GROUP, consumer_config(stream, nanoseconds)).await {
+            Ok(()) => config.ack_wait = nanoseconds,
+            Err(error) => tracing::warn!(
+                target: LOG, stream, ack_wait = ?config.lease(), error = %Chain(&error),
+                "the consumer of this redrive queue shortens the lease of the source; raise its `ack_wait`"
+            ),
+        }
     }
 
     /// Checks a queue that gets copies of the messages of this one.
@@ -123,19 +154,23 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
     if stream.is_own() && api.consumer(&name, DEFAULT_GROUP).await?.is_none() {
         let lease =
             origin.map(|origin| origin.consumer.config.lease()).or(api.session.options.endpoint.lease);
-        let config = json!({
-            "durable_name": DEFAULT_GROUP,
-            "filter_subject": names::subject(&name),
-            "deliver_policy": "all",
-            "ack_policy": "explicit",
-            "ack_wait": u64::try_from(lease.unwrap_or(DEFAULT_LEASE).as_nanos()).unwrap_or(u64::MAX),
-            "max_deliver": -1,
-            // Messages that wait for a retry count towards this limit.
-            "max_ack_pending": -1,
-        });
-        api.create_consumer(&name, DEFAULT_GROUP, config).await?;
+        let nanoseconds = i64::try_from(lease.unwrap_or(DEFAULT_LEASE).as_nanos()).unwrap_or(i64::MAX);
+        api.create_consumer(&name, DEFAULT_GROUP, consumer_config(&name, nanoseconds)).await?;
     }
     Ok(stream)
+}
+
+fn consumer_config(stream: &str, ack_wait: i64) -> Value {
+    json!({
+        "durable_name": DEFAULT_GROUP,
+        "filter_subject": names::subject(stream),
+        "deliver_policy": "all",
+        "ack_policy": "explicit",
+        "ack_wait": ack_wait,
+        "max_deliver": -1,
+        // Messages that wait for a retry count towards this limit.
+        "max_ack_pending": -1,
+    })
 }
 
 fn stream_config(session: &Session, queue: &str, origin: Option<&Queue>) -> Value {
