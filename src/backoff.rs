@@ -81,7 +81,7 @@ impl Backoff {
     }
 }
 
-/// The retries that the producer of a message has chosen. They precede the retry policy of a consumer.
+/// The retries that the producer of a message has chosen. They override the retry policy of a consumer.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct RetryRule {
     /// `None` leaves the number to the consumer.

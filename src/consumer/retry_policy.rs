@@ -6,7 +6,7 @@ use crate::source::{Cause, Nack};
 
 /// The delays between the attempts of a failed message. After the last attempt, it is dead-lettered.
 ///
-/// On BullMQ, the options `attempts` and `backoff` of a job precede this policy.
+/// On BullMQ, the options `attempts` and `backoff` of a job override this policy.
 ///
 /// ```
 /// use std::time::Duration;
