@@ -4,6 +4,7 @@ mod circuit_breaker;
 mod concurrency;
 mod context;
 mod error;
+mod failure;
 mod forward;
 mod policies;
 #[cfg(feature = "tower")]
@@ -14,7 +15,8 @@ use std::sync::Arc;
 
 pub use circuit_breaker::{CircuitBreaker, CircuitState};
 pub use context::Context;
-pub use error::{Direction, Failure, HandlerError};
+pub use error::{Direction, HandlerError};
+pub use failure::Failure;
 pub use forward::Forward;
 pub use policies::WithPolicies;
 #[cfg(feature = "tower")]
@@ -54,9 +56,6 @@ use crate::error::BoxError;
 ///
 /// The error can have any type, including `anyhow::Error`. If it wraps a [`HandlerError`], it has the same effect.
 /// After any other error, the message is retried.
-///
-/// If a handler calls another one and returns `anyhow::Error`, use the method `context` of anyhow:
-/// `charge.call(order).await.context("charge")?`. Without it, some errors lose their effect, such as `CircuitOpen`.
 pub trait Handler<T>: Send + Sync + 'static {
     /// The result of a successful call.
     type Output: Send + 'static;
@@ -79,6 +78,19 @@ pub trait Handler<T>: Send + Sync + 'static {
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
         Vec::new()
     }
+
+    /// The same as [`handle`](Self::handle). The bound lets a function look into an error of anyhow without `unsafe`.
+    #[doc(hidden)]
+    fn handle_owned(
+        &self,
+        payload: T,
+        context: Context,
+    ) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send
+    where
+        T: 'static,
+    {
+        self.handle(payload, context)
+    }
 }
 
 impl<F, T, Fut, O, E> Handler<T> for F
@@ -94,6 +106,28 @@ where
     async fn handle(&self, payload: T, context: Context) -> Result<O, HandlerError> {
         self(payload, context).await.map_err(HandlerError::from_error)
     }
+
+    async fn handle_owned(&self, payload: T, context: Context) -> Result<O, HandlerError>
+    where
+        T: 'static,
+    {
+        self(payload, context).await.map_err(convert::<F, T>)
+    }
+}
+
+/// Names the error type of a function. As an associated type, it is `'static` if the function and its payload are.
+trait Function<T> {
+    type Error: Into<BoxError>;
+}
+
+impl<F: Fn(T, Context) -> Fut, T, Fut: Future<Output = Result<O, E>>, O, E: Into<BoxError>> Function<T>
+    for F
+{
+    type Error = E;
+}
+
+fn convert<F: Function<T> + 'static, T: 'static>(error: F::Error) -> HandlerError {
+    HandlerError::from_owned(error)
 }
 
 /// Lets a queue and an HTTP route share a handler.
@@ -102,6 +136,13 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
 
     async fn handle(&self, payload: T, context: Context) -> Result<H::Output, HandlerError> {
         (**self).handle(payload, context).await
+    }
+
+    async fn handle_owned(&self, payload: T, context: Context) -> Result<H::Output, HandlerError>
+    where
+        T: 'static,
+    {
+        (**self).handle_owned(payload, context).await
     }
 
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {

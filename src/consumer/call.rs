@@ -124,10 +124,10 @@ impl<H: Handler<T>, T: Send + 'static> Caller<H, T> {
         let call = async {
             let payload = (self.decode)(message).map_err(HandlerError::invalid_input)?;
             let Some(breaker) = &self.circuit_breaker else {
-                return self.handler.handle(payload, context).await;
+                return self.handler.handle_owned(payload, context).await;
             };
             let admitted = breaker.admit(&*self.control.clock)?;
-            let result = call(async { self.handler.handle(payload, context).await }).await;
+            let result = call(async { self.handler.handle_owned(payload, context).await }).await;
             admitted.finish(&result);
             result
         };

@@ -14,6 +14,7 @@ use crate::source::{Cause, Nack, Settlement};
 /// | `Validation` of the input, or an invalid payload | dead-letter | `validation:input` |
 /// | `Validation` of the output | dead-letter | `validation:output` |
 /// | `RetryExhausted` | dead-letter | `retry_exhausted:<N>` |
+/// | `Later` | requeue after its delay | `later` |
 /// | `CircuitOpen` | requeue | `circuit_open` |
 /// | `BackpressureReject` | requeue | `queue_full` |
 /// | `Dropped` | requeue | `dropped` |
@@ -42,6 +43,7 @@ pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
         HandlerError::RetryExhausted { attempts, .. } => {
             Nack::dead_letter(cause(format!("retry_exhausted:{attempts}")))
         }
+        HandlerError::Later { delay, .. } => Nack::requeue_after(*delay, "later"),
         HandlerError::CircuitOpen { .. } => Nack::requeue_now("circuit_open"),
         HandlerError::BackpressureReject => Nack::requeue_now("queue_full"),
         HandlerError::Dropped => Nack::requeue_now("dropped"),

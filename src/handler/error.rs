@@ -1,17 +1,22 @@
+//! The errors of handlers, and their conversion from other errors.
+
 use std::any::Any;
 use std::error::Error as StdError;
 use std::fmt;
-use std::iter::successors;
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
 
+use super::failure::{Failure, boxed, chain};
 use crate::error::{BoxError, Error};
 
 /// The reason why a handler did not succeed. It decides what happens to the message.
 ///
-/// Handlers create the first three with [`terminal`](Self::terminal), [`failed`](Self::failed) and
-/// [`invalid_input`](Self::invalid_input). The others come from the consumer and from [policies](super::WithPolicies).
-/// [`default_on_result`](crate::consumer::default_on_result) has a table of their effects.
+/// Handlers create it with [`terminal`](Self::terminal), [`failed`](Self::failed), [`later`](Self::later) and
+/// [`invalid_input`](Self::invalid_input). The other variants come from the consumer and from
+/// [policies](super::WithPolicies). [`default_on_result`](crate::consumer::default_on_result) has a table of their effects.
+///
+/// `?` converts the errors of I/O, windlass and anyhow, and a [`BoxError`]. For other types, use
+/// `.map_err(HandlerError::failed)?`, or let the handler return `anyhow::Result`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum HandlerError {
@@ -54,6 +59,14 @@ pub enum HandlerError {
     Dropped,
     /// The handler could not finish, because the consumer, its broker or a tower buffer was closed.
     NotRunning,
+    /// The handler has asked to be called again after a delay.
+    #[non_exhaustive]
+    Later {
+        /// The delay.
+        delay: Duration,
+        /// The error that carries the delay through wrappers.
+        failure: Failure,
+    },
 }
 
 /// The side of a handler that failed a validation.
@@ -65,27 +78,25 @@ pub enum Direction {
     Output,
 }
 
-/// The error inside a [`HandlerError`].
-#[derive(Debug, Clone)]
-pub struct Failure(Arc<(Class, BoxError)>);
-
 /// Stored with the error, so that the variant survives in the error chain of wrappers such as `anyhow`.
 #[derive(Debug, Clone, Copy)]
-enum Class {
+pub(super) enum Class {
     Terminal,
     Failed,
     Validation(Direction),
     RetryExhausted(u32),
+    Later(Duration),
 }
 
 impl Class {
     fn with(self, error: BoxError) -> HandlerError {
-        let failure = Failure(Arc::new((self, error)));
+        let failure = Failure::new(self, error);
         match self {
             Self::Terminal => HandlerError::Terminal(failure),
             Self::Failed => HandlerError::Failed(failure),
             Self::Validation(direction) => HandlerError::Validation { direction, failure },
             Self::RetryExhausted(attempts) => HandlerError::RetryExhausted { attempts, last: failure },
+            Self::Later(delay) => HandlerError::Later { delay, failure },
         }
     }
 }
@@ -99,6 +110,25 @@ impl HandlerError {
     /// Creates an error that retries the message.
     pub fn failed(error: impl Into<BoxError>) -> Self {
         Class::Failed.with(error.into())
+    }
+
+    /// Creates an error that delivers the message again after `delay`, for example the `Retry-After` of a service.
+    ///
+    /// This [uses no attempt](crate::guide::failures#try-later), and is no sign of an outage.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use windlass::{Context, HandlerError};
+    ///
+    /// async fn notify(status: u16, _: Context) -> anyhow::Result<()> {
+    ///     if status == 429 {
+    ///         return Err(HandlerError::later(Duration::from_secs(30)).into());
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn later(delay: Duration) -> Self {
+        Class::Later(delay).with("the handler asked for a delay".into())
     }
 
     /// Creates an error for an invalid payload, which dead-letters the message.
@@ -122,31 +152,32 @@ impl HandlerError {
     /// Converts any error. Keeps the variant of a `HandlerError` in its chain. Other errors become
     /// [`Failed`](Self::Failed).
     pub fn from_error(error: impl Into<BoxError>) -> Self {
-        match error.into().downcast::<Self>() {
-            Ok(error) => *error,
-            Err(error) => match Self::find(&*error) {
-                Ok(class) => class.with(error),
-                Err(Some(other)) => other,
-                Err(None) => Self::failed(error),
-            },
+        let error = error.into();
+        match Self::find(&*error) {
+            Ok(class) => class.with(error),
+            Err(Some(own)) => own,
+            Err(None) => Self::failed(error),
         }
     }
 
-    /// Looks for a `HandlerError` in a chain. Returns its class, or the error itself if it has no [`Failure`].
+    /// Looks for a `HandlerError` in a chain. Returns its class if it has a [`Failure`] and wrappers, whose text is worth
+    /// keeping. Otherwise, returns the error itself.
     fn find(error: &(dyn StdError + 'static)) -> Result<Class, Option<Self>> {
-        let mut next = Some(error);
-        while let Some(link) = next {
-            if let Some(Failure(inner)) = link.downcast_ref() {
-                return Ok(inner.0);
+        for (depth, link) in chain(error).enumerate() {
+            if let Some(failure) = link.downcast_ref::<Failure>() {
+                return Ok(failure.class());
             }
-            if let Some(error) = link.downcast_ref::<Self>()
-                && error.failure().is_none()
+            if let Some(own) = link.downcast_ref::<Self>().filter(|own| depth == 0 || own.failure().is_none())
             {
-                return Err(Some(error.clone()));
+                return Err(Some(own.clone()));
             }
-            next = link.source();
         }
         Err(None)
+    }
+
+    /// Like [`from_error`](Self::from_error), but also finds the outermost error of an `anyhow::Error`.
+    pub(super) fn from_owned(error: impl Into<BoxError> + 'static) -> Self {
+        Self::from_error(boxed(error))
     }
 
     /// Returns a short name for logs and metric labels, such as `terminal`.
@@ -162,6 +193,7 @@ impl HandlerError {
             Self::BackpressureReject => "backpressure_reject",
             Self::Dropped => "dropped",
             Self::NotRunning => "not_running",
+            Self::Later { .. } => "later",
         }
     }
 
@@ -171,6 +203,7 @@ impl HandlerError {
     /// |---|---|
     /// | `Validation` of the input | 400 |
     /// | `Terminal` | 422 |
+    /// | `Later` | 429 |
     /// | `Failed`, `Panicked`, `Validation` of the output | 500 |
     /// | `Timeout` | 504 |
     /// | `CircuitOpen`, `BackpressureReject`, `Dropped`, `NotRunning` | 503 |
@@ -179,14 +212,19 @@ impl HandlerError {
         match self {
             Self::Validation { direction: Direction::Input, .. } => 400,
             Self::Terminal(_) => 422,
+            Self::Later { .. } => 429,
             Self::Failed(_) | Self::Panicked { .. } | Self::Validation { .. } => 500,
             Self::Timeout { .. } => 504,
             Self::CircuitOpen { .. } | Self::BackpressureReject | Self::Dropped | Self::NotRunning => 503,
-            Self::RetryExhausted { last, .. } => {
-                let mut chain =
-                    successors(Some(last.error() as &(dyn StdError + 'static)), |&link| link.source());
-                chain.find_map(|link| link.downcast_ref::<Self>()).map_or(500, Self::http_status)
-            }
+            Self::RetryExhausted { last, .. } => last.downcast_ref::<Self>().map_or(500, Self::http_status),
+        }
+    }
+
+    /// Returns the delay of `Later` and `CircuitOpen`, for the header `Retry-After`.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Later { delay, .. } | Self::CircuitOpen { retry_after: delay } => Some(*delay),
+            _ => None,
         }
     }
 
@@ -196,6 +234,7 @@ impl HandlerError {
             Self::Terminal(failure)
             | Self::Failed(failure)
             | Self::Validation { failure, .. }
+            | Self::Later { failure, .. }
             | Self::RetryExhausted { last: failure, .. } => Some(failure),
             Self::Timeout { .. }
             | Self::Panicked { .. }
@@ -222,6 +261,27 @@ impl From<Error> for HandlerError {
     }
 }
 
+/// Lets a handler use `?` on I/O. The message is retried.
+impl From<io::Error> for HandlerError {
+    fn from(error: io::Error) -> Self {
+        Self::failed(error)
+    }
+}
+
+/// Like [`HandlerError::from_error`].
+impl From<BoxError> for HandlerError {
+    fn from(error: BoxError) -> Self {
+        Self::from_error(error)
+    }
+}
+
+/// Like [`HandlerError::from_error`].
+impl From<anyhow::Error> for HandlerError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::from_owned(error)
+    }
+}
+
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -238,6 +298,7 @@ impl fmt::Display for HandlerError {
             Self::BackpressureReject => f.write_str("not called, too many calls wait"),
             Self::Dropped => f.write_str("not called, a newer call took its place"),
             Self::NotRunning => f.write_str("not finished, the consumer or its broker was closed"),
+            Self::Later { delay, .. } => write!(f, "try again in {delay:?}"),
         }
     }
 }
@@ -245,25 +306,6 @@ impl fmt::Display for HandlerError {
 impl StdError for HandlerError {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.failure().map(|failure| failure as &(dyn StdError + 'static))
-    }
-}
-
-impl Failure {
-    /// Returns the error. Use `downcast_ref` to get its type.
-    pub fn error(&self) -> &(dyn StdError + Send + Sync + 'static) {
-        &*self.0.1
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.1.fmt(f)
-    }
-}
-
-impl StdError for Failure {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.0.1.source()
     }
 }
 

@@ -91,7 +91,7 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
     type Output = ();
 
     async fn handle(&self, payload: T, context: Context) -> Result<(), HandlerError> {
-        let forward = self.handler.handle(payload, context.clone()).await?;
+        let forward = self.handler.handle_owned(payload, context.clone()).await?;
         let mut positions = HashMap::<String, u32>::new();
         let mut messages = Vec::with_capacity(forward.messages.len());
         for (queue, message) in forward.messages {

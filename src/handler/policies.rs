@@ -187,11 +187,11 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(&**context.clock())).transpose()?;
         let result = call(async {
             let Some(limit) = self.timeout else {
-                return self.handler.handle(payload, context.clone()).await;
+                return self.handler.handle_owned(payload, context.clone()).await;
             };
             let context = context.child();
             let handled =
-                within(&**context.clock(), limit, self.handler.handle(payload, context.clone())).await;
+                within(&**context.clock(), limit, self.handler.handle_owned(payload, context.clone())).await;
             handled.unwrap_or_else(|| {
                 context.cancellation().cancel();
                 Err(HandlerError::Timeout { after: limit })

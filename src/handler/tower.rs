@@ -1,4 +1,3 @@
-use std::error::Error as StdError;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use tower::buffer::error::{Closed, ServiceError};
 use tower::load_shed::error::Overloaded;
 use tower::timeout::error::Elapsed;
 
+use super::failure::{boxed, chain};
 use super::{Context, Failure, Handler, HandlerError};
 use crate::error::{BoxError, Chain};
 
@@ -60,14 +60,13 @@ where
                 poll_fn(|cx| service.poll_ready(cx)).await?;
                 service.call(request).await
             };
-            called.await.map_err(|error| classify(error.into(), clock.now() - started))
+            called.await.map_err(|error| classify(boxed(error), clock.now() - started))
         }
     }
 }
 
 fn classify(error: BoxError, elapsed: Duration) -> HandlerError {
-    let mut next: Option<&(dyn StdError + 'static)> = Some(&*error);
-    while let Some(link) = next {
+    for link in chain(&*error) {
         // The service chose this error. A timeout among its causes is that of a client, not of this service.
         if link.is::<HandlerError>() || link.is::<Failure>() {
             break;
@@ -83,7 +82,6 @@ fn classify(error: BoxError, elapsed: Duration) -> HandlerError {
             tracing::error!(error = %Chain(&*error), "the tower buffer has ended");
             return HandlerError::NotRunning;
         }
-        next = link.source();
     }
     HandlerError::from_error(error)
 }

@@ -5,12 +5,13 @@ use windlass::error::Chain;
 use windlass::handler::{Handler, WithPolicies};
 use windlass::{Context, HandlerError};
 
-fn all_errors() -> [(HandlerError, &'static str, u16); 10] {
+fn all_errors() -> [(HandlerError, &'static str, u16); 11] {
     [
         (HandlerError::invalid_input("no item"), "invalid", 400),
         (HandlerError::invalid_output("no id"), "invalid", 500),
         (HandlerError::terminal("declined"), "terminal", 422),
         (HandlerError::failed("reset"), "failed", 500),
+        (HandlerError::later(Duration::from_secs(7)), "later", 429),
         (HandlerError::Panicked { message: "boom".into() }, "panicked", 500),
         (HandlerError::Timeout { after: Duration::ZERO }, "timeout", 504),
         (HandlerError::CircuitOpen { retry_after: Duration::ZERO }, "circuit_open", 503),
@@ -34,6 +35,7 @@ async fn every_error_has_an_http_status_and_passes_through_anyhow() {
         assert_eq!((error.name(), error.http_status()), (name, status));
         let passed = handler.call(error.clone()).await.unwrap_err();
         assert_eq!((passed.name(), passed.http_status()), (name, status));
+        assert_eq!(passed.retry_after(), error.retry_after());
         if error.failure().is_some() {
             let plain = HandlerError::from_error(anyhow::Error::from(error));
             assert_eq!((plain.name(), plain.http_status()), (name, status));
@@ -55,5 +57,58 @@ async fn exhausted_retries_have_the_http_status_of_the_last_error() {
         assert_eq!((exhausted.name(), exhausted.http_status()), ("retry_exhausted", status));
         let exhausted = wrapped.call(error).await.unwrap_err();
         assert_eq!((exhausted.name(), exhausted.http_status()), ("retry_exhausted", status));
+    }
+}
+
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("status {0}")]
+struct Status(u16);
+
+/// Returns the error of a handler that fails with this `anyhow::Error`.
+async fn through_anyhow(error: impl Into<anyhow::Error>) -> HandlerError {
+    let handler = |error: anyhow::Error, _: Context| async { Err::<(), _>(error) };
+    WithPolicies::new(std::sync::Arc::new(handler)).call(error.into()).await.unwrap_err()
+}
+
+#[tokio::test]
+async fn the_type_of_an_error_is_found_behind_anyhow() {
+    for error in
+        [through_anyhow(Status(429)).await, through_anyhow(HandlerError::terminal(Status(429))).await]
+    {
+        assert_eq!(error.failure().unwrap().error().downcast_ref(), Some(&Status(429)), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_type_of_a_cause_is_found_behind_a_context() {
+    let plain = || anyhow::Error::from(Status(429)).context("while shipping");
+    let terminal = anyhow::Error::from(HandlerError::terminal(Status(429))).context("while shipping");
+    for error in
+        [through_anyhow(plain()).await, through_anyhow(terminal).await, HandlerError::terminal(plain())]
+    {
+        assert_eq!(error.failure().unwrap().downcast_ref(), Some(&Status(429)), "{error:?}");
+        assert!(error.failure().unwrap().downcast_ref::<std::io::Error>().is_none());
+    }
+}
+
+#[tokio::test]
+async fn the_question_mark_converts_common_errors() {
+    async fn fail(kind: &str, _: Context) -> Result<(), HandlerError> {
+        match kind {
+            "io" => Err(std::io::Error::other("reset"))?,
+            "boxed" => Err(windlass::error::BoxError::from("reset"))?,
+            _ => Err(anyhow::anyhow!("reset"))?,
+        }
+    }
+    for kind in ["io", "boxed", "anyhow"] {
+        let error = WithPolicies::new(fail).call(kind).await.unwrap_err();
+        assert_eq!(Chain(&error).to_string(), "failed: reset");
+    }
+}
+
+#[tokio::test]
+async fn errors_keep_their_effect_in_anyhow_without_a_context() {
+    for (error, name, _) in all_errors() {
+        assert_eq!(through_anyhow(error).await.name(), name);
     }
 }
