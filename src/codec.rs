@@ -52,7 +52,8 @@ use crate::message::Message;
 
 /// Converts between payloads of type `T` and messages.
 pub trait Codec<T>: Send + Sync + 'static {
-    /// Creates a message with this payload as its body.
+    /// Creates a message with this payload as its body. To publish, use [`Queue::message`](crate::Queue::message), whose error
+    /// works with `?`.
     ///
     /// # Errors
     ///

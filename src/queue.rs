@@ -87,6 +87,39 @@ impl<T, C> Queue<T, C> {
         &self.name
     }
 
+    /// Creates a message with this payload, to add headers or to publish it after a delay.
+    ///
+    /// ```
+    /// # #[cfg(feature = "json")]
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// use std::time::Duration;
+    ///
+    /// const ORDERS: windlass::Queue<u32> = windlass::Queue::new("orders");
+    /// # let broker = windlass::open("memory:").await?;
+    /// # broker.create_queue(ORDERS.name()).await?;
+    ///
+    /// let message = ORDERS.message(&7)?.with_header("tenant", "acme");
+    /// broker.publish_after(ORDERS.name(), message, Duration::from_secs(60)).await?;
+    /// # Ok(())
+    /// # }
+    /// # #[cfg(not(feature = "json"))]
+    /// # fn main() {}
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the payload cannot be encoded, or is too large.
+    #[doc(alias = "encode")]
+    pub fn message(&self, payload: &T) -> Result<Message>
+    where
+        Self: Codec<T>,
+    {
+        self.encode(payload).map_err(|error| {
+            Error::new(ErrorKind::Invalid, "encode").with_context("queue", self.name()).with_source(error)
+        })
+    }
+
     fn check_size(&self, message: &Message) -> Result<(), BoxError> {
         let (bytes, max) = (message.body().len(), self.max_body_bytes);
         if bytes > max {
@@ -168,6 +201,19 @@ impl<T, C> Topic<T, C> {
     /// Returns the name.
     pub fn name(&self) -> &str {
         self.0.name()
+    }
+
+    /// Creates a message with this payload, to add headers.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Queue::message`].
+    #[doc(alias = "encode")]
+    pub fn message(&self, payload: &T) -> Result<Message>
+    where
+        Queue<T, C>: Codec<T>,
+    {
+        self.0.message(payload)
     }
 }
 

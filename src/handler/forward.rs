@@ -4,7 +4,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use uuid::Uuid;
 
 use super::{CircuitBreaker, Context, Handler, HandlerError};
-use crate::broker::{Broker, encode};
+use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -60,7 +60,7 @@ impl Forward {
 
     /// Adds a payload for a typed queue.
     pub fn send<T: 'static, C: Codec<T>>(mut self, queue: &Queue<T, C>, payload: &T) -> Self {
-        self.messages.push((queue.name().to_owned(), encode(queue, queue.name(), payload)));
+        self.messages.push((queue.name().to_owned(), queue.message(payload)));
         self
     }
 
