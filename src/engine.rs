@@ -87,7 +87,11 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
-        Box::pin(self.0.receive())
+        Box::pin(self.0.receive(1))
+    }
+
+    fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
+        Box::pin(self.0.receive_batch(max))
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

@@ -4,6 +4,7 @@
 //! does the rest.
 
 mod dead_letter;
+mod lease;
 mod options;
 mod prefetch;
 mod settlement;
@@ -18,6 +19,8 @@ pub use dead_letter::DeadLetter;
 pub use options::{Body, SourceOptions};
 pub use prefetch::Prefetch;
 pub use settlement::{Cause, Nack, Settlement};
+
+pub(crate) use lease::{Lease, Settled};
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
@@ -77,6 +80,20 @@ pub trait MessageSource: Send + Sync + 'static {
     /// `Closed` after [`close`](Self::close). After a [transient](crate::Error::is_transient) error, call this again:
     /// the source reconnects. After any other error, first correct the cause, such as a missing permission.
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>>;
+
+    /// Waits for the next message, and returns it with those that are already there: at most `max`, and at least one.
+    /// Cancel safe.
+    ///
+    /// While this call waits, the source asks the broker for `max` messages at once. Default: calls
+    /// [`receive`](Self::receive) once.
+    ///
+    /// # Errors
+    ///
+    /// Like [`receive`](Self::receive).
+    fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
+        let _ = max;
+        Box::pin(async { Ok(vec![self.receive().await?]) })
+    }
 
     /// Deletes the message from the queue.
     ///

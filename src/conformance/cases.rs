@@ -40,6 +40,7 @@ macro_rules! __conformance_cases {
             a_new_message_is_the_first_attempt,
             a_waiting_receive_gets_a_later_message,
             messages_arrive_in_order,
+            batches_have_their_size_and_the_order_of_the_queue,
             a_message_in_flight_is_not_delivered_again,
             a_message_that_is_not_in_use_stays_in_flight,
             receivers_of_one_source_share_the_messages,
@@ -231,6 +232,21 @@ async fn messages_arrive_in_order<H: Harness>(harness: &H) {
     for id in &ids {
         ack(&source, next(&source, id).await).await;
     }
+}
+
+async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &H) {
+    let (source, sent) = (open(harness).await, ids("m", 20));
+    publish(harness, &sent).await;
+    let mut received = Vec::new();
+    while received.len() < sent.len() {
+        let batch = soon("receiving a batch", source.receive_batch(7)).await.expect("receive a batch");
+        assert!((1..=7).contains(&batch.len()), "a batch has {} messages, expected 1 to 7", batch.len());
+        for delivery in batch {
+            received.push(delivery.message.id().to_owned());
+            ack(&source, delivery).await;
+        }
+    }
+    assert_eq!(received, sent);
 }
 
 async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {

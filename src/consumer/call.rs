@@ -93,7 +93,7 @@ impl<H: Handler<T>, T: Send + 'static> Caller<H, T> {
         let result = tokio::select! {
             biased;
             result = self.call(message, &token).instrument(span.clone()) => result,
-            never = in_flight.keep_lease(&token) => never,
+            () = in_flight.lease.keep(&token) => None,
         };
         let (settlement, outcome) = match result {
             Some(result) => {

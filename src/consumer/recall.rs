@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::control::Control;
 use super::event::Outcome;
-use super::in_flight::InFlight;
 use super::reporter::{Report, Reporter};
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::error::Chain;
@@ -17,8 +16,10 @@ pub(super) async fn run(control: Arc<Control>, reporter: Arc<Reporter>) {
         let (status, messages, finished) =
             control.update(|state, now| (state.scheduler.status(now), state.scheduler.begin_recall(), now));
         let Some(messages) = messages else { continue };
-        let result =
-            control.source.release_with(messages.iter().filter_map(InFlight::take_receipt).collect()).await;
+        let result = control
+            .source
+            .release_with(messages.iter().filter_map(|message| message.lease.take_receipt()).collect())
+            .await;
         if let Err(error) = &result {
             tracing::warn!(queue = &*control.queue, error = %Chain(error), "could not return prefetched messages");
         }

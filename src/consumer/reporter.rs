@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 
 use super::control::Control;
 use super::event::{ConsumerEvent, Outcome};
-use super::in_flight::{InFlight, Settled};
+use super::in_flight::InFlight;
 use super::scheduler::{Scheduler, Ticket};
 use crate::error::{Chain, Result};
 use crate::message::Message;
-use crate::source::{Nack, Settlement};
+use crate::source::{Nack, Settled, Settlement};
 
 /// The largest number of settlements that the reporter waits for at once. Its channel holds as many again.
 pub(super) const MAX_SETTLING: usize = 4_096;

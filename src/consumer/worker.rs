@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::call::{Caller, Decision, is_suspect};
 use super::control::{Control, State};
-use super::in_flight::{InFlight, Settled};
+use super::in_flight::InFlight;
 use super::reporter::{Report, Reporter};
 use super::scheduler::{Comeback, Order, Profile, Step, Ticket, Verdict};
 use super::status::{PauseReason, Status};
@@ -21,7 +21,7 @@ use crate::error::{Chain, Result};
 use crate::handler::{Handler, panic_text};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
-use crate::source::{Nack, Settlement};
+use crate::source::{Nack, Settled, Settlement};
 
 /// The pauses after messages that were requeued in a row. Without them, a requeued message could keep a worker busy.
 const REQUEUE_PAUSES: Backoff = Backoff::new(Duration::from_millis(10)).with_max(Duration::from_secs(1));
@@ -110,7 +110,7 @@ impl<H: Handler<T>, T: Send + 'static> Workers<H, T> {
             let interrupted = control.receivers.notified();
             match (control.update(|state, now| worker.duty.next(state, now)), &worker.duty) {
                 (Some(waited), _) => {
-                    let loss = waited.resume(control.clock.now());
+                    let loss = waited.lease.resume(control.clock.now());
                     worker.process(waited, loss).await;
                 }
                 (None, Duty::Receiving) => {
@@ -157,7 +157,7 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
                 let mut in_flight = InFlight::new(delivery, Arc::clone(&control.source), now);
                 let starts = state.scheduler.would_start(&profile, now);
                 if !starts {
-                    in_flight.park();
+                    in_flight.lease.park();
                 }
                 state.scheduler.arrive(profile, in_flight, now);
                 self.duty.end(state, now);
@@ -222,7 +222,7 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
     }
 
     async fn settle(&mut self, in_flight: InFlight, report: Report) {
-        let mut settled = in_flight.settle(&report.settlement);
+        let mut settled = in_flight.lease.settle(&report.settlement);
         let result = poll!(&mut settled);
         let Duty::Settling(ticket) = self.duty.take() else { return };
         match result {
@@ -253,7 +253,7 @@ impl<H: Handler<T>, T: Send + 'static> Worker<'_, H, T> {
             in_flight.since = due;
             reporter.report(report, Ok(()), |_| ());
         }
-        in_flight.park();
+        in_flight.lease.park();
         if let Duty::Settling(ticket) = self.duty.take() {
             control.update(|state, _| state.scheduler.rest(ticket, in_flight, due));
         }

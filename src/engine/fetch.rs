@@ -1,5 +1,6 @@
 //! Fills the buffer from the broker, and passes its messages to `receive`.
 
+use std::iter::from_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use tokio::runtime::Handle;
 
 use super::buffer::Claim;
 use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
+use super::pace::MAX_AHEAD;
 use super::recovery::Call;
 use super::shared::{Locked, Shared};
 use super::state::{Phase, Plan, Task};
@@ -19,7 +21,17 @@ use crate::message::Message;
 use crate::source::{DeadLetter, Delivery, Prefetch};
 
 impl<D: Driver> Shared<D> {
-    pub(super) async fn receive(self: &Arc<Self>) -> Result<Delivery> {
+    pub(super) async fn receive_batch(self: &Arc<Self>, max: usize) -> Result<Vec<Delivery>> {
+        let mut batch = vec![self.receive(max.clamp(1, MAX_AHEAD)).await?];
+        // The next call reports it if the source was closed meanwhile.
+        self.with(|state| {
+            batch.extend(from_fn(|| self.deliver(state).ok()?).take(max.saturating_sub(1)));
+        });
+        Ok(batch)
+    }
+
+    /// Waits for a message. The caller has room for `wanted` messages.
+    pub(super) async fn receive(self: &Arc<Self>, wanted: usize) -> Result<Delivery> {
         self.runtime.get_or_init(Handle::current);
         // In a busy queue, the next message is already there.
         let (ready, failures) = self.with(|state| {
@@ -32,10 +44,10 @@ impl<D: Driver> Shared<D> {
         loop {
             let mut arrived = pin!(self.arrived.notified());
             arrived.as_mut().enable();
-            if let Some(delivery) = self.with(|state| self.deliver_or_wait(state))? {
+            if let Some(delivery) = self.with(|state| self.deliver_or_wait(state, wanted))? {
                 return Ok(delivery);
             }
-            let _waiting = Waiting(self);
+            let _waiting = Waiting { source: self, wanted };
             // Reports only failures that happen during this call.
             self.with(|state| match state.recovery.fault(Call::Fetch) {
                 Some(fault) if Some(fault.in_a_row) != failures => Err(fault.error.clone()),
@@ -69,10 +81,15 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Takes the next message. If there is none, counts the caller as waiting, until it drops a [`Waiting`].
-    fn deliver_or_wait(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Result<Option<Delivery>> {
+    fn deliver_or_wait(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        wanted: usize,
+    ) -> Result<Option<Delivery>> {
         let delivery = self.deliver(state)?;
         if delivery.is_none() {
             state.receivers.count += 1;
+            state.receivers.wanted += wanted;
             // A consumer that keeps an order receives one message at a time, so all its free workers wait for this one.
             if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
                 state.pace.starve(self.clock.now());
@@ -227,14 +244,18 @@ impl<D: Driver> Shared<D> {
 }
 
 /// A `receive` that waits.
-struct Waiting<'a, D: Driver>(&'a Arc<Shared<D>>);
+struct Waiting<'a, D: Driver> {
+    source: &'a Arc<Shared<D>>,
+    wanted: usize,
+}
 
 impl<D: Driver> Drop for Waiting<'_, D> {
     fn drop(&mut self) {
-        self.0.with(|state| {
+        self.source.with(|state| {
             state.receivers.count -= 1;
-            state.receivers.left_at = self.0.clock.now();
-            self.0.start_tending(state);
+            state.receivers.wanted -= self.wanted;
+            state.receivers.left_at = self.source.clock.now();
+            self.source.start_tending(state);
         });
     }
 }

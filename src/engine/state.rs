@@ -45,6 +45,8 @@ pub(super) enum Phase {
 /// The calls of `receive` that wait.
 pub(super) struct Receivers {
     pub(super) count: usize,
+    /// The number of messages that they have room for. Only one for each is fetched above the limits.
+    pub(super) wanted: usize,
     /// The time at which the last one ended.
     pub(super) left_at: Instant,
 }
@@ -85,7 +87,7 @@ impl<T> State<T> {
     pub(super) fn new(prefetch_time: Duration, now: Instant) -> Self {
         Self {
             phase: Phase::Open,
-            receivers: Receivers { count: 0, left_at: now },
+            receivers: Receivers { count: 0, wanted: 0, left_at: now },
             pace: Pace::new(prefetch_time, now),
             budget: Budget::default(),
             buffer: Buffer::new(),
@@ -126,8 +128,8 @@ impl<T> State<T> {
         if !self.may_fetch() || self.recovery.held_bytes > self.budget.limits.bytes {
             return 0;
         }
-        let needed = self.receivers.count;
-        let wanted = (needed + self.pace.ahead()).min(self.capacity()).max(needed);
+        let wanted =
+            (self.receivers.wanted + self.pace.ahead()).min(self.capacity()).max(self.receivers.count);
         // Messages that are being settled count, so that a slow broker slows down the fetching.
         wanted.saturating_sub(self.buffer.ready() + self.batches.settling())
     }

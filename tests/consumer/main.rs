@@ -20,6 +20,7 @@ mod service;
 mod stored;
 #[cfg(feature = "lz4")]
 mod stored_lz4;
+mod stream;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(all(feature = "metrics", feature = "otel"))]

@@ -48,6 +48,10 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
         self.0.receive()
     }
 
+    fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
+        self.0.receive_batch(max)
+    }
+
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
         self.0.ack(receipt)
     }
