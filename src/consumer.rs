@@ -6,21 +6,30 @@
 //! messaging](https://github.com/open-telemetry/semantic-conventions/tree/v1.39.0/docs/messaging). With the feature
 //! `otel`, the parent of this span is the span that published the message. This needs a layer of
 //! `tracing-opentelemetry` 0.34 in your subscriber. With another version, no trace context is passed on.
+//!
+//! Each message of a batch has such a span, too. The handler runs in a further span, which links to them.
 
 mod announcer;
+mod batch;
 mod call;
+mod callee;
+mod consumers;
 mod control;
 mod drain;
+mod duty;
 mod event;
 mod handle;
 mod in_flight;
 mod journal;
+mod limits;
 mod on_result;
 mod recall;
 mod reporter;
 mod retry_policy;
 mod scheduler;
+mod settings;
 mod signal;
+mod span;
 mod status;
 mod supervisor;
 mod worker;
@@ -30,9 +39,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
-pub use event::{ConsumerEvent, Outcome};
+pub use batch::BatchConsumer;
+pub use consumers::Consumers;
+pub use event::ConsumerEvent;
 pub use handle::ConsumerHandle;
 pub use journal::Journal;
 pub use on_result::default_on_result;
@@ -40,23 +50,19 @@ pub use retry_policy::RetryPolicy;
 pub use signal::{run, shutdown_signal};
 pub use status::{PauseReason, ShutdownReport, Stats, Status, ThrottleReason};
 
-use self::call::{Caller, Decode, OnResult};
-use self::control::Control;
-use self::reporter::OnEvent;
-use self::scheduler::{Order, Rules};
-use self::worker::KeyOf;
+pub use crate::handler::Outcome;
+
+use self::call::Decode;
+use self::callee::OneByOne;
+use self::scheduler::RateLimit;
+use self::settings::{Settings, key_of};
+use crate::broker::Broker;
 use crate::codec::Codec;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::handler::{CircuitBreaker, Handler, HandlerError};
 use crate::message::Message;
-use crate::source::{MessageSource, Prefetch, Settlement};
-
-/// The highest `max_concurrent`. Each needs a task.
-const MOST_WORKERS: usize = 65_536;
-
-/// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
-/// typically to 30 minutes, and count a longer one against the message.
-const LONGEST_UNLEASED_WAIT: Duration = Duration::from_secs(15 * 60);
+use crate::queue::Queue;
+use crate::source::{MessageSource, Settlement};
 
 /// Runs a handler for each message of a source, and settles the message according to the result.
 ///
@@ -91,21 +97,8 @@ const LONGEST_UNLEASED_WAIT: Duration = Duration::from_secs(15 * 60);
 /// ```
 #[must_use = "a consumer does nothing until it is started"]
 pub struct QueueConsumer<H: Handler<T>, T> {
-    source: Arc<dyn MessageSource>,
     handler: H,
-    decode: Decode<T>,
-    on_result: OnResult<H::Output>,
-    on_event: Vec<OnEvent>,
-    max_concurrent: usize,
-    retry_policy: RetryPolicy,
-    drain_timeout: Duration,
-    readiness: Option<watch::Receiver<bool>>,
-    circuit_breaker: Option<CircuitBreaker>,
-    watches_outages: bool,
-    key_of: Option<KeyOf>,
-    retries_in_place: bool,
-    max_prefetch: usize,
-    max_prefetch_bytes: usize,
+    settings: Settings<T, H::Output>,
 }
 
 impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
@@ -124,29 +117,58 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         Self::with_decoder(source, Arc::new(move |message: &Message| codec.decode(message)), handler)
     }
 
+    /// Opens a source for a typed queue, and creates a consumer with its codec.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::source`].
+    pub async fn open<C: Codec<T> + Clone>(broker: &Broker, queue: &Queue<T, C>, handler: H) -> Result<Self> {
+        Ok(Self::with_codec(broker.source(queue.name()).await?, queue.clone(), handler))
+    }
+
     fn with_decoder(source: Arc<dyn MessageSource>, decode: Decode<T>, handler: H) -> Self {
-        Self {
-            source,
-            handler,
-            decode,
-            on_result: Arc::new(|result, _| default_on_result(result)),
-            on_event: Vec::new(),
-            max_concurrent: 1,
-            retry_policy: RetryPolicy::default(),
-            drain_timeout: Duration::from_secs(10),
-            readiness: None,
-            circuit_breaker: None,
-            watches_outages: true,
-            key_of: None,
-            retries_in_place: false,
-            max_prefetch: 2_000,
-            max_prefetch_bytes: Prefetch::default().bytes,
-        }
+        Self { settings: Settings::new(source, decode, handler.handler_name()), handler }
     }
 
     /// Sets how many messages are handled at once. Default: 1.
     pub fn max_concurrent(mut self, max: usize) -> Self {
-        self.max_concurrent = max;
+        self.settings.max_concurrent = max;
+        self
+    }
+
+    /// Starts at most `calls` calls of the handler in each `period`, evenly spaced. Default: no limit.
+    ///
+    /// Retries count, too. The limit [holds per process](crate::guide::limits), and messages wait for it in the broker.
+    pub fn rate_limit(mut self, calls: u32, period: Duration) -> Self {
+        self.settings.rate_limit = Some(RateLimit { calls, period });
+        self
+    }
+
+    /// Handles at most `max` messages with the same key at once. Messages without a key do not wait.
+    ///
+    /// A message that waits for its key occupies no worker, and keys take turns. The limit
+    /// [holds per process](crate::guide::limits). [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
+    pub fn max_per_key<K: Into<String>>(
+        mut self,
+        max: usize,
+        key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.per_key.push((max, key_of(key)));
+        self
+    }
+
+    /// Sets the time limit for each call of the handler. Default: none.
+    ///
+    /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
+    /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.settings.timeout = Some(limit);
+        self
+    }
+
+    /// Sets the name of the handler in [events](ConsumerEvent::call). Default: [`Handler::handler_name`].
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.settings.handler_name = name.into().into();
         self
     }
 
@@ -176,19 +198,19 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     where
         F: Fn(&Result<H::Output, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     {
-        self.on_result = Arc::new(decide);
+        self.settings.on_result = Arc::new(decide);
         self
     }
 
     /// Sets the delays of retries. Default: 1 s, 2 s and 4 s, then the message is dead-lettered.
     pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
-        self.retry_policy = policy;
+        self.settings.retry_policy = policy;
         self
     }
 
     /// Adds a function that is called after each settlement. It must not block.
     pub fn on_event(mut self, observe: impl Fn(&ConsumerEvent) + Send + Sync + 'static) -> Self {
-        self.on_event.push(Box::new(observe));
+        self.settings.on_event.push(Box::new(observe));
         self
     }
 
@@ -197,7 +219,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// Handlers that run longer are cancelled, see [`Context::cancellation`](crate::Context::cancellation). One second
     /// later, they are dropped, and their messages are requeued. Closing the source takes at most 8 s more.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
-        self.drain_timeout = timeout;
+        self.settings.drain_timeout = timeout;
         self
     }
 
@@ -206,7 +228,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// While it is false, failed messages are requeued as the same attempt (on SQS and NATS, as the next one). When it becomes
     /// true again, one message must succeed before the others follow. Dropping the sender has the effect of `true`.
     pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
-        self.readiness = Some(ready);
+        self.settings.readiness = Some(ready);
         self
     }
 
@@ -215,8 +237,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// With `None`, the consumer has neither, and an outage of a database can dead-letter a whole queue.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
-        self.circuit_breaker = breaker.into();
-        self.watches_outages = false;
+        self.settings.circuit_breaker = breaker.into();
+        self.settings.watches_outages = false;
         self
     }
 
@@ -240,7 +262,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        self.key_of = Some(Box::new(move |message| key(message).map(Into::into)));
+        self.settings.ordered_by = Some(key_of(key));
         self
     }
 
@@ -253,7 +275,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// On RabbitMQ, all attempts of a message must fit into the broker's `consumer_timeout`, 30 minutes by default.
     pub fn retry_in_place(mut self) -> Self {
-        self.retries_in_place = true;
+        self.settings.retries_in_place = true;
         self
     }
 
@@ -262,7 +284,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key. The guide has the worst
     /// case for each broker.
     pub fn max_prefetch(mut self, messages: usize) -> Self {
-        self.max_prefetch = messages;
+        self.settings.max_prefetch = messages;
         self
     }
 
@@ -271,7 +293,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// Larger messages are still handled.
     pub fn max_prefetch_bytes(mut self, bytes: usize) -> Self {
-        self.max_prefetch_bytes = bytes;
+        self.settings.max_prefetch_bytes = bytes;
         self
     }
 
@@ -279,59 +301,15 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// # Errors
     ///
-    /// `Invalid` if `max_concurrent` is 0 or over 65,536, if the retry policy has a zero delay, or if `retry_in_place`
-    /// is set without `ordered_by`.
+    /// `Invalid` in these cases:
+    ///
+    /// - `max_concurrent` is 0 or over 65,536.
+    /// - `max_per_key`, `timeout`, a part of `rate_limit` or a delay of the retry policy is 0.
+    /// - `max_per_key` is set twice, or together with `ordered_by`.
+    /// - `retry_in_place` is set without keys.
     pub fn start(self) -> Result<ConsumerHandle> {
-        let mut rules = self.rules()?;
-        let is_limited = self.source.set_prefetch(Prefetch {
-            messages: self.max_prefetch.saturating_add(self.max_concurrent),
-            bytes: self.max_prefetch_bytes,
-            ordered: rules.order != Order::None,
-        });
-        if !is_limited {
-            (rules.max_waiting, rules.longest_wait) = (0, None);
-        }
-        let breakers = self.circuit_breaker.iter().cloned().chain(self.handler.circuit_breakers()).collect();
-        let control = Control::new(self.source, rules, self.readiness, breakers);
-        let caller = Caller {
-            control: Arc::clone(&control),
-            handler: self.handler,
-            decode: self.decode,
-            circuit_breaker: self.circuit_breaker,
-            on_result: self.on_result,
-            retry_policy: self.retry_policy,
-            cancellation: CancellationToken::new(),
-            interrupt: CancellationToken::new(),
-        };
-        tokio::spawn(supervisor::run(caller, self.key_of, self.on_event, self.drain_timeout));
-        Ok(ConsumerHandle::new(control))
-    }
-
-    /// Checks the settings, and returns those of the scheduler.
-    fn rules(&self) -> Result<Rules> {
-        if !(1..=MOST_WORKERS).contains(&self.max_concurrent) {
-            let text = format!("`max_concurrent` is {}; use 1 to {MOST_WORKERS}", self.max_concurrent);
-            return Err(invalid(text));
-        }
-        if self.retry_policy.has_zero_delay() {
-            return Err(invalid("the retry policy has a zero delay; use at least 1 ms"));
-        }
-        let order = match (&self.key_of, self.retries_in_place) {
-            (None, false) => Order::None,
-            (None, true) => {
-                return Err(invalid("`retry_in_place` has no keys to keep in order; add `ordered_by`"));
-            }
-            (Some(_), false) => Order::ByKey,
-            (Some(_), true) => Order::ByKeyThroughRetries,
-        };
-        Ok(Rules {
-            concurrency: self.max_concurrent,
-            max_waiting: self.max_prefetch,
-            max_waiting_bytes: self.max_prefetch_bytes,
-            longest_wait: self.source.capabilities().lease.is_none().then_some(LONGEST_UNLEASED_WAIT),
-            order,
-            watches_outages: self.watches_outages,
-        })
+        let breakers = self.handler.circuit_breakers();
+        self.settings.start(OneByOne(self.handler), breakers)
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.
@@ -342,25 +320,15 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// The errors of [`start`](Self::start), the error that ended the consumer, and the error of closing the source.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<ShutdownReport> {
-        let handle = self.start()?;
-        let report = tokio::select! {
-            biased;
-            report = handle.wait() => report,
-            () = shutdown => handle.stop().await,
-        };
-        report.error.clone().map_or(Ok(report), Err)
+        self.start()?.run(shutdown).await
     }
-}
-
-fn invalid(text: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Invalid, "start consumer").with_message(text)
 }
 
 impl<H: Handler<T>, T> fmt::Debug for QueueConsumer<H, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("QueueConsumer")
-            .field("queue", &self.source.queue_name())
-            .field("max_concurrent", &self.max_concurrent)
+            .field("queue", &self.settings.source.queue_name())
+            .field("max_concurrent", &self.settings.max_concurrent)
             .finish_non_exhaustive()
     }
 }

@@ -1,11 +1,15 @@
 //! Handlers: the async functions that do the work, and policies around them.
 
+mod batch;
 mod circuit_breaker;
 mod concurrency;
 mod context;
 mod error;
+mod event;
 mod failure;
 mod forward;
+mod guard;
+mod name;
 mod policies;
 #[cfg(feature = "tower")]
 mod tower;
@@ -13,9 +17,11 @@ mod tower;
 use std::future::Future;
 use std::sync::Arc;
 
+pub use batch::{BatchContext, BatchHandler, BatchResult};
 pub use circuit_breaker::{CircuitBreaker, CircuitState};
 pub use context::Context;
 pub use error::{Direction, HandlerError};
+pub use event::{CallEvent, Outcome};
 pub use failure::Failure;
 pub use forward::Forward;
 pub use policies::WithPolicies;
@@ -23,7 +29,8 @@ pub use policies::WithPolicies;
 pub use tower::{service, service_with};
 
 pub(crate) use error::panic_text;
-pub(crate) use policies::call;
+pub(crate) use event::{Observer, OneLine, Record, emit};
+pub(crate) use guard::{caught, guarded};
 
 use crate::error::BoxError;
 
@@ -77,6 +84,12 @@ pub trait Handler<T>: Send + Sync + 'static {
     /// Returns the circuit breakers around this handler. A consumer receives no messages while one of them is open.
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
         Vec::new()
+    }
+
+    /// Returns the name of the handler in [events](CallEvent). Default: the name of its function or its type. A closure has
+    /// the name of the function around it.
+    fn handler_name(&self) -> &str {
+        name::of::<Self>()
     }
 
     /// The same as [`handle`](Self::handle). The bound lets a function look into an error of anyhow without `unsafe`.
@@ -147,5 +160,9 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
 
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
         (**self).circuit_breakers()
+    }
+
+    fn handler_name(&self) -> &str {
+        (**self).handler_name()
     }
 }

@@ -110,7 +110,7 @@ pub mod queue;
 pub mod source;
 
 pub use broker::Broker;
-pub use consumer::{ConsumerHandle, QueueConsumer, run, shutdown_signal};
+pub use consumer::{BatchConsumer, ConsumerHandle, Consumers, QueueConsumer, run, shutdown_signal};
 #[cfg(feature = "amqp10")]
 pub use drivers::amqp10;
 #[cfg(feature = "bullmq")]
@@ -129,7 +129,7 @@ pub use drivers::redis;
 #[cfg(feature = "sqs")]
 pub use drivers::sqs;
 pub use error::{Error, ErrorKind, Result};
-pub use handler::{Context, HandlerError};
+pub use handler::{BatchContext, Context, HandlerError};
 pub use message::Message;
 pub use open::{Connector, open};
 pub use queue::{Queue, Topic};

@@ -32,7 +32,7 @@ use crate::message::Message;
 /// broker.create_queue(ORDERS.name()).await?;
 /// broker.send(&ORDERS, &Order { item: "lamp".into() }).await?;
 ///
-/// let consumer = QueueConsumer::with_codec(broker.source(ORDERS.name()).await?, ORDERS, ship).start()?;
+/// let consumer = QueueConsumer::open(&broker, &ORDERS, ship).await?.start()?;
 /// # consumer.stop().await;
 /// # Ok(())
 /// # }

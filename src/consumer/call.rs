@@ -1,23 +1,25 @@
-//! Calls the handler for one message, and turns its result into a settlement.
+//! Calls the handler for a message or a batch, and turns each result into a settlement.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures::FutureExt;
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
-use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
+use super::callee::{Callee, Results};
 use super::control::Control;
-use super::event::Outcome;
-use super::in_flight::InFlight;
+use super::in_flight::{Call, InFlight};
+use super::reporter::Report;
 use super::retry_policy::RetryPolicy;
-use super::scheduler::{Comeback, Verdict};
+use super::scheduler::{Batch, Comeback, Verdict};
+use super::span::{self, LOG};
 use crate::error::BoxError;
-use crate::handler::{CircuitBreaker, Context, Direction, Handler, HandlerError, call, panic_text};
+use crate::handler::{
+    CircuitBreaker, Context, Direction, HandlerError, Outcome, Record, caught, guarded, panic_text,
+};
 use crate::message::Message;
-use crate::message::trace::set_sender;
 use crate::source::{Cause, Nack, Settlement};
 
 /// After this many unsettled deliveries, a message is dead-lettered.
@@ -27,7 +29,8 @@ const HOPELESS: u32 = 20;
 /// crashes all count.
 const MOST_DELIVERIES: u32 = 1_000;
 
-const LOG: &str = "windlass::consumer::worker";
+/// The last attempt in which a message shares a batch. A bad message fails its whole batch, and must not do so for long.
+const LAST_SHARED_ATTEMPT: u32 = 2;
 
 pub(super) type Decode<T> = Arc<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
 pub(super) type OnResult<O> = Arc<dyn Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync>;
@@ -37,10 +40,11 @@ pub(super) fn is_suspect(message: &Message) -> bool {
 }
 
 /// The handler, with the user's rules around it.
-pub(super) struct Caller<H: Handler<T>, T> {
+pub(super) struct Caller<H: Callee<T>, T> {
     pub(super) control: Arc<Control>,
     pub(super) handler: H,
     pub(super) decode: Decode<T>,
+    pub(super) timeout: Option<Duration>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
     pub(super) on_result: OnResult<H::Output>,
     pub(super) retry_policy: RetryPolicy,
@@ -55,11 +59,21 @@ pub(super) struct Decision {
     outcome: Outcome,
     settlement: Settlement,
     span: Span,
+    /// `None` if the handler does not get the message.
+    record: Option<Arc<Record>>,
 }
 
 impl Decision {
-    pub(super) fn not_called(nack: Nack) -> Self {
-        Self { outcome: Outcome::NotCalled, settlement: nack.into(), span: Span::none() }
+    fn not_called(nack: Nack) -> Self {
+        Self { outcome: Outcome::NotCalled, settlement: nack.into(), span: Span::none(), record: None }
+    }
+
+    fn interrupted(span: Span) -> Self {
+        Self { outcome: Outcome::Interrupted, span, ..Self::not_called(Nack::requeue_now("shutting_down")) }
+    }
+
+    pub(super) fn is_called(&self) -> bool {
+        self.record.is_some()
     }
 
     pub(super) fn verdict(&self, comeback: Comeback) -> Verdict {
@@ -80,28 +94,76 @@ impl Decision {
     }
 }
 
-impl<H: Handler<T>, T: Send + 'static> Caller<H, T> {
-    /// Calls the handler, and keeps the lease of the message in the meantime.
-    pub(super) async fn handle(&self, in_flight: &InFlight) -> Decision {
-        let message = &in_flight.message;
+impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
+    /// Returns true if a message must not share its batch. So the failure of another message never dead-letters it, unless
+    /// the retry policy has no retries.
+    pub(super) fn is_alone(&self, message: &Message) -> bool {
+        let is_last_retry = || message.attempt() > 1 && self.retry_policy.is_last_attempt(message);
+        self.control.rules.batch_size > 1
+            && (is_suspect(message) || message.attempt() > LAST_SHARED_ATTEMPT || is_last_retry())
+    }
+
+    /// Calls the handler once, and keeps the leases in the meantime. Returns a decision for each message.
+    pub(super) async fn handle(&self, batch: &[InFlight], began: Instant) -> Batch<Decision> {
+        let (token, mut payloads) = (self.cancellation.child_token(), Batch::new());
+        let mut decisions: Batch<_> =
+            batch.iter().map(|in_flight| self.prepare(in_flight, &token, began, &mut payloads)).collect();
+        let called = || batch.iter().zip(&decisions).filter(|(_, decision)| decision.is_called());
+        let span = match called().next() {
+            None => return decisions,
+            Some((_, only)) if payloads.len() == 1 => only.span.clone(),
+            Some(_) => span::of_batch(&self.control, called().map(|(_, decision)| &decision.span)),
+        };
+        let leases = async { join_all(called().map(|(in_flight, _)| in_flight.lease.keep(&token))).await };
+        let results = tokio::select! {
+            biased;
+            results = self.call(payloads, &token).instrument(span) => results,
+            () = self.interrupt.cancelled() => Batch::new(),
+            _ = leases => Batch::new(),
+        };
+        let called = batch.iter().zip(&mut decisions).filter(|(_, decision)| decision.is_called());
+        for ((in_flight, decision), result) in called.zip(results) {
+            self.decide(decision, result, &in_flight.message);
+        }
+        decisions
+    }
+
+    /// Adds a message to the `payloads` if the handler can take it. Returns the decision that holds without a result.
+    fn prepare(
+        &self,
+        in_flight: &InFlight,
+        token: &CancellationToken,
+        began: Instant,
+        payloads: &mut Batch<(T, Context)>,
+    ) -> Decision {
+        let (Control { source, queue, clock, .. }, message) = (&*self.control, &in_flight.message);
+        if let Some(cause) = in_flight.loss {
+            // The broker delivers earlier messages of its key again, too. They must be handled first.
+            return Decision::not_called(Nack::requeue_now(cause));
+        }
         if let Some(detail) = self.too_many_deliveries(message) {
             return Decision::not_called(Nack::dead_letter(
                 Cause::new("too_many_deliveries").with_detail(detail),
             ));
         }
-        let (span, token) = (self.span(message), self.cancellation.child_token());
-        let result = tokio::select! {
-            biased;
-            result = self.call(message, &token).instrument(span.clone()) => result,
-            () = in_flight.lease.keep(&token) => None,
-        };
-        let (settlement, outcome) = match result {
-            Some(result) => {
-                (self.decide(&result, message), result.map_or_else(Outcome::Failed, |_| Outcome::Done))
+        let mut decision = Decision::interrupted(span::of_message(&self.control, message));
+        let decode = || caught(|| (self.decode)(message))?.map_err(HandlerError::invalid_input);
+        match decision.span.in_scope(decode) {
+            Ok(payload) => {
+                let record = Record::new(source.system(), began.saturating_duration_since(in_flight.since));
+                decision.record = Some(Arc::clone(&record));
+                let context = Context::for_queue(
+                    Arc::clone(queue),
+                    message.clone(),
+                    token.clone(),
+                    Arc::clone(clock),
+                    record,
+                );
+                payloads.push((payload, context));
             }
-            None => (Nack::requeue_now("shutting_down").into(), Outcome::Interrupted),
-        };
-        Decision { outcome, settlement, span }
+            Err(error) => self.decide(&mut decision, Err(error), message),
+        }
+        decision
     }
 
     fn too_many_deliveries(&self, message: &Message) -> Option<String> {
@@ -113,40 +175,41 @@ impl<H: Handler<T>, T: Send + 'static> Caller<H, T> {
         is_over.then(|| format!("{deliveries} deliveries"))
     }
 
-    /// Decodes the payload and calls the handler. Returns `None` if a shutdown interrupted it.
-    async fn call(
-        &self,
-        message: &Message,
-        token: &CancellationToken,
-    ) -> Option<Result<H::Output, HandlerError>> {
-        let (queue, clock) = (Arc::clone(&self.control.queue), Arc::clone(&self.control.clock));
-        let context = Context::for_queue(queue, message.clone(), token.clone(), clock);
-        let call = async {
-            let payload = (self.decode)(message).map_err(HandlerError::invalid_input)?;
-            let Some(breaker) = &self.circuit_breaker else {
-                return self.handler.handle_owned(payload, context).await;
-            };
-            let admitted = breaker.admit(&*self.control.clock)?;
-            let result = call(async { self.handler.handle_owned(payload, context).await }).await;
-            admitted.finish(&result);
-            result
+    /// Calls the handler within the circuit breaker and the time limit.
+    async fn call(&self, payloads: Batch<(T, Context)>, token: &CancellationToken) -> Results<H::Output> {
+        let (clock, count) = (&*self.control.clock, payloads.len());
+        let for_all = |error: HandlerError| (0..count).map(|_| Err(error.clone())).collect();
+        let admitted = match self.circuit_breaker.as_ref().map(|breaker| breaker.admit(clock)).transpose() {
+            Ok(admitted) => admitted,
+            Err(open) => return for_all(open),
         };
-        let result = tokio::select! {
-            biased;
-            result = AssertUnwindSafe(call).catch_unwind() => result,
-            () = self.interrupt.cancelled() => return None,
-        };
-        let result = result.unwrap_or_else(|panic| Err(HandlerError::from_panic(panic)));
-        // A failure after a cancellation does not count as an attempt: the message is requeued.
-        let interrupted = self.cancellation.is_cancelled()
-            && matches!(&result, Err(error) if error.is_transient() || matches!(error, HandlerError::NotRunning));
-        (!interrupted).then_some(result)
+        let results = guarded(self.handler.call(payloads, token), self.timeout, clock, token).await;
+        let results = results.unwrap_or_else(for_all);
+        if let Some(admitted) = admitted
+            && let Some(telling) =
+                results.iter().min_by_key(|result| result.as_ref().err().map(|error| !error.is_transient()))
+        {
+            admitted.finish(telling);
+        }
+        results
     }
 
-    fn decide(&self, result: &Result<H::Output, HandlerError>, message: &Message) -> Settlement {
-        if matches!(result, Err(error) if error.is_transient()) && !self.control.is_ready() {
-            return Nack::requeue_now("not_ready").into();
+    fn decide(&self, decision: &mut Decision, result: Result<H::Output, HandlerError>, message: &Message) {
+        let is_transient = matches!(&result, Err(error) if error.is_transient());
+        // A failure after a cancellation does not count as an attempt: the message is requeued.
+        if (is_transient || matches!(result, Err(HandlerError::NotRunning)))
+            && self.cancellation.is_cancelled()
+        {
+            return;
         }
+        decision.settlement = match is_transient && !self.control.is_ready() {
+            true => Nack::requeue_now("not_ready").into(),
+            false => self.settlement(&result, message),
+        };
+        decision.outcome = Outcome::of(&result);
+    }
+
+    fn settlement(&self, result: &Result<H::Output, HandlerError>, message: &Message) -> Settlement {
         catch_unwind(AssertUnwindSafe(|| (self.on_result)(result, message))).unwrap_or_else(|panic| {
             let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
             let (queue, id) = (&self.control.queue, message.id());
@@ -158,54 +221,25 @@ impl<H: Handler<T>, T: Send + 'static> Caller<H, T> {
     /// Applies the delay of an outage, or else the retry policy. Ends the span.
     pub(super) fn conclude(
         &self,
-        decision: Decision,
+        Decision { outcome, settlement, span, record }: Decision,
         postponed: Option<Duration>,
-        message: &Message,
-    ) -> (Outcome, Settlement) {
-        let settlement = match (decision.settlement, postponed) {
+        in_flight: &InFlight,
+        (began, ended): (Instant, Instant),
+    ) -> Report {
+        let message = in_flight.message.clone();
+        let settlement = match (settlement, postponed) {
             (Settlement::Ack, _) => Settlement::Ack,
-            (Settlement::Nack(nack), None) => self.retry_policy.apply(nack, message).into(),
+            (Settlement::Nack(nack), None) => self.retry_policy.apply(nack, &message).into(),
             (Settlement::Nack(nack), Some(delay)) => {
                 let cause = Cause::new("suspected_outage").with_detail(nack.cause().to_string());
                 Nack::requeue_after(delay, cause).into()
             }
         };
-        record(&decision.span, &decision.outcome, &settlement);
-        (decision.outcome, settlement)
-    }
-
-    fn span(&self, message: &Message) -> Span {
-        let span = tracing::info_span!(
-            target: LOG,
-            "process",
-            otel.name = %format_args!("process {}", self.control.queue),
-            otel.kind = "consumer",
-            otel.status_code = Empty,
-            messaging.system = self.control.source.system(),
-            messaging.operation.name = "process",
-            messaging.operation.type = "process",
-            messaging.destination.name = %self.control.queue,
-            messaging.message.id = message.id(),
-            messaging.message.conversation_id = message.correlation_id(),
-            messaging.message.body.size = message.body().len(),
-            error.type = Empty,
-            windlass.attempt = message.attempt(),
-            windlass.outcome = Empty,
-            windlass.settlement = Empty,
+        span::record(&span, &outcome, &settlement);
+        let (call, handling) = (
+            record.map(|record| Call { record, began, ended }),
+            ended.saturating_duration_since(in_flight.since),
         );
-        set_sender(&span, message);
-        span
-    }
-}
-
-fn record(span: &Span, outcome: &Outcome, settlement: &Settlement) {
-    if span.is_disabled() {
-        return;
-    }
-    span.record("windlass.outcome", outcome.name());
-    span.record("windlass.settlement", tracing::field::display(settlement));
-    if let Outcome::Failed(error) = outcome {
-        span.record("error.type", error.name());
-        span.record("otel.status_code", "ERROR");
+        Report { message, outcome, call, settlement, handling, finished: ended }
     }
 }

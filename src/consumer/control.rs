@@ -6,16 +6,17 @@ use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
 use super::in_flight::InFlight;
-use super::scheduler::{Mode, Rules, Scheduler};
+use super::scheduler::{Mode, Order, Rules, Scheduler};
 use super::status::{ShutdownReport, Stats, Status};
 use crate::clock::Clock;
 use crate::handler::CircuitBreaker;
-use crate::source::MessageSource;
+use crate::source::{MessageSource, Prefetch};
 
 pub(super) struct Control {
     pub(super) source: Arc<dyn MessageSource>,
     pub(super) queue: Arc<str>,
     pub(super) clock: Arc<dyn Clock>,
+    /// The rules at the start. The [`View`] has the current concurrency.
     pub(super) rules: Rules,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     breakers: Vec<CircuitBreaker>,
@@ -41,9 +42,19 @@ pub(super) struct State {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct View {
     pub(super) status: Status,
+    pub(super) concurrency: usize,
     pub(super) deadline: Option<Instant>,
     pub(super) is_recalling: bool,
     pub(super) may_recall: bool,
+}
+
+/// Returns the limits for the source of a consumer.
+pub(super) fn prefetch(rules: Rules) -> Prefetch {
+    Prefetch {
+        messages: rules.max_waiting.saturating_add(rules.concurrency * rules.batch_size),
+        bytes: rules.max_waiting_bytes,
+        ordered: rules.order != Order::None,
+    }
 }
 
 impl Control {
@@ -53,7 +64,13 @@ impl Control {
         readiness: Option<watch::Receiver<bool>>,
         breakers: Vec<CircuitBreaker>,
     ) -> Arc<Self> {
-        let view = View { status: Status::Running, deadline: None, is_recalling: false, may_recall: false };
+        let view = View {
+            status: Status::Running,
+            concurrency: rules.concurrency,
+            deadline: None,
+            is_recalling: false,
+            may_recall: false,
+        };
         let state =
             State { scheduler: Scheduler::new(rules), idle: 0, stats: Stats::default(), report: None, view };
         Arc::new(Self {
@@ -85,6 +102,7 @@ impl Control {
         self.wake_workers(state, now);
         let view = View {
             status: if state.report.is_some() { Status::Stopped } else { state.scheduler.status(now) },
+            concurrency: state.scheduler.concurrency(),
             deadline: state.scheduler.deadline(now),
             is_recalling: state.scheduler.is_recalling(),
             may_recall: state.scheduler.may_recall(),

@@ -1,8 +1,11 @@
+//! The event of a delivery.
+
+use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Error;
-use crate::handler::HandlerError;
+use crate::handler::{CallEvent, OneLine, Outcome};
 use crate::message::Message;
 use crate::source::{Nack, Settlement};
 
@@ -21,11 +24,13 @@ pub struct ConsumerEvent {
     pub settlement: Settlement,
     /// The error, if the settlement failed. The message may then be delivered again.
     pub settle_error: Option<Error>,
-    /// The time from receiving the message to the end of the handler. Includes the wait for earlier messages of the
-    /// same key.
+    /// The time from receiving the message to the end of the handler. Includes the wait for its key, for the rate limit
+    /// and for its batch.
     pub handling: Duration,
     /// The time from the end of the handler to the end of the settlement.
     pub settling: Duration,
+    /// The call of the handler, with the fields that it has set. `None` if the handler was not called.
+    pub call: Option<CallEvent>,
 }
 
 impl ConsumerEvent {
@@ -36,29 +41,20 @@ impl ConsumerEvent {
     }
 }
 
-/// The result of a handler.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub enum Outcome {
-    /// The handler succeeded.
-    Done,
-    /// The handler failed, a policy refused the call, or the payload could not be decoded.
-    Failed(HandlerError),
-    /// The handler was not called. The cause of the [`settlement`](ConsumerEvent::settlement) says why, such as
-    /// `paused`, `lease_lost` or `too_many_deliveries`.
-    NotCalled,
-    /// The handler did not finish before a shutdown: it was dropped, or it failed after it was cancelled.
-    Interrupted,
-}
-
-impl Outcome {
-    /// Returns a short name for logs and metric labels, such as `done`.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Failed(error) => error.name(),
-            Self::NotCalled => "not_called",
-            Self::Interrupted => "interrupted",
+/// Prints one line, without timestamps.
+impl fmt::Display for ConsumerEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (mut line, id, attempt) = (OneLine(f), self.message.id(), self.message.attempt());
+        write!(
+            line,
+            "{} {id} attempt {attempt}: {} -> {}",
+            self.queue,
+            self.outcome.name(),
+            self.settlement
+        )?;
+        if let Some(error) = &self.settle_error {
+            write!(line, ", not settled: {}", error.kind())?;
         }
+        self.call.iter().try_for_each(|call| call.write_fields(&mut line))
     }
 }

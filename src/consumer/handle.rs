@@ -2,10 +2,13 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::control::Control;
-use super::scheduler::Mode;
+use super::limits::{check_concurrency, check_rate_limit};
+use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
+use crate::error::Result;
 use crate::source::Health;
 
 /// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
@@ -24,6 +27,16 @@ impl Drop for StopOnDrop {
 impl ConsumerHandle {
     pub(super) fn new(control: Arc<Control>) -> Self {
         Self(Arc::new(StopOnDrop(control)))
+    }
+
+    /// Runs the consumer until `shutdown` ends, or until it ends by itself.
+    pub(super) async fn run(self, shutdown: impl Future<Output = ()>) -> Result<ShutdownReport> {
+        let report = tokio::select! {
+            biased;
+            report = self.wait() => report,
+            () = shutdown => self.stop().await,
+        };
+        report.error.clone().map_or(Ok(report), Err)
     }
 
     /// Shuts the consumer down: returns prefetched messages, waits for handlers, settles, and closes the source.
@@ -50,6 +63,35 @@ impl ConsumerHandle {
     /// Receives messages again after a [`pause`](Self::pause).
     pub fn resume(&self) {
         self.0.0.set_mode(Mode::Running);
+    }
+
+    /// Changes [`max_concurrent`](super::QueueConsumer::max_concurrent) at once. Running handlers continue.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if `max` is 0 or over 65,536. Then the limit stays as it is.
+    pub fn set_max_concurrent(&self, max: usize) -> Result<()> {
+        check_concurrency("set max_concurrent", max)?;
+        self.0.0.update(|state, _| state.scheduler.set_concurrency(max));
+        Ok(())
+    }
+
+    /// Sets or changes the [`rate_limit`](super::QueueConsumer::rate_limit) at once. Only the last call before a change
+    /// counts toward the new limit.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if `calls` or `period` is 0. Then the limit stays as it is.
+    pub fn set_rate_limit(&self, calls: u32, period: Duration) -> Result<()> {
+        let limit = RateLimit { calls, period };
+        check_rate_limit("set rate_limit", limit)?;
+        self.0.0.update(|state, _| state.scheduler.set_rate_limit(Some(limit)));
+        Ok(())
+    }
+
+    /// Removes the rate limit at once.
+    pub fn remove_rate_limit(&self) {
+        self.0.0.update(|state, _| state.scheduler.set_rate_limit(None));
     }
 
     /// Returns the state of the consumer.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::event::Outcome;
+use crate::handler::{Outcome, Record};
 use crate::message::Message;
 use crate::source::{Delivery, Lease, MessageSource};
 
@@ -15,14 +15,30 @@ pub(super) struct InFlight {
     pub(super) since: Instant,
     /// The number of times that it was requeued in place.
     pub(super) requeues: u32,
-    /// The outcome to report if the message is recalled.
-    pub(super) unreported: Option<Box<Outcome>>,
+    /// The cause if the broker has taken the message back while it waited.
+    pub(super) loss: Option<&'static str>,
+    /// The result to report if the message is recalled.
+    pub(super) unreported: Option<Box<(Outcome, Option<Call>)>>,
+}
+
+/// The facts for the event of a call.
+pub(super) struct Call {
+    pub(super) record: Arc<Record>,
+    pub(super) began: Instant,
+    pub(super) ended: Instant,
 }
 
 impl InFlight {
     pub(super) fn new(delivery: Delivery, source: Arc<dyn MessageSource>, now: Instant) -> Self {
         let Delivery { message, receipt } = delivery;
-        Self { message, lease: Lease::new(receipt, source, now), since: now, requeues: 0, unreported: None }
+        Self {
+            message,
+            lease: Lease::new(receipt, source, now),
+            since: now,
+            requeues: 0,
+            loss: None,
+            unreported: None,
+        }
     }
 
     /// Begins the next attempt within the same delivery.

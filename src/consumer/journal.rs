@@ -1,4 +1,7 @@
-use std::fmt::{self, Write as _};
+//! A record of events, for tests.
+
+use std::collections::HashSet;
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
@@ -6,8 +9,9 @@ use tokio::sync::Notify;
 use super::event::ConsumerEvent;
 use crate::clock::until;
 use crate::error::Result;
+use crate::handler::CallEvent;
 
-/// Records the events of consumers, for tests. Clones share the record.
+/// Records the events of consumers and of handlers, for tests. Clones share the record.
 ///
 /// `Display` prints one line per event, without timestamps, so that a test can compare a whole run with a string.
 ///
@@ -49,8 +53,33 @@ pub struct Journal(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    events: Mutex<Vec<ConsumerEvent>>,
+    entries: Mutex<Entries>,
     added: Notify,
+}
+
+#[derive(Default)]
+struct Entries {
+    events: Vec<ConsumerEvent>,
+    /// The events of handlers, each with the number of `events` before it.
+    calls: Vec<(usize, CallEvent)>,
+}
+
+enum Line<'a> {
+    Delivery(&'a ConsumerEvent),
+    Call(&'a CallEvent),
+}
+
+impl Entries {
+    /// Returns all events, oldest first. Leaves out a call that the event of a delivery contains.
+    fn lines(&self) -> impl Iterator<Item = Line<'_>> {
+        let delivered: HashSet<_> =
+            self.events.iter().flat_map(|event| &event.call).map(CallEvent::identity).collect();
+        let calls = self.calls.iter().filter(|(_, call)| !delivered.contains(&call.identity()));
+        let mut lines: Vec<_> = calls.map(|(place, call)| (*place, Line::Call(call))).collect();
+        lines.extend(self.events.iter().map(Line::Delivery).enumerate());
+        lines.sort_by_key(|(place, _)| *place);
+        lines.into_iter().map(|(_, line)| line)
+    }
 }
 
 impl Journal {
@@ -61,58 +90,63 @@ impl Journal {
 
     /// Returns the function for [`QueueConsumer::on_event`](super::QueueConsumer::on_event).
     pub fn recorder(&self) -> impl Fn(&ConsumerEvent) + Send + Sync + 'static {
-        let shared = Arc::clone(&self.0);
+        let journal = self.clone();
         move |event| {
-            shared.events.lock().unwrap_or_else(PoisonError::into_inner).push(event.clone());
-            shared.added.notify_waiters();
+            journal.lock().events.push(event.clone());
+            journal.0.added.notify_waiters();
         }
     }
 
-    /// Returns all events, oldest first.
-    pub fn events(&self) -> Vec<ConsumerEvent> {
-        self.lock().clone()
+    /// Returns the function for [`WithPolicies::on_event`](crate::handler::WithPolicies::on_event).
+    pub fn call_recorder(&self) -> impl Fn(&CallEvent) + Send + Sync + 'static + use<> {
+        let journal = self.clone();
+        move |call| {
+            let Entries { events, calls } = &mut *journal.lock();
+            calls.push((events.len(), call.clone()));
+        }
     }
 
-    /// Waits until `condition` returns true for the events. Cancel safe.
+    /// Returns the events of consumers, oldest first.
+    pub fn events(&self) -> Vec<ConsumerEvent> {
+        self.lock().events.clone()
+    }
+
+    /// Returns the calls of handlers, oldest first. A call counts once, even if both recorders have seen it.
+    pub fn calls(&self) -> Vec<CallEvent> {
+        let entries = self.lock();
+        let calls = entries.lines().filter_map(|line| match line {
+            Line::Delivery(event) => event.call.clone(),
+            Line::Call(call) => Some(call.clone()),
+        });
+        calls.collect()
+    }
+
+    /// Waits until `condition` returns true for the [`events`](Self::events). Cancel safe.
     ///
     /// # Errors
     ///
     /// `Timeout` after 10 s of real time.
     pub async fn until(&self, condition: impl Fn(&[ConsumerEvent]) -> bool) -> Result<()> {
         let explain = || format!("the condition is still false after 10 s; events so far:\n{self}");
-        until(&self.0.added, || condition(&self.lock()), explain).await
+        until(&self.0.added, || condition(&self.lock().events), explain).await
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<ConsumerEvent>> {
-        self.0.events.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl fmt::Display for Journal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.lock().iter().try_for_each(|event| writeln!(f, "{event}"))
+        self.lock().lines().try_for_each(|line| match line {
+            Line::Delivery(event) => writeln!(f, "{event}"),
+            Line::Call(call) => writeln!(f, "{call}"),
+        })
     }
 }
 
 impl fmt::Debug for Journal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.lock().iter().map(ToString::to_string)).finish()
-    }
-}
-
-/// Prints one line, without timestamps.
-impl fmt::Display for ConsumerEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, attempt) = (self.message.id(), self.message.attempt());
-        let mut line = format!("{} {id} attempt {attempt}: {} -> ", self.queue, self.outcome.name());
-        write!(line, "{}", self.settlement)?;
-        if let Some(error) = &self.settle_error {
-            write!(line, ", not settled: {}", error.kind())?;
-        }
-        // Ids and errors come from other programs, and could contain line breaks or control a terminal.
-        line.chars().try_for_each(|character| match character.is_control() {
-            true => write!(f, "{}", character.escape_default()),
-            false => f.write_char(character),
-        })
+        f.debug_list().entries(self.to_string().lines()).finish()
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::control::Control;
-use super::event::Outcome;
 use super::reporter::{Report, Reporter};
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::error::Chain;
+use crate::handler::Outcome;
 use crate::source::Nack;
 
 /// Carries out one recall after another. Never returns.
@@ -24,9 +24,12 @@ pub(super) async fn run(control: Arc<Control>, reporter: Arc<Reporter>) {
             tracing::warn!(queue = &*control.queue, error = %Chain(error), "could not return prefetched messages");
         }
         for mut in_flight in messages {
+            let (outcome, call) =
+                in_flight.unreported.take().map_or((Outcome::NotCalled, None), |result| *result);
             let report = Report {
                 message: in_flight.message.clone(),
-                outcome: in_flight.unreported.take().map_or(Outcome::NotCalled, |outcome| *outcome),
+                outcome,
+                call,
                 settlement: Nack::requeue_now(cause(status)).into(),
                 handling: finished.saturating_duration_since(in_flight.since),
                 finished,

@@ -1,6 +1,5 @@
 //! Counts, logs and emits the result of each message.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,22 +8,22 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
 use super::control::Control;
-use super::event::{ConsumerEvent, Outcome};
-use super::in_flight::InFlight;
+use super::event::ConsumerEvent;
+use super::in_flight::{Call, InFlight};
 use super::scheduler::{Scheduler, Ticket};
 use crate::error::{Chain, Result};
+use crate::handler::{CallEvent, Observer, Outcome, emit};
 use crate::message::Message;
 use crate::source::{Nack, Settled, Settlement};
 
 /// The largest number of settlements that the reporter waits for at once. Its channel holds as many again.
 pub(super) const MAX_SETTLING: usize = 4_096;
 
-pub(super) type OnEvent = Box<dyn Fn(&ConsumerEvent) + Send + Sync>;
-
 /// The result of a handled message, kept until its settlement ends.
 pub(super) struct Report {
     pub(super) message: Message,
     pub(super) outcome: Outcome,
+    pub(super) call: Option<Call>,
     pub(super) settlement: Settlement,
     pub(super) handling: Duration,
     pub(super) finished: Instant,
@@ -33,7 +32,8 @@ pub(super) struct Report {
 /// Counts messages and emits their events. Waits for settlements, so that workers need not.
 pub(super) struct Reporter {
     pub(super) control: Arc<Control>,
-    pub(super) on_event: Vec<OnEvent>,
+    pub(super) handler_name: Arc<str>,
+    pub(super) on_event: Vec<Observer<ConsumerEvent>>,
 }
 
 impl Reporter {
@@ -67,7 +67,7 @@ impl Reporter {
         result: Result<()>,
         change: impl FnOnce(&mut Scheduler<InFlight>),
     ) {
-        let Report { message, outcome, settlement, handling, finished } = report;
+        let Report { message, outcome, call, settlement, handling, finished } = report;
         self.control.update(|state, _| {
             change(&mut state.scheduler);
             let stats = &mut state.stats;
@@ -100,7 +100,11 @@ impl Reporter {
         if self.on_event.is_empty() {
             return;
         }
+        let call = call.map(|Call { record, began, ended }| {
+            CallEvent::new(Arc::clone(&self.handler_name), &message, record, outcome.clone(), (began, ended))
+        });
         let event = ConsumerEvent {
+            call,
             queue: Arc::clone(&self.control.queue),
             message,
             outcome,
@@ -109,10 +113,8 @@ impl Reporter {
             handling,
             settling: self.control.clock.now().saturating_duration_since(finished),
         };
-        for observe in &self.on_event {
-            if catch_unwind(AssertUnwindSafe(|| observe(&event))).is_err() {
-                tracing::error!(queue = %self.control.queue, "an `on_event` function panicked");
-            }
+        if !emit(&self.on_event, &event) {
+            tracing::error!(queue = %self.control.queue, "an `on_event` function panicked");
         }
     }
 }

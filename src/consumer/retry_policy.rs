@@ -41,7 +41,13 @@ impl RetryPolicy {
         Self(Delays::Backoff { backoff, retries })
     }
 
-    pub(super) fn retries(&self) -> u32 {
+    /// Returns true if a failure of this attempt dead-letters the message.
+    pub(super) fn is_last_attempt(&self, message: &Message) -> bool {
+        message.attempt()
+            > message.retry_rule().and_then(|rule| rule.retries).unwrap_or_else(|| self.retries())
+    }
+
+    fn retries(&self) -> u32 {
         match &self.0 {
             Delays::List(delays) => u32::try_from(delays.len()).unwrap_or(u32::MAX),
             Delays::Backoff { retries, .. } => *retries,
@@ -56,7 +62,7 @@ impl RetryPolicy {
     pub(super) fn apply(&self, nack: Nack, message: &Message) -> Nack {
         let Nack::Retry { delay: None, cause } = nack else { return nack };
         let (attempt, rule) = (message.attempt(), message.retry_rule());
-        if attempt > rule.and_then(|rule| rule.retries).unwrap_or_else(|| self.retries()) {
+        if self.is_last_attempt(message) {
             let exhausted = Cause::new(format!("retry_exhausted:{attempt}"));
             return Nack::dead_letter(exhausted.with_detail(cause.to_string()));
         }

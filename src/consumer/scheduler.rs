@@ -10,18 +10,26 @@
 mod backlog;
 mod gate;
 mod outage;
+mod rate;
+mod rules;
 #[cfg(test)]
 mod tests;
 
+use std::iter::from_fn;
 use std::time::{Duration, Instant};
+
+use smallvec::SmallVec;
 
 pub(super) use backlog::{Profile, Ticket};
 pub(super) use gate::{Mode, Verdict};
 pub(super) use outage::Comeback;
+pub(super) use rate::RateLimit;
+pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
 use self::outage::Outage;
+use self::rate::Rate;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::after;
 
@@ -32,30 +40,17 @@ const ALONE_LIMIT: Duration = Duration::from_secs(60);
 /// The time between two checks whether waiting messages must return to the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy)]
-pub(super) struct Rules {
-    pub(super) concurrency: usize,
-    /// The limits for messages that wait, beyond one for each free worker.
-    pub(super) max_waiting: usize,
-    pub(super) max_waiting_bytes: usize,
-    /// The time after which waiting messages return to the queue.
-    pub(super) longest_wait: Option<Duration>,
-    pub(super) order: Order,
-    pub(super) watches_outages: bool,
-}
+/// The time by which messages are received before the rate limit lets them start. It hides the distance to the broker.
+const LOOKAHEAD: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Order {
-    None,
-    ByKey,
-    ByKeyThroughRetries,
-}
+/// A value for each message of a call. A single one needs no allocation.
+pub(super) type Batch<T> = SmallVec<[T; 1]>;
 
 /// The next step of a free worker.
 pub(super) enum Step<T> {
-    Start(Ticket, T),
-    /// Receive a message, and then call [`Scheduler::end_receive`].
-    Receive,
+    Start(Batch<Ticket>, Batch<T>),
+    /// Receive up to this number of messages, and then call [`Scheduler::end_receive`].
+    Receive(usize),
     Wait,
     Stop,
 }
@@ -93,21 +88,25 @@ struct Review {
 
 /// The messages of a consumer, each as a `T`.
 ///
-/// At most `concurrency` messages run, and at most one of each key runs or settles. A message is received only while a
-/// worker is free and no waiting message may start. Call [`advance`](Self::advance) after each change, and at the
-/// [`deadline`](Self::deadline).
+/// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a key
+/// run or settle. A message is received only while a worker is free and no waiting message may start. Call
+/// [`advance`](Self::advance) after each change, and at the [`deadline`](Self::deadline).
 pub(super) struct Scheduler<T> {
     rules: Rules,
     gate: Gate,
+    rate: Option<Rate>,
     backlog: Backlog<T>,
     recall: Recall,
     isolation: Isolation,
     review: Option<Review>,
     /// True from a pause until its recall.
     is_pausing: bool,
+    /// The number of messages that workers wait for.
     receiving: usize,
+    /// The number of calls.
     running: usize,
-    settling: usize,
+    /// The number of messages that run or settle.
+    started: usize,
 }
 
 /// Answers questions.
@@ -123,27 +122,74 @@ impl<T> Scheduler<T> {
     }
 
     pub(super) fn may_start(&self, now: Instant) -> bool {
-        self.backlog.peek().is_some() && self.admission(now) != Admission::None
+        self.startable(now) > 0
     }
 
-    /// Returns true if a message with this profile would start without waiting.
+    /// Returns the number of messages in the call that may start now.
+    fn startable(&self, now: Instant) -> usize {
+        let Some(first) = self.backlog.peek().filter(|_| self.next_start(now).is_none()) else { return 0 };
+        let (ready, size) = (self.backlog.ready(), self.rules.batch_size);
+        match self.admission(now) {
+            Admission::None => 0,
+            Admission::One => 1,
+            Admission::All if first.profile.is_alone => 1,
+            Admission::All if ready >= size => size,
+            Admission::All if self.room() == 0 || self.batch_due(now).is_none() => ready,
+            Admission::All => 0,
+        }
+    }
+
+    /// Returns the time at which the rate limit allows the next call, if that is after `now`.
+    fn next_start(&self, now: Instant) -> Option<Instant> {
+        self.rate.as_ref()?.next_start(now)
+    }
+
+    /// Returns the time at which an incomplete batch starts, if that is after `now`.
+    fn batch_due(&self, now: Instant) -> Option<Instant> {
+        Some(after(self.backlog.peek()?.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
+    }
+
+    /// Returns true if a single message with this profile would start without waiting.
     pub(super) fn would_start(&self, profile: &Profile, now: Instant) -> bool {
-        !profile.is_suspect
+        self.rules.batch_size == 1
+            && !profile.is_suspect
             && !self.is_overdue(profile.age)
             && self.backlog.would_lead(profile)
             && self.admission(now) != Admission::None
+            && self.next_start(now).is_none()
     }
 
-    /// Returns the number of workers that may wait for a message.
+    /// Returns the number of messages that workers may wait for.
     pub(super) fn max_receiving(&self, now: Instant) -> usize {
-        let free = self.rules.concurrency - self.running;
-        let room = self.rules.max_waiting.saturating_add(free).saturating_sub(self.backlog.len());
-        match self.admission(now) {
-            _ if self.backlog.bytes() > self.rules.max_waiting_bytes => 0,
-            Admission::All => room.min(free),
-            Admission::One => room.min(1),
-            Admission::None => 0,
-        }
+        let (calls, size) = match self.admission(now) {
+            Admission::All => (self.free(), self.rules.batch_size),
+            Admission::One => (1, 1),
+            Admission::None => return 0,
+        };
+        let calls =
+            self.rate.as_ref().map_or(calls, |rate| rate.starts_within(self.lookahead(), now).min(calls));
+        // If these messages can start, a worker is about to take them.
+        let gathered = if self.may_start(now) { 0 } else { self.backlog.ready() };
+        (calls * size).saturating_sub(gathered).min(self.room())
+    }
+
+    fn lookahead(&self) -> Duration {
+        LOOKAHEAD + self.rules.batch_wait
+    }
+
+    fn free(&self) -> usize {
+        self.rules.concurrency.saturating_sub(self.running)
+    }
+
+    /// Returns the number of messages that fit into the backlog.
+    fn room(&self) -> usize {
+        let Rules { max_waiting, max_waiting_bytes, batch_size, .. } = self.rules;
+        let room = max_waiting.saturating_add(self.free() * batch_size).saturating_sub(self.backlog.len());
+        if self.backlog.bytes() > max_waiting_bytes { 0 } else { room }
+    }
+
+    pub(super) fn concurrency(&self) -> usize {
+        self.rules.concurrency
     }
 
     fn is_overdue(&self, wait: Duration) -> bool {
@@ -157,7 +203,7 @@ impl<T> Scheduler<T> {
     /// Returns the number of messages that are received and not settled.
     pub(super) fn in_flight(&self) -> usize {
         let recalled = if let Recall::Running { messages, .. } = self.recall { messages } else { 0 };
-        self.backlog.len() + self.running + self.settling + recalled
+        self.backlog.len() + self.started + recalled
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -188,7 +234,14 @@ impl<T> Scheduler<T> {
             Isolation::None | Isolation::Cleared => None,
         };
         let review = self.review.map(|review| review.at);
-        [self.gate.deadline(now), self.backlog.next_due(), isolation, review].into_iter().flatten().min()
+        let start = self.next_start(now);
+        let receive = start.and_then(|start| start.checked_sub(self.lookahead())).filter(|at| *at > now);
+        let limits = [start.filter(|_| self.backlog.ready() > 0), receive, self.batch_due(now)];
+        [self.gate.deadline(now), self.backlog.next_due(), isolation, review]
+            .into_iter()
+            .chain(limits)
+            .flatten()
+            .min()
     }
 }
 
@@ -200,20 +253,32 @@ impl<T> Scheduler<T> {
         Self {
             rules,
             gate: Gate::new(outage),
-            backlog: Backlog::new(),
+            rate: None,
+            backlog: Backlog::new(rules.per_key),
             recall: Recall::Idle,
             isolation: Isolation::None,
             review: None,
             is_pausing: false,
             receiving: 0,
             running: 0,
-            settling: 0,
+            started: 0,
         }
     }
 
     pub(super) fn set_mode(&mut self, mode: Mode) {
         self.gate.set_mode(mode);
         self.is_pausing = self.gate.mode() == Mode::Paused;
+    }
+
+    pub(super) fn set_concurrency(&mut self, concurrency: usize) {
+        self.rules.concurrency = concurrency;
+    }
+
+    pub(super) fn set_rate_limit(&mut self, limit: Option<RateLimit>) {
+        match (&mut self.rate, limit) {
+            (Some(rate), Some(limit)) => rate.set_limit(limit),
+            _ => self.rate = limit.map(Rate::new),
+        }
     }
 
     /// Records the readiness, and the time of the next call that circuit breakers allow if one is not closed.
@@ -223,18 +288,22 @@ impl<T> Scheduler<T> {
 
     pub(super) fn next(&mut self, now: Instant) -> Step<T> {
         self.isolate(now);
-        if self.may_start(now)
-            && let Some((ticket, item)) = self.backlog.pop()
-        {
+        let size = self.startable(now);
+        let (tickets, items): (Batch<_>, Batch<_>) = from_fn(|| self.backlog.pop()).take(size).unzip();
+        if let Some(&Ticket { number, .. }) = tickets.first() {
             self.running += 1;
-            self.gate.start(ticket.number, now);
+            self.started += tickets.len();
+            self.gate.start(number, now);
+            self.rate.iter_mut().for_each(|rate| rate.start(now));
             if self.isolation == Isolation::Cleared {
-                self.isolation = Isolation::Alone { number: ticket.number, until: after(now, ALONE_LIMIT) };
+                self.isolation = Isolation::Alone { number, until: after(now, ALONE_LIMIT) };
             }
-            Step::Start(ticket, item)
-        } else if self.receiving < self.max_receiving(now) {
-            self.receiving += 1;
-            Step::Receive
+            return Step::Start(tickets, items);
+        }
+        let wanted = self.max_receiving(now).saturating_sub(self.receiving).min(self.rules.batch_size);
+        if wanted > 0 {
+            self.receiving += wanted;
+            Step::Receive(wanted)
         } else if self.is_stopping() {
             Step::Stop
         } else {
@@ -242,8 +311,8 @@ impl<T> Scheduler<T> {
         }
     }
 
-    pub(super) fn end_receive(&mut self) {
-        self.receiving -= 1;
+    pub(super) fn end_receive(&mut self, wanted: usize) {
+        self.receiving -= wanted;
     }
 
     pub(super) fn arrive(&mut self, profile: Profile, item: T, now: Instant) {
@@ -253,11 +322,15 @@ impl<T> Scheduler<T> {
         self.backlog.push(profile, item, now);
     }
 
-    /// Frees the worker of a message. Returns a delay if the message is postponed because of an outage.
-    pub(super) fn finish(&mut self, ticket: &Ticket, verdict: Verdict, now: Instant) -> Option<Duration> {
+    /// Frees the worker of a call. Returns a delay if its failed messages are postponed because of an outage.
+    pub(super) fn finish(&mut self, tickets: &[Ticket], verdict: Verdict, now: Instant) -> Option<Duration> {
         self.running -= 1;
-        self.settling += 1;
-        self.gate.finish(ticket.number, verdict, now)
+        self.gate.finish(tickets.first()?.number, verdict, now)
+    }
+
+    /// Takes a start back from the rate limit, because the handler was not called.
+    pub(super) fn refund(&mut self, started_at: Instant) {
+        self.rate.iter_mut().for_each(|rate| rate.refund(started_at));
     }
 
     /// Frees the key of a message whose settlement has ended.
@@ -267,13 +340,13 @@ impl<T> Scheduler<T> {
     }
 
     /// Keeps a finished message for a retry in place.
-    pub(super) fn rest(&mut self, ticket: Ticket, item: T, until: Instant) {
+    pub(super) fn rest(&mut self, ticket: Ticket, item: T, is_alone: bool, until: Instant) {
         self.end_turn(&ticket);
-        self.backlog.rest(ticket, item, until);
+        self.backlog.rest(ticket, item, is_alone, until);
     }
 
     fn end_turn(&mut self, ticket: &Ticket) {
-        self.settling -= 1;
+        self.started -= 1;
         // Another message may run alone by now.
         if matches!(self.isolation, Isolation::Alone { number, .. } if number == ticket.number) {
             self.isolation = Isolation::None;
@@ -287,9 +360,7 @@ impl<T> Scheduler<T> {
         self.isolate(now);
         self.review(now);
         // With retries in place, a running message may fail, and must then return ahead of the others of its key.
-        if self.is_pausing
-            && (self.rules.order != Order::ByKeyThroughRetries || self.running + self.settling == 0)
-        {
+        if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
             self.recall_all();
         }
@@ -306,7 +377,7 @@ impl<T> Scheduler<T> {
             step => step,
         };
         if let Isolation::Clearing { until } = self.isolation
-            && (self.running + self.settling == 0 || until <= now)
+            && (self.started == 0 || until <= now)
         {
             self.backlog.pin_next();
             self.recall_unpinned();

@@ -1,7 +1,8 @@
 //! Stops consumers when the process is asked to end.
 
-use futures::future::{join_all, select_all};
+use futures::future::select_all;
 
+use super::consumers::Consumers;
 use super::handle::ConsumerHandle;
 use super::status::ShutdownReport;
 
@@ -44,14 +45,14 @@ pub async fn shutdown_signal() {
 /// # }
 /// ```
 pub async fn run(consumers: impl IntoIterator<Item = ConsumerHandle>) -> Vec<ShutdownReport> {
-    let consumers: Vec<_> = consumers.into_iter().collect();
-    if consumers.is_empty() {
+    let consumers = Consumers::new(consumers);
+    if consumers.handles().is_empty() {
         return Vec::new();
     }
-    let ended = select_all(consumers.iter().map(|consumer| Box::pin(consumer.wait())));
+    let ended = select_all(consumers.handles().iter().map(|consumer| Box::pin(consumer.wait())));
     tokio::select! {
         () = shutdown_signal() => {}
         _ = ended => {}
     }
-    join_all(consumers.iter().map(ConsumerHandle::stop)).await
+    consumers.stop().await
 }

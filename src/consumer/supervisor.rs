@@ -1,6 +1,7 @@
 //! Starts the tasks of a consumer, and watches them, the time and the readiness until the consumer stops.
 
 use std::future::pending;
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,25 +10,26 @@ use tokio::task::JoinSet;
 
 use super::announcer::Announcer;
 use super::call::Caller;
+use super::callee::Callee;
+use super::control::prefetch;
 use super::drain::{LOG, Tasks, drain};
 use super::recall;
-use super::reporter::{MAX_SETTLING, OnEvent, Reporter};
-use super::scheduler::Mode;
+use super::reporter::{MAX_SETTLING, Reporter};
+use super::scheduler::{Mode, Rules};
 use super::status::Status;
 use super::worker::{KeyOf, Workers};
 use crate::clock::Clock;
 use crate::error::{Chain, Error, Result};
-use crate::handler::Handler;
 
 /// Runs a consumer from its start to its report.
-pub(super) async fn run<H: Handler<T>, T: Send + 'static>(
+pub(super) async fn run<H: Callee<T>, T: Send + 'static>(
     caller: Caller<H, T>,
     key_of: Option<KeyOf>,
-    on_event: Vec<OnEvent>,
+    reporter: Reporter,
     drain_timeout: Duration,
 ) {
     let control = Arc::clone(&caller.control);
-    let reporter = Arc::new(Reporter { control: Arc::clone(&control), on_event });
+    let reporter = Arc::new(reporter);
     let (settling, reports) = mpsc::channel(MAX_SETTLING);
     let mut tasks = Tasks {
         workers: JoinSet::new(),
@@ -43,14 +45,12 @@ pub(super) async fn run<H: Handler<T>, T: Send + 'static>(
 }
 
 /// Keeps the workers running until the consumer must stop. Returns the error that has ended it.
-async fn supervise<H: Handler<T>, T: Send + 'static>(
+async fn supervise<H: Callee<T>, T: Send + 'static>(
     workers: Arc<Workers<H, T>>,
     tasks: &mut JoinSet<Result<()>>,
 ) -> Option<Error> {
     let (control, queue) = (&workers.control, &workers.control.queue);
-    for _ in 0..control.rules.concurrency {
-        tasks.spawn(Arc::clone(&workers).run());
-    }
+    let mut concurrency = control.rules.concurrency;
     let (mut announcer, mut ready, mut error) =
         (Announcer::new(Arc::clone(queue)), control.readiness.clone(), None);
     loop {
@@ -58,6 +58,13 @@ async fn supervise<H: Handler<T>, T: Send + 'static>(
         announcer.announce(view.status, control.clock.now());
         if view.status == Status::Stopping {
             return error;
+        }
+        if replace(&mut concurrency, view.concurrency) != concurrency {
+            control.source.set_prefetch(prefetch(Rules { concurrency, ..control.rules }));
+        }
+        // Workers beyond a lowered limit stay, and get no duty.
+        while tasks.len() < concurrency {
+            tasks.spawn(Arc::clone(&workers).run());
         }
         tokio::select! {
             biased;
@@ -71,7 +78,6 @@ async fn supervise<H: Handler<T>, T: Send + 'static>(
                 }
                 Err(panic) => {
                     tracing::error!(target: LOG, %queue, %panic, "a worker panicked, and is started again");
-                    tasks.spawn(Arc::clone(&workers).run());
                 }
             },
             () = changed(&mut ready) => {}

@@ -1,8 +1,10 @@
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use super::event::Record;
 use crate::clock::{Clock, SystemClock};
 use crate::message::Message;
 
@@ -13,12 +15,33 @@ pub struct Context {
     queue: Arc<str>,
     cancellation: CancellationToken,
     clock: Arc<dyn Clock>,
+    record: Arc<Record>,
 }
 
 impl Context {
     /// Creates a context, to call a handler without a consumer.
     pub fn new(message: Message, cancellation: CancellationToken) -> Self {
-        Self::for_queue("".into(), message, cancellation, Arc::new(SystemClock))
+        Self::for_queue(
+            "".into(),
+            message,
+            cancellation,
+            Arc::new(SystemClock),
+            Record::new("direct", Duration::ZERO),
+        )
+    }
+
+    /// Creates a context for a request that came over this transport, such as `http`. Pass it to
+    /// [`WithPolicies::call_with`](super::WithPolicies::call_with).
+    pub fn for_request(transport: &'static str) -> Self {
+        let record = Record::new(transport, Duration::ZERO);
+        Self::for_queue("".into(), Message::new(""), CancellationToken::new(), Arc::new(SystemClock), record)
+    }
+
+    /// Sets the [correlation id](Self::correlation_id). Default for a request: a random id.
+    #[must_use]
+    pub fn with_correlation_id(mut self, id: impl Into<String>) -> Self {
+        self.message = self.message.with_header("x-correlation-id", id.into());
+        self
     }
 
     /// Sets the clock. Default: the real time.
@@ -33,8 +56,18 @@ impl Context {
         message: Message,
         cancellation: CancellationToken,
         clock: Arc<dyn Clock>,
+        record: Arc<Record>,
     ) -> Self {
-        Self { message, queue, cancellation, clock }
+        Self { message, queue, cancellation, clock, record }
+    }
+
+    /// Returns the context for another call, which has an event of its own.
+    pub(super) fn fork(self) -> Self {
+        Self { record: self.record.fork(), ..self }
+    }
+
+    pub(super) fn record(&self) -> &Arc<Record> {
+        &self.record
     }
 
     /// Returns the same context with a separate token.
@@ -50,6 +83,17 @@ impl Context {
     /// Returns the name of the queue. Empty without a consumer.
     pub fn queue(&self) -> &str {
         &self.queue
+    }
+
+    /// Returns the [system](crate::MessageSource::system) of the broker, such as `rabbitmq`, or the transport of a
+    /// [request](Self::for_request). Otherwise `direct`.
+    pub fn transport(&self) -> &'static str {
+        self.record.transport
+    }
+
+    /// Sets a field of the [event](super::CallEvent) of this call, such as the id of a customer.
+    pub fn set_field(&self, name: impl Into<String>, value: impl fmt::Display) {
+        self.record.set_field(name.into(), value.to_string());
     }
 
     /// Returns the number of this attempt, counted from 1. See [`Message::attempt`].
@@ -86,7 +130,7 @@ impl Context {
 
     /// Returns a token that is cancelled when the handler must stop.
     ///
-    /// This happens when a shutdown takes too long, when a [time limit](super::WithPolicies::timeout) is over, and when
+    /// This happens when a shutdown takes too long, when a [time limit](crate::QueueConsumer::timeout) is over, and when
     /// the [lease](crate::source::Capabilities::lease) or the partition of the message is lost. Return
     /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an
     /// attempt, except on SQS and NATS.

@@ -114,6 +114,10 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
         self.handler.circuit_breakers()
     }
+
+    fn handler_name(&self) -> &str {
+        self.handler.handler_name()
+    }
 }
 
 fn classify(error: Error) -> HandlerError {

@@ -1,23 +1,20 @@
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
-
-use futures::FutureExt;
-use tokio_util::sync::CancellationToken;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::concurrency::Limit;
+use super::event::{CallEvent, Observer, Outcome, emit};
+use super::guard::{caught, guarded};
 use super::{CircuitBreaker, Context, Handler, HandlerError};
 use crate::backoff::{Backoff, seed};
-use crate::clock::within;
 use crate::error::BoxError;
-use crate::message::Message;
 
 type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 
 /// A handler with policies around it: validation, a concurrency limit, quick retries, a circuit breaker, a time limit.
 ///
-/// All policies are optional. Without a consumer, use [`call`](Self::call). To share the handler with an HTTP route,
-/// put it into an `Arc`.
+/// All policies are optional. Without a consumer, use [`call`](Self::call). To [share](crate::guide::http) the handler with
+/// an HTTP route, put it into an `Arc`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -63,6 +60,8 @@ pub struct WithPolicies<H: Handler<T>, T> {
     retry: Option<Retry<T>>,
     breaker: Option<CircuitBreaker>,
     timeout: Option<Duration>,
+    name: Arc<str>,
+    on_event: Vec<Observer<CallEvent>>,
 }
 
 struct Retry<T> {
@@ -76,6 +75,8 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
     /// Wraps a handler. Without policies, this only turns panics into errors.
     pub fn new(handler: H) -> Self {
         Self {
+            name: handler.handler_name().into(),
+            on_event: Vec::new(),
             handler,
             input: None,
             output: None,
@@ -85,6 +86,20 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
             breaker: None,
             timeout: None,
         }
+    }
+
+    /// Sets the name of the handler in events. Default: the name of its function.
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into().into();
+        self
+    }
+
+    /// Adds a function that gets one event for each call, from a queue or from a request. It must not block.
+    ///
+    /// A call that a policy refuses has an event, too. A call that is dropped has the outcome `Interrupted`.
+    pub fn on_event(mut self, observe: impl Fn(&CallEvent) + Send + Sync + 'static) -> Self {
+        self.on_event.push(Box::new(observe));
+        self
     }
 
     /// Sets the time limit for each attempt. Default: none.
@@ -156,17 +171,46 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
     ///
     /// The error of the handler or of a policy.
     pub async fn call(&self, payload: T) -> Result<H::Output, HandlerError> {
-        self.handle(payload, Context::new(Message::new(""), CancellationToken::new())).await
+        self.handle(payload, Context::for_request("direct")).await
     }
 
-    async fn attempts(&self, payload: T, context: Context) -> Result<H::Output, HandlerError> {
+    /// Like [`call`](Self::call), with the transport and the correlation id of a [request](Context::for_request).
+    ///
+    /// # Errors
+    ///
+    /// The error of the handler or of a policy.
+    pub async fn call_with(&self, payload: T, context: Context) -> Result<H::Output, HandlerError> {
+        self.handle(payload, context.fork()).await
+    }
+
+    async fn apply(&self, payload: T, context: &Context) -> Result<H::Output, HandlerError> {
+        if let Some(check) = &self.input {
+            caught(|| check(&payload))?.map_err(HandlerError::invalid_input)?;
+        }
+        let _permit = match &self.limit {
+            Some(limit) => {
+                context.record().begin_wait(context.clock().now());
+                let permit = context.cancellation().run_until_cancelled(limit.enter(self.drop_oldest)).await;
+                context.record().end_wait(context.clock().now());
+                Some(permit.ok_or(HandlerError::NotRunning)??)
+            }
+            None => None,
+        };
+        let output = self.attempts(payload, context).await?;
+        if let Some(check) = &self.output {
+            caught(|| check(&output))?.map_err(HandlerError::invalid_output)?;
+        }
+        Ok(output)
+    }
+
+    async fn attempts(&self, payload: T, context: &Context) -> Result<H::Output, HandlerError> {
         let Some(Retry { attempts, backoff, clone }) = &self.retry else {
-            return self.attempt(payload, &context).await;
+            return self.attempt(payload, context).await;
         };
         let (mut attempt, mut failure) = (1, None);
         loop {
             let copy = caught(|| clone(&payload))?;
-            let error = match self.attempt(copy, &context).await {
+            let error = match self.attempt(copy, context).await {
                 // If this message has opened the circuit, it must cost the message an attempt.
                 Err(open @ HandlerError::CircuitOpen { .. }) => return Err(failure.unwrap_or(open)),
                 Err(error) if error.is_transient() => error,
@@ -185,19 +229,9 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
 
     async fn attempt(&self, payload: T, context: &Context) -> Result<H::Output, HandlerError> {
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(&**context.clock())).transpose()?;
-        let result = call(async {
-            let Some(limit) = self.timeout else {
-                return self.handler.handle_owned(payload, context.clone()).await;
-            };
-            let context = context.child();
-            let handled =
-                within(&**context.clock(), limit, self.handler.handle_owned(payload, context.clone())).await;
-            handled.unwrap_or_else(|| {
-                context.cancellation().cancel();
-                Err(HandlerError::Timeout { after: limit })
-            })
-        })
-        .await;
+        let context = if self.timeout.is_some() { &context.child() } else { context };
+        let call = async { self.handler.handle_owned(payload, context.clone()).await };
+        let result = guarded(call, self.timeout, &**context.clock(), context.cancellation()).await;
         if let Some(admitted) = admitted {
             admitted.finish(&result);
         }
@@ -209,43 +243,54 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
     type Output = H::Output;
 
     async fn handle(&self, payload: T, context: Context) -> Result<H::Output, HandlerError> {
-        if let Some(check) = &self.input {
-            caught(|| check(&payload))?.map_err(HandlerError::invalid_input)?;
+        let mut observed = (!self.on_event.is_empty()).then(|| Observed {
+            name: &self.name,
+            observers: &self.on_event,
+            context: &context,
+            began: context.clock().now(),
+            outcome: Outcome::Interrupted,
+        });
+        let result = self.apply(payload, &context).await;
+        if let Some(observed) = &mut observed {
+            observed.outcome = Outcome::of(&result);
         }
-        let _permit = match &self.limit {
-            Some(limit) => {
-                let entered = limit.enter(self.drop_oldest);
-                let permit = context.cancellation().run_until_cancelled(entered).await;
-                Some(permit.ok_or(HandlerError::NotRunning)??)
-            }
-            None => None,
-        };
-        let output = self.attempts(payload, context).await?;
-        if let Some(check) = &self.output {
-            caught(|| check(&output))?.map_err(HandlerError::invalid_output)?;
-        }
-        Ok(output)
+        result
     }
 
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
         let inner = self.handler.circuit_breakers();
         self.breaker.iter().cloned().chain(inner).collect()
     }
+
+    fn handler_name(&self) -> &str {
+        &self.name
+    }
 }
 
-/// Runs a call of a handler. A panic becomes an error.
-pub(crate) async fn call<R>(work: impl Future<Output = Result<R, HandlerError>>) -> Result<R, HandlerError> {
-    let result = AssertUnwindSafe(work).catch_unwind().await;
-    result.unwrap_or_else(|panic| Err(HandlerError::from_panic(panic)))
+/// A call whose event is emitted when it ends or is dropped.
+struct Observed<'a> {
+    name: &'a Arc<str>,
+    observers: &'a [Observer<CallEvent>],
+    context: &'a Context,
+    began: Instant,
+    outcome: Outcome,
 }
 
-fn caught<R>(run: impl FnOnce() -> R) -> Result<R, HandlerError> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(HandlerError::from_panic)
+impl Drop for Observed<'_> {
+    fn drop(&mut self) {
+        let Self { name, observers, context, began, .. } = *self;
+        let (record, time) = (Arc::clone(context.record()), (began, context.clock().now()));
+        let event = CallEvent::new(Arc::clone(name), context.message(), record, self.outcome.clone(), time);
+        if !emit(observers, &event) {
+            tracing::error!(handler = &**name, "an `on_event` function panicked");
+        }
+    }
 }
 
 impl<H: Handler<T>, T> fmt::Debug for WithPolicies<H, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WithPolicies")
+            .field("name", &self.name)
             .field("timeout", &self.timeout)
             .field("circuit_breaker", &self.breaker)
             .finish_non_exhaustive()

@@ -3,14 +3,18 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod backoff;
+#[cfg(feature = "json")]
+mod batches;
 mod bench;
 mod circuit_breaker;
 mod consumer;
 mod errors;
+mod events;
 mod forward;
 #[cfg(feature = "json")]
 mod http;
 mod keys;
+mod limits;
 mod outages;
 mod overtaking;
 mod payloads;

@@ -23,3 +23,5 @@ mod readme;
 mod release;
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(feature = "json")]
+mod webhooks;

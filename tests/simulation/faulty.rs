@@ -27,6 +27,9 @@ impl Truth {
     }
 }
 
+/// The delay that handlers ask for. It is no attempt, and no retry has the same delay.
+pub(crate) const LATER: Duration = Duration::from_secs(3);
+
 /// A driver whose calls fail in every possible way.
 pub(crate) struct Faulty<D> {
     pub(crate) driver: D,
@@ -108,6 +111,7 @@ impl<D> Faulty<D> {
         let mut truth = self.truth.lock().unwrap();
         match action {
             Action::Remove => truth.acked.push(id),
+            Action::Retry { delay: LATER, .. } => {}
             // A dead letter that was refused is offered again later, as the same attempt.
             Action::Retry { message, .. } if DeadLetter::of(message).is_none() => {
                 *truth.attempts.entry(id).or_insert(1) += 1;

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod faulty;
+mod handler;
 mod progress;
 mod random;
 mod world;

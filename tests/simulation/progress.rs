@@ -46,7 +46,10 @@ struct Mix {
     clock: ControlledClock,
     queue: MemoryQueue,
     is_ordered: bool,
+    per_key: usize,
     in_place: bool,
+    /// The time between two calls under the rate limit.
+    spacing: Duration,
     /// The time at which each message was published. Its id is the index.
     published: Vec<Instant>,
     finished: Arc<Mutex<Vec<(Message, Instant)>>>,
@@ -88,13 +91,16 @@ impl Mix {
         }
         let is_ordered = random.percent(70);
         let in_place = is_ordered && random.percent(50);
+        let per_key = if random.percent(30) { 3 } else { 1 };
         let (published, finished) = (Vec::new(), Arc::default());
         Self {
             random,
             clock,
             queue,
             is_ordered,
+            per_key,
             in_place,
+            spacing: Duration::ZERO,
             published,
             finished,
             bound: SECOND / 10,
@@ -113,12 +119,17 @@ impl Mix {
             }
         };
         let mut consumer = QueueConsumer::with_codec(self.queue.source(), Raw, handle)
-            .max_concurrent(2 + self.random.below(7) as usize)
+            .max_concurrent(self.per_key + 1 + self.random.below(7) as usize)
             .max_prefetch_bytes(BYTES)
             .retry_policy(RetryPolicy::delays([SECOND]))
             .on_event(record);
         if self.is_ordered {
-            consumer = consumer.ordered_by(|message| header(message, "key").map(str::to_owned));
+            consumer =
+                consumer.max_per_key(self.per_key, |message| header(message, "key").map(str::to_owned));
+        }
+        if self.random.percent(30) {
+            consumer = consumer.rate_limit(1_000, SECOND);
+            self.spacing = SECOND / 1_000;
         }
         if self.in_place { consumer.retry_in_place() } else { consumer }.start().unwrap()
     }
@@ -132,6 +143,7 @@ impl Mix {
             let size = if kind == "large" { self.random.below(2 * BYTES as u64) as usize } else { 0 };
             self.publish(kind, key, size);
             self.bound += if matches!(kind, "failing" | "panicking" | "flaky") { PER_FAILING } else { QUICK };
+            self.bound += self.spacing * 2;
             self.hopeless += usize::from(matches!(kind, "failing" | "panicking" | "invalid"));
         }
     }
@@ -158,8 +170,8 @@ impl Mix {
                 "message {number} took {took:?}, over {:?}",
                 self.bound
             );
-            if let Some(key) =
-                header(message, "key").filter(|_| self.in_place || self.is_ordered && is_healthy)
+            if let Some(key) = header(message, "key")
+                .filter(|_| self.per_key == 1 && (self.in_place || self.is_ordered && is_healthy))
             {
                 assert!(last_of_key.insert(key, number) < Some(number), "message {number} was overtaken");
             }

@@ -1,7 +1,5 @@
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -10,11 +8,11 @@ use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, Journal, RetryPolicy, ShutdownReport};
 use windlass::engine::Engine;
-use windlass::handler::Handler;
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
-use windlass::{Context, Error, ErrorKind, HandlerError, Message, QueueConsumer};
+use windlass::{BatchConsumer, BatchContext, Context, Error, ErrorKind, Message, QueueConsumer};
 
 use crate::faulty::{Faulty, Truth};
+use crate::handler::{Ledger, Limits, Simulated, key};
 use crate::random::Random;
 
 /// Runs one simulation, and panics if a message is lost or treated wrongly.
@@ -39,33 +37,11 @@ pub(crate) fn trace(seed: u64) -> Vec<String> {
     })
 }
 
-/// A record of the calls of handlers.
-#[derive(Default)]
-struct Ledger {
-    /// The results of each message: `ok`, `failed`, `terminal`, `panic` or `cancelled`.
-    results: Mutex<BTreeMap<String, BTreeSet<&'static str>>>,
-    steps: Mutex<Vec<String>>,
-    /// A rule that a call of the handler broke.
-    broken: Mutex<Option<String>>,
-    verbose: bool,
-}
-
-impl Ledger {
-    fn note(&self, clock: &ControlledClock, text: String) {
-        let time = clock.wall().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap();
-        let line = format!("{:>9} ms  {text}", time.as_millis() % 1_000_000_000);
-        if self.verbose {
-            println!("{line}");
-        }
-        self.steps.lock().unwrap().push(line);
-    }
-}
-
 /// A running consumer.
 #[derive(Clone)]
 struct Running {
     handle: ConsumerHandle,
-    paused: Arc<AtomicBool>,
+    limits: Arc<Mutex<Limits>>,
 }
 
 struct World {
@@ -83,12 +59,6 @@ struct World {
     consumer: Option<Running>,
     stopping: JoinSet<ShutdownReport>,
     pausing: JoinSet<()>,
-}
-
-/// The key of a message in consumers that keep an order.
-fn key(id: &str) -> Option<String> {
-    let number: u64 = id.strip_prefix("m-")?.parse().ok()?;
-    (!number.is_multiple_of(4)).then(|| format!("key-{}", number % 3))
 }
 
 impl World {
@@ -144,7 +114,7 @@ impl World {
         let first = 1 + self.random.below(12);
         self.publish(first);
         for _ in 0..4 + self.random.below(20) {
-            match self.random.below(14) {
+            match self.random.below(15) {
                 0..6 => {
                     let time = self.random.millis(4_000);
                     self.clock.advance(time).await;
@@ -169,6 +139,7 @@ impl World {
                     self.note(format!("ready: {ready}"));
                     let _ = self.ready.send(ready);
                 }
+                13 => self.change_limits().await,
                 _ => {
                     self.note("the dead-letter queue refuses a message");
                     let refused = Error::new(ErrorKind::Refused, "simulate");
@@ -183,15 +154,34 @@ impl World {
         let running = self.consumer().clone();
         self.pausing.spawn(async move {
             running.handle.pause().await;
-            running.paused.store(true, Ordering::SeqCst);
+            running.limits.lock().unwrap().is_paused = true;
         });
     }
 
     fn resume(&mut self) {
         self.note("resume");
         self.pausing.abort_all();
-        self.consumer().paused.store(false, Ordering::SeqCst);
+        self.consumer().limits.lock().unwrap().is_paused = false;
         self.consumer().handle.resume();
+    }
+
+    fn draw_rate(&mut self) -> Option<(u32, Duration)> {
+        let rate = (1 + self.random.below(5) as u32, Duration::from_secs(1 + self.random.below(20)));
+        self.random.percent(40).then_some(rate)
+    }
+
+    async fn change_limits(&mut self) {
+        self.clock.until_idle().await;
+        let (workers, rate) = (1 + self.random.below(5) as usize, self.draw_rate());
+        self.note(format!("{workers} workers, rate {rate:?}"));
+        let Running { handle, limits } = self.consumer();
+        handle.set_max_concurrent(workers).unwrap();
+        match rate {
+            Some((calls, period)) => handle.set_rate_limit(calls, period).unwrap(),
+            None => handle.remove_rate_limit(),
+        }
+        let limits = &mut *limits.lock().unwrap();
+        (limits.workers, limits.rate, limits.starts) = (workers, rate, Vec::new());
     }
 
     /// Stops the consumer, or drops it, and starts another one.
@@ -269,130 +259,60 @@ impl World {
             faults: Arc::clone(&self.faults),
             ids: Mutex::default(),
         };
-        let workers = 1 + self.random.below(5) as usize;
-        let ordered = self.random.percent(40);
-        let paused = Arc::new(AtomicBool::new(false));
+        let (workers, rate) = (1 + self.random.below(5) as usize, self.draw_rate());
+        let per_key = self.random.percent(50).then(|| [1, 1, 2, 3][self.random.below(4) as usize]);
+        let batch_size = if self.random.percent(35) { 2 + self.random.below(6) as usize } else { 1 };
+        let limits = Arc::new(Mutex::new(Limits { workers, batch_size, per_key, rate, ..Limits::default() }));
         let hides_attempts = self.truth.lock().unwrap().hides_attempts;
         let outage = if hides_attempts { self.random.millis(120_000) } else { Duration::ZERO };
-        let handler = Simulated {
+        let simulated = Arc::new(Simulated {
             down_until: self.clock.now() + outage,
             random: Mutex::new(Random::new(self.random.next())),
             clock: self.clock.clone(),
             truth: Arc::clone(&self.truth),
             ledger: Arc::clone(&self.ledger),
-            paused: Arc::clone(&paused),
-            workers,
-            ordered,
-            running: Mutex::default(),
-        };
+            limits: Arc::clone(&limits),
+        });
+        // Both kinds of consumer have these methods.
+        macro_rules! start {
+            ($consumer:expr) => {{
+                let mut consumer = $consumer
+                    .max_concurrent(workers)
+                    .retry_policy(RetryPolicy::delays([1, 30].map(Duration::from_secs)))
+                    .max_prefetch([0, 3, 2_000][self.random.below(3) as usize])
+                    .readiness(self.ready.subscribe())
+                    .on_event(self.journal.recorder());
+                consumer = match per_key {
+                    Some(1) => consumer.ordered_by(|message| key(message.id())),
+                    Some(max) => consumer.max_per_key(max, |message| key(message.id())),
+                    None => consumer,
+                };
+                if let Some((calls, period)) = rate {
+                    consumer = consumer.rate_limit(calls, period);
+                }
+                if per_key.is_some() && hides_attempts { consumer.retry_in_place() } else { consumer }
+                    .start()
+                    .unwrap()
+            }};
+        }
         let source = Arc::new(Engine::new(driver, Arc::new(self.clock.clone())));
-        let mut consumer = QueueConsumer::with_codec(source, Raw, handler)
-            .max_concurrent(workers)
-            .retry_policy(RetryPolicy::delays([1, 30].map(Duration::from_secs)))
-            .max_prefetch([0, 3, 2_000][self.random.below(3) as usize])
-            .readiness(self.ready.subscribe())
-            .on_event(self.journal.recorder());
-        if ordered {
-            consumer = consumer.ordered_by(|message| key(message.id()));
-        }
-        if ordered && hides_attempts {
-            consumer = consumer.retry_in_place();
-        }
-        Running { handle: consumer.start().unwrap(), paused }
-    }
-}
-
-/// A handler that succeeds, fails, panics and hangs.
-struct Simulated {
-    /// All calls fail until then.
-    down_until: Instant,
-    random: Mutex<Random>,
-    clock: ControlledClock,
-    truth: Arc<Mutex<Truth>>,
-    ledger: Arc<Ledger>,
-    paused: Arc<AtomicBool>,
-    workers: usize,
-    ordered: bool,
-    running: Mutex<Vec<String>>,
-}
-
-/// Notes that a handler has ended.
-struct Ended<'a> {
-    id: &'a str,
-    running: &'a Mutex<Vec<String>>,
-}
-
-impl Drop for Ended<'_> {
-    fn drop(&mut self) {
-        let mut running = self.running.lock().unwrap();
-        let place = running.iter().position(|id| id == self.id).unwrap();
-        running.remove(place);
-    }
-}
-
-impl Handler<Bytes> for Simulated {
-    type Output = ();
-
-    async fn handle(&self, _: Bytes, context: Context) -> Result<(), HandlerError> {
-        let id = context.message().id().to_owned();
-        let expected = self.truth.lock().unwrap().attempt(&id).unwrap_or(context.attempt());
-        let running = {
-            let mut running = self.running.lock().unwrap();
-            running.push(id.clone());
-            running.clone()
-        };
-        let _ended = Ended { id: &id, running: &self.running };
-        let same_key =
-            running.iter().filter(|other| self.ordered && key(other) == key(&id) && key(&id).is_some());
-        let broken = context.attempt() != expected
-            || running.len() > self.workers
-            || self.paused.load(Ordering::SeqCst)
-            || same_key.count() > 1;
-        if broken {
-            let text = format!("{id}: attempt {}, not {expected}; running: {running:?}", context.attempt());
-            self.ledger.broken.lock().unwrap().get_or_insert(text);
-        }
-        let (fate, time) = if self.clock.now() < self.down_until {
-            (70, Duration::ZERO)
+        let handle = if batch_size == 1 {
+            start!(QueueConsumer::with_codec(source, Raw, move |_: Bytes, context: Context| {
+                let simulated = Arc::clone(&simulated);
+                async move { simulated.handle(&[context], false).await.remove(0) }
+            }))
         } else {
-            let mut random = self.random.lock().unwrap();
-            (random.below(100), if random.percent(50) { random.millis(8_000) } else { Duration::ZERO })
+            let handler = move |_: Vec<Bytes>, batch: BatchContext| {
+                let simulated = Arc::clone(&simulated);
+                async move { simulated.handle_batch(batch.contexts()).await }
+            };
+            let wait = self.random.millis(20_000) * self.random.below(2) as u32;
+            start!(
+                BatchConsumer::with_codec(source, Raw, handler)
+                    .max_batch_size(batch_size)
+                    .max_batch_wait(wait)
+            )
         };
-        self.ledger.note(&self.clock, format!("{id} attempt {expected}: {fate} after {time:?}"));
-        if !time.is_zero() {
-            self.clock.sleep(time).await;
-        }
-        let note = |result| self.ledger.results.lock().unwrap().entry(id.clone()).or_default().insert(result);
-        match fate {
-            0..65 => {
-                note("ok");
-                Ok(())
-            }
-            65..80 => {
-                note("failed");
-                Err(HandlerError::failed("simulated"))
-            }
-            80..85 => {
-                note("panic");
-                panic!("simulated")
-            }
-            85..90 => {
-                note("terminal");
-                Err(HandlerError::terminal("simulated"))
-            }
-            90..93 => Err(HandlerError::BackpressureReject),
-            93..97 => {
-                note("failed");
-                let patience = self.clock.sleep(Duration::from_secs(60));
-                context.cancellation().run_until_cancelled(patience).await;
-                Err(HandlerError::failed("cancelled"))
-            }
-            _ => {
-                // Ignores a shutdown.
-                self.clock.sleep(Duration::from_secs(100)).await;
-                note("ok");
-                Ok(())
-            }
-        }
+        Running { handle, limits }
     }
 }

@@ -13,14 +13,16 @@ pub(in crate::consumer) struct Profile {
     pub(in crate::consumer) age: Duration,
     /// True if the message may be killing the process.
     pub(in crate::consumer) is_suspect: bool,
+    /// True if the message must not share a batch.
+    pub(in crate::consumer) is_alone: bool,
 }
 
-/// The place of a message in the scheduler. From its start until it is returned, it reserves the key.
+/// The place of a message in the scheduler. From its start until it is returned, it takes a turn of its key.
 pub(in crate::consumer) struct Ticket {
     /// Grows in the order of arrival.
     pub(super) number: u64,
     pub(super) profile: Profile,
-    arrived_at: Instant,
+    pub(super) arrived_at: Instant,
     /// True if the message would lose its progress in the queue: its retries in place, or its turn to run alone.
     pub(super) is_pinned: bool,
 }
@@ -33,24 +35,34 @@ impl Ticket {
 
 /// The messages that wait.
 ///
-/// A key has a line exactly while its first message is in `ready`, is in `resting`, or has started. The line has the
-/// later messages. `len` and `bytes` cover all three collections.
+/// A message takes a turn of its key while it is ready, resting or started. A key has a line exactly while one of its
+/// turns is taken. Messages wait in a line only while all turns are. `len` and `bytes` cover all collections.
 pub(super) struct Backlog<T> {
     ready: VecDeque<(Ticket, T)>,
+    /// Ready messages that share no batch. They start first, so that they do not split the batches of the others.
+    ready_alone: VecDeque<(Ticket, T)>,
     /// Messages that wait for a retry in place, by the end of their delay.
     resting: BTreeMap<(Instant, u64), (Ticket, T)>,
-    lines: HashMap<Arc<str>, VecDeque<(Ticket, T)>>,
+    lines: HashMap<Arc<str>, Line<T>>,
+    turns_per_key: usize,
     arrivals: u64,
     len: usize,
     bytes: usize,
 }
 
+struct Line<T> {
+    taken_turns: usize,
+    waiting: VecDeque<(Ticket, T)>,
+}
+
 impl<T> Backlog<T> {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(turns_per_key: usize) -> Self {
         Self {
             ready: VecDeque::new(),
+            ready_alone: VecDeque::new(),
             resting: BTreeMap::new(),
             lines: HashMap::new(),
+            turns_per_key,
             arrivals: 0,
             len: 0,
             bytes: 0,
@@ -65,9 +77,15 @@ impl<T> Backlog<T> {
         self.bytes
     }
 
+    /// Returns the number of messages that wait neither for their key nor for a retry.
+    pub(super) fn ready(&self) -> usize {
+        self.ready.len() + self.ready_alone.len()
+    }
+
     /// Returns true if a message with this profile would be the next one.
     pub(super) fn would_lead(&self, profile: &Profile) -> bool {
-        self.ready.is_empty() && profile.key.as_ref().is_none_or(|key| !self.lines.contains_key(key))
+        let line = profile.key.as_ref().and_then(|key| self.lines.get(key));
+        self.ready() == 0 && line.is_none_or(|line| line.taken_turns < self.turns_per_key)
     }
 
     pub(super) fn push(&mut self, profile: Profile, item: T, now: Instant) {
@@ -76,43 +94,52 @@ impl<T> Backlog<T> {
         self.bytes += profile.size;
         let ticket = Ticket { number: self.arrivals, profile, arrived_at: now, is_pinned: false };
         if let Some(key) = &ticket.profile.key {
-            if let Some(line) = self.lines.get_mut(key) {
-                return line.push_back((ticket, item));
+            let empty = || Line { taken_turns: 0, waiting: VecDeque::new() };
+            let line = self.lines.entry(Arc::clone(key)).or_insert_with(empty);
+            if line.taken_turns == self.turns_per_key {
+                return line.waiting.push_back((ticket, item));
             }
-            self.lines.insert(Arc::clone(key), VecDeque::new());
+            line.taken_turns += 1;
         }
-        self.ready.push_back((ticket, item));
+        self.push_ready((ticket, item));
+    }
+
+    fn push_ready(&mut self, (ticket, item): (Ticket, T)) {
+        if ticket.profile.is_alone { &mut self.ready_alone } else { &mut self.ready }
+            .push_back((ticket, item));
     }
 
     pub(super) fn peek(&self) -> Option<&Ticket> {
-        self.ready.front().map(|(ticket, _)| ticket)
+        self.ready_alone.front().or(self.ready.front()).map(|(ticket, _)| ticket)
     }
 
     pub(super) fn pin_next(&mut self) {
-        if let Some((ticket, _)) = self.ready.front_mut() {
+        if let Some((ticket, _)) = self.ready_alone.front_mut().or(self.ready.front_mut()) {
             ticket.is_pinned = true;
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<(Ticket, T)> {
-        let (ticket, item) = self.ready.pop_front()?;
+        let (ticket, item) = self.ready_alone.pop_front().or_else(|| self.ready.pop_front())?;
         self.len -= 1;
         self.bytes -= ticket.profile.size;
         Some((ticket, item))
     }
 
-    /// Passes the key of a message to the next one, which goes behind the other keys.
+    /// Passes the turn of a message to the next one of its key, which goes behind the other keys.
     pub(super) fn pass_key(&mut self, ticket: &Ticket) {
         let Some(key) = &ticket.profile.key else { return };
-        match self.lines.get_mut(key).and_then(VecDeque::pop_front) {
-            Some(next) => self.ready.push_back(next),
+        let Some(line) = self.lines.get_mut(key) else { return };
+        match line.waiting.pop_front() {
+            Some(next) => self.push_ready(next),
+            None if line.taken_turns > 1 => line.taken_turns -= 1,
             None => drop(self.lines.remove(key)),
         }
     }
 
     /// Lets a message that has started wait again, with its key.
-    pub(super) fn rest(&mut self, mut ticket: Ticket, item: T, until: Instant) {
-        (ticket.is_pinned, ticket.profile.is_suspect) = (true, false);
+    pub(super) fn rest(&mut self, mut ticket: Ticket, item: T, is_alone: bool, until: Instant) {
+        (ticket.is_pinned, ticket.profile.is_suspect, ticket.profile.is_alone) = (true, false, is_alone);
         self.len += 1;
         self.bytes += ticket.profile.size;
         self.resting.insert((until, ticket.number), (ticket, item));
@@ -124,25 +151,32 @@ impl<T> Backlog<T> {
 
     pub(super) fn wake_due(&mut self, now: Instant) {
         while let Some(due) = self.resting.first_entry().filter(|entry| entry.key().0 <= now) {
-            self.ready.push_back(due.remove());
+            let due = due.remove();
+            self.push_ready(due);
         }
     }
 
     /// Returns the longest time since the fetch of a message that is not pinned.
     pub(super) fn longest_wait(&self, now: Instant) -> Duration {
-        let firsts = self.lines.values().filter_map(VecDeque::front).chain(&self.ready);
-        let unpinned = firsts.map(|(ticket, _)| ticket).filter(|ticket| !ticket.is_pinned);
+        let firsts = self.lines.values().filter_map(|line| line.waiting.front());
+        let unpinned = firsts
+            .chain(&self.ready)
+            .chain(&self.ready_alone)
+            .map(|(ticket, _)| ticket)
+            .filter(|ticket| !ticket.is_pinned);
         unpinned.map(|ticket| now - ticket.arrived_at + ticket.profile.age).max().unwrap_or_default()
     }
 
-    /// Removes the messages in the order of their arrival. Keeps the first message of a key if it `stays`.
+    /// Removes the messages in the order of their arrival. Keeps a message that has a turn if it `stays`.
     pub(super) fn drain(&mut self, stays: impl Fn(&Ticket) -> bool) -> Vec<T> {
-        let mut taken: Vec<_> = self.lines.values_mut().flat_map(take).collect();
-        let (ready, resting);
+        let mut taken: Vec<_> = self.lines.values_mut().flat_map(|line| take(&mut line.waiting)).collect();
+        let (ready, alone, resting);
+        (self.ready_alone, alone) =
+            take(&mut self.ready_alone).into_iter().partition(|(ticket, _)| stays(ticket));
         (self.ready, ready) = take(&mut self.ready).into_iter().partition(|(ticket, _)| stays(ticket));
         (self.resting, resting) =
             take(&mut self.resting).into_iter().partition(|(_, (ticket, _))| stays(ticket));
-        for (ticket, item) in ready.into_iter().chain(resting.into_values()) {
+        for (ticket, item) in ready.into_iter().chain(alone).chain(resting.into_values()) {
             self.pass_key(&ticket);
             taken.push((ticket, item));
         }

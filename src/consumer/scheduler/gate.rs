@@ -28,11 +28,24 @@ pub(in crate::consumer) enum Verdict {
     Skipped,
 }
 
+impl Verdict {
+    /// Returns the verdict on a batch, which is the one that says most about the service.
+    pub(in crate::consumer) fn of_batch(verdicts: impl Iterator<Item = Self>) -> Self {
+        let rank = |verdict: &Self| match verdict {
+            Self::Success => 0,
+            Self::Failure(_) => 1,
+            Self::Inconclusive => 2,
+            Self::Skipped => 3,
+        };
+        verdicts.min_by_key(rank).unwrap_or(Self::Skipped)
+    }
+}
+
 /// The messages that may start now.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Admission {
     All,
-    /// The gate closes again behind the next message.
+    /// The gate closes again behind the next message, which shares no batch.
     One,
     None,
 }

@@ -1,4 +1,5 @@
-//! Tests of the scheduler. A message is a name such as `a1`, whose letter is its key. `!` marks a suspect.
+//! Tests of the scheduler. A message is a name such as `a1`, whose letter is its key. `!` marks a suspect,
+//! and `?` a message that shares no batch.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,6 +9,9 @@ use crate::clock::{Clock, SystemClock};
 
 const RULES: Rules = Rules {
     concurrency: 2,
+    batch_size: 1,
+    batch_wait: Duration::ZERO,
+    per_key: 1,
     max_waiting: 100,
     max_waiting_bytes: 1_000,
     longest_wait: None,
@@ -34,18 +38,19 @@ impl Run {
         loop {
             self.scheduler.advance(self.now);
             match self.scheduler.next(self.now) {
-                Step::Start(ticket, name) => {
-                    self.started.insert(name, ticket);
-                    started.push(name);
+                Step::Start(tickets, names) => {
+                    started.push(names.join("+"));
+                    self.started.extend(names.into_iter().zip(tickets));
                 }
-                Step::Receive => {
-                    self.scheduler.end_receive();
+                Step::Receive(wanted) => {
+                    self.scheduler.end_receive(wanted);
                     let Some(name) = self.queue.pop_front() else { break };
                     let profile = Profile {
                         key: Some(name[..1].into()),
                         size: 10,
                         age: Duration::ZERO,
                         is_suspect: name.ends_with('!'),
+                        is_alone: name.ends_with('?'),
                     };
                     self.scheduler.arrive(profile, name, self.now);
                 }
@@ -57,7 +62,7 @@ impl Run {
 
     fn finish(&mut self, name: &str) -> Ticket {
         let ticket = self.started.remove(name).unwrap();
-        self.scheduler.finish(&ticket, Verdict::Success, self.now);
+        self.scheduler.finish(std::slice::from_ref(&ticket), Verdict::Success, self.now);
         ticket
     }
 
@@ -115,7 +120,7 @@ fn a_resting_message_keeps_its_key_and_frees_its_worker() {
     let mut run = Run::new(Rules { concurrency: 1, ..RULES }, "a1 a2 b1");
     run.work();
     let (ticket, due) = (run.finish("a1"), run.now + Duration::from_secs(2));
-    run.scheduler.rest(ticket, "a1", due);
+    run.scheduler.rest(ticket, "a1", false, due);
     assert_eq!([run.work(), run.settle("b1"), run.wait(1)], ["b1", "", ""]);
     assert_eq!(run.scheduler.deadline(run.now), Some(due));
     assert_eq!([run.wait(1), run.settle("a1")], ["a1", "a2"]);
@@ -156,4 +161,23 @@ fn waiting_messages_are_recalled_after_a_long_wait_or_while_the_service_is_down(
         assert_eq!((&*run.wait(10), run.scheduler.may_recall()), ("", false));
         assert_eq!([run.wait(10), run.recall()], ["", "a2"]);
     }
+}
+
+#[test]
+fn a_key_can_have_several_turns() {
+    let mut run = Run::new(Rules { concurrency: 4, per_key: 2, ..RULES }, "a1 a2 a3 a4 b1");
+    assert_eq!(
+        [run.work(), run.settle("a2"), run.settle("b1"), run.settle("a1")],
+        ["a1 a2 b1", "a3", "", "a4"]
+    );
+    run.queue.extend(["a5", "a6"]);
+    assert_eq!([run.work(), run.settle("a3"), run.settle("a4")], ["", "a5", "a6"]);
+}
+
+#[test]
+fn a_batch_starts_when_it_is_complete_or_due_or_cannot_grow() {
+    let rules = Rules { concurrency: 4, batch_size: 3, batch_wait: Duration::from_secs(2), ..RULES };
+    let mut run = Run::new(rules, "a1 b1? a2 c1 d1 e1");
+    assert_eq!([run.work(), run.wait(1), run.wait(1)], ["b1? a1+c1+d1", "", "e1"]);
+    assert_eq!(Run::new(Rules { max_waiting_bytes: 15, ..rules }, "a1 b1 c1").work(), "a1+b1");
 }

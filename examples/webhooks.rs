@@ -1,0 +1,90 @@
+//! Delivers webhooks: at most 100 a second, 3 at once for each tenant, and later if the receiver asks for that.
+//!
+//! `tests/project/webhooks.rs` tests `serve` on a controlled clock.
+
+#![allow(clippy::print_stdout)]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::routing::get;
+use windlass::source::Health;
+use windlass::{Broker, ConsumerHandle, Context, HandlerError, Queue, QueueConsumer};
+
+pub(crate) const WEBHOOKS: Queue<Webhook> = Queue::new("webhooks");
+
+#[derive(serde::Serialize, serde::Deserialize)]
+pub(crate) struct Webhook {
+    pub(crate) url: String,
+    pub(crate) body: String,
+}
+
+/// The status of a response, and its header `Retry-After`.
+pub(crate) type Response = (u16, Option<Duration>);
+
+/// The state that all calls share: your HTTP client.
+pub(crate) trait Client: Send + Sync + 'static {
+    fn post(&self, webhook: &Webhook) -> impl Future<Output = std::io::Result<Response>> + Send;
+}
+
+async fn deliver(client: Arc<impl Client>, webhook: Webhook, context: Context) -> Result<(), HandlerError> {
+    let (status, retry_after) = client.post(&webhook).await?;
+    context.set_field("status", status);
+    match (status, retry_after) {
+        (200..300, _) => Ok(()),
+        (429 | 503, Some(delay)) => Err(HandlerError::later(delay)), // uses no attempt
+        (404 | 410, _) => Err(HandlerError::terminal("the receiver is gone")),
+        _ => Err(HandlerError::failed(format!("status {status}"))),
+    }
+}
+
+/// Starts the consumer. Returns it with the routes of the service.
+pub(crate) async fn serve(
+    broker: &Broker,
+    client: Arc<impl Client>,
+) -> anyhow::Result<(ConsumerHandle, axum::Router)> {
+    let handler = move |webhook, context| deliver(Arc::clone(&client), webhook, context);
+    let consumer = QueueConsumer::open(broker, &WEBHOOKS, handler)
+        .await?
+        .max_concurrent(32)
+        .rate_limit(100, Duration::from_secs(1))
+        .max_per_key(3, |message| Some(message.headers().get("tenant")?.as_str()?.to_owned()))
+        .timeout(Duration::from_secs(10))
+        .on_event(|event| println!("{event}"))
+        .start()?;
+    let watched = consumer.clone();
+    let health = async move || match watched.health() {
+        Health::Ready => StatusCode::OK,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Ok((consumer, axum::Router::new().route("/health", get(health))))
+}
+
+/// A client that prints webhooks instead of sending them.
+struct Printer;
+
+impl Client for Printer {
+    async fn post(&self, webhook: &Webhook) -> std::io::Result<Response> {
+        println!("POST {} {}", webhook.url, webhook.body);
+        Ok((204, None))
+    }
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let broker = windlass::open(&std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".into())).await?;
+    broker.create_queue(WEBHOOKS.name()).await?;
+    let webhook = Webhook { url: "https://acme.example/hooks".into(), body: "paid".into() };
+    broker.publish(WEBHOOKS.name(), WEBHOOKS.message(&webhook)?.with_header("tenant", "acme")).await?;
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    println!("See http://{}/health, and press Ctrl-C to stop.", listener.local_addr()?);
+    let (consumer, routes) = serve(&broker, Arc::new(Printer)).await?;
+    let reports = tokio::select! {
+        reports = windlass::run([consumer]) => reports,
+        served = axum::serve(listener, routes) => return Ok(served?),
+    };
+    broker.close().await?;
+    reports.into_iter().find_map(|report| report.error).map_or(Ok(()), |error| Err(error.into()))
+}

@@ -1,0 +1,67 @@
+//! The user's control of several running consumers.
+
+use futures::future::join_all;
+
+use super::handle::ConsumerHandle;
+use super::status::ShutdownReport;
+
+/// Controls several consumers with one call. Clones control the same consumers.
+///
+/// ```
+/// # async fn serve(orders: windlass::ConsumerHandle, mails: windlass::ConsumerHandle) {
+/// let consumers = windlass::Consumers::new([orders, mails]);
+/// consumers.pause().await;
+/// consumers.resume();
+/// windlass::run(consumers).await; // or `consumers.stop().await`
+/// # }
+/// ```
+#[derive(Debug, Clone, Default)]
+#[must_use = "a consumer stops when its last handle is dropped"]
+pub struct Consumers(Vec<ConsumerHandle>);
+
+impl Consumers {
+    /// Combines these consumers.
+    pub fn new(consumers: impl IntoIterator<Item = ConsumerHandle>) -> Self {
+        Self(consumers.into_iter().collect())
+    }
+
+    /// Adds a consumer. It keeps its state, even if the others are paused.
+    pub fn push(&mut self, consumer: ConsumerHandle) {
+        self.0.push(consumer);
+    }
+
+    /// Returns the handles, in the order in which they were added.
+    pub fn handles(&self) -> &[ConsumerHandle] {
+        &self.0
+    }
+
+    /// [Pauses](ConsumerHandle::pause) all consumers at once.
+    pub async fn pause(&self) {
+        join_all(self.0.iter().map(ConsumerHandle::pause)).await;
+    }
+
+    /// [Resumes](ConsumerHandle::resume) all consumers.
+    pub fn resume(&self) {
+        self.0.iter().for_each(ConsumerHandle::resume);
+    }
+
+    /// [Stops](ConsumerHandle::stop) all consumers at once. Returns their reports in the order of the handles.
+    pub async fn stop(&self) -> Vec<ShutdownReport> {
+        join_all(self.0.iter().map(ConsumerHandle::stop)).await
+    }
+}
+
+impl FromIterator<ConsumerHandle> for Consumers {
+    fn from_iter<I: IntoIterator<Item = ConsumerHandle>>(consumers: I) -> Self {
+        Self::new(consumers)
+    }
+}
+
+impl IntoIterator for Consumers {
+    type Item = ConsumerHandle;
+    type IntoIter = std::vec::IntoIter<ConsumerHandle>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
+    }
+}

@@ -1,0 +1,27 @@
+//! The limits within which the scheduler starts messages.
+
+use std::time::Duration;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Rules {
+    /// The number of calls at once.
+    pub(crate) concurrency: usize,
+    /// The largest number of messages in a call, and their longest wait for each other.
+    pub(crate) batch_size: usize,
+    pub(crate) batch_wait: Duration,
+    /// The limits for messages that wait, beyond one batch for each free worker.
+    pub(crate) max_waiting: usize,
+    pub(crate) max_waiting_bytes: usize,
+    /// The time after which waiting messages return to the queue.
+    pub(crate) longest_wait: Option<Duration>,
+    pub(crate) order: Order,
+    pub(crate) per_key: usize,
+    pub(crate) watches_outages: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Order {
+    None,
+    ByKey,
+    ByKeyThroughRetries,
+}

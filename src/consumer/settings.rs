@@ -1,0 +1,170 @@
+//! The settings that all kinds of consumers have, their checks, and the start.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::call::{Caller, Decode, OnResult};
+use super::callee::Callee;
+use super::control::{Control, prefetch};
+use super::event::ConsumerEvent;
+use super::handle::ConsumerHandle;
+use super::limits::{check_concurrency, check_rate_limit, invalid};
+use super::on_result::default_on_result;
+use super::reporter::Reporter;
+use super::retry_policy::RetryPolicy;
+use super::scheduler::{Order, RateLimit, Rules};
+use super::supervisor;
+use super::worker::KeyOf;
+use crate::error::Result;
+use crate::handler::{CircuitBreaker, Observer};
+use crate::message::Message;
+use crate::source::{MessageSource, Prefetch};
+
+/// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
+/// typically to 30 minutes, and count a longer one against the message.
+const LONGEST_UNLEASED_WAIT: Duration = Duration::from_secs(15 * 60);
+
+/// The limits for batches. A batch must start before its messages return to the queue.
+const LARGEST_BATCH: usize = 10_000;
+const LONGEST_BATCH_WAIT: Duration = Duration::from_secs(10 * 60);
+
+const START: &str = "start consumer";
+
+pub(super) struct Settings<T, O> {
+    pub(super) source: Arc<dyn MessageSource>,
+    pub(super) decode: Decode<T>,
+    pub(super) handler_name: Arc<str>,
+    pub(super) on_result: OnResult<O>,
+    pub(super) on_event: Vec<Observer<ConsumerEvent>>,
+    pub(super) max_concurrent: usize,
+    pub(super) rate_limit: Option<RateLimit>,
+    pub(super) timeout: Option<Duration>,
+    pub(super) batch_size: usize,
+    pub(super) batch_wait: Duration,
+    pub(super) retry_policy: RetryPolicy,
+    pub(super) drain_timeout: Duration,
+    pub(super) readiness: Option<watch::Receiver<bool>>,
+    pub(super) circuit_breaker: Option<CircuitBreaker>,
+    pub(super) watches_outages: bool,
+    pub(super) ordered_by: Option<KeyOf>,
+    /// All calls of `max_per_key`. Only one is valid, but dropping a limit silently would be worse than an error.
+    pub(super) per_key: Vec<(usize, KeyOf)>,
+    pub(super) retries_in_place: bool,
+    pub(super) max_prefetch: usize,
+    pub(super) max_prefetch_bytes: usize,
+}
+
+pub(super) fn key_of<K: Into<String>>(key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> KeyOf {
+    Box::new(move |message| key(message).map(Into::into))
+}
+
+impl<T: Send + 'static, O: 'static> Settings<T, O> {
+    pub(super) fn new(source: Arc<dyn MessageSource>, decode: Decode<T>, handler_name: &str) -> Self {
+        Self {
+            source,
+            decode,
+            handler_name: handler_name.into(),
+            on_result: Arc::new(|result, _| default_on_result(result)),
+            on_event: Vec::new(),
+            max_concurrent: 1,
+            rate_limit: None,
+            timeout: None,
+            batch_size: 1,
+            batch_wait: Duration::ZERO,
+            retry_policy: RetryPolicy::default(),
+            drain_timeout: Duration::from_secs(10),
+            readiness: None,
+            circuit_breaker: None,
+            watches_outages: true,
+            ordered_by: None,
+            per_key: Vec::new(),
+            retries_in_place: false,
+            max_prefetch: 2_000,
+            max_prefetch_bytes: Prefetch::default().bytes,
+        }
+    }
+
+    /// Starts a consumer. `breakers` are those inside of the handler.
+    pub(super) fn start(
+        mut self,
+        handler: impl Callee<T, Output = O>,
+        mut breakers: Vec<CircuitBreaker>,
+    ) -> Result<ConsumerHandle> {
+        self.check()?;
+        let mut rules = self.rules();
+        if !self.source.set_prefetch(prefetch(rules)) {
+            (rules.max_waiting, rules.longest_wait) = (0, None);
+        }
+        breakers.extend(self.circuit_breaker.clone());
+        let control = Control::new(self.source, rules, self.readiness, breakers);
+        control.update(|state, _| state.scheduler.set_rate_limit(self.rate_limit));
+        let caller = Caller {
+            control: Arc::clone(&control),
+            handler,
+            decode: self.decode,
+            timeout: self.timeout,
+            circuit_breaker: self.circuit_breaker,
+            on_result: self.on_result,
+            retry_policy: self.retry_policy,
+            cancellation: CancellationToken::new(),
+            interrupt: CancellationToken::new(),
+        };
+        let reporter = Reporter {
+            control: Arc::clone(&control),
+            handler_name: self.handler_name,
+            on_event: self.on_event,
+        };
+        let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
+        tokio::spawn(supervisor::run(caller, key_of, reporter, self.drain_timeout));
+        Ok(ConsumerHandle::new(control))
+    }
+
+    /// Returns the number of limits for keys.
+    fn keys(&self) -> usize {
+        self.per_key.len() + usize::from(self.ordered_by.is_some())
+    }
+
+    fn check(&self) -> Result<()> {
+        check_concurrency(START, self.max_concurrent)?;
+        self.rate_limit.iter().try_for_each(|limit| check_rate_limit(START, *limit))?;
+        let text = if self.retry_policy.has_zero_delay() {
+            "the retry policy has a zero delay; use at least 1 ms".to_owned()
+        } else if self.timeout.is_some_and(|limit| limit.is_zero()) {
+            "`timeout` is 0, so each call would fail; use at least 1 ms".to_owned()
+        } else if self.retries_in_place && self.keys() == 0 {
+            "`retry_in_place` has no keys to keep in order; add `ordered_by`".to_owned()
+        } else if self.keys() > 1 {
+            "a consumer has only one key; use either `ordered_by` or one `max_per_key`".to_owned()
+        } else if self.per_key.iter().any(|(max, _)| *max == 0) {
+            "`max_per_key` is 0, so no message with a key could start; use at least 1".to_owned()
+        } else if !(1..=LARGEST_BATCH).contains(&self.batch_size) {
+            format!("`max_batch_size` is {}; use 1 to {LARGEST_BATCH}", self.batch_size)
+        } else if self.batch_wait > LONGEST_BATCH_WAIT {
+            format!("`max_batch_wait` is {:?}; use at most 10 minutes", self.batch_wait)
+        } else {
+            return Ok(());
+        };
+        Err(invalid(START, text))
+    }
+
+    fn rules(&self) -> Rules {
+        Rules {
+            concurrency: self.max_concurrent,
+            batch_size: self.batch_size,
+            batch_wait: self.batch_wait,
+            max_waiting: self.max_prefetch,
+            max_waiting_bytes: self.max_prefetch_bytes,
+            longest_wait: self.source.capabilities().lease.is_none().then_some(LONGEST_UNLEASED_WAIT),
+            order: match (self.keys(), self.retries_in_place) {
+                (0, _) => Order::None,
+                (_, false) => Order::ByKey,
+                (_, true) => Order::ByKeyThroughRetries,
+            },
+            per_key: self.per_key.first().map_or(1, |(max, _)| *max),
+            watches_outages: self.watches_outages,
+        }
+    }
+}

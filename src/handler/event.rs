@@ -1,0 +1,176 @@
+//! The event of a call, which is the same behind a queue and behind a request.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::error::HandlerError;
+use crate::message::Message;
+
+/// The result of one call of a handler.
+///
+/// [`WithPolicies::on_event`](super::WithPolicies::on_event) gets one for each call, from a queue or from a request. The
+/// event of a consumer [contains](crate::consumer::ConsumerEvent::call) it, too.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct CallEvent {
+    /// The [name](super::Handler::handler_name) of the handler.
+    pub handler: Arc<str>,
+    /// The [transport](super::Context::transport), such as `rabbitmq` or `http`.
+    pub transport: &'static str,
+    /// The id that connects this call to the request that caused it.
+    pub correlation_id: String,
+    /// The result.
+    pub outcome: Outcome,
+    /// The time that the call waited for limits, or for its batch.
+    pub waiting: Duration,
+    /// The time that the handler ran, with the retries of its policies.
+    pub running: Duration,
+    /// The fields that the handler has [set](super::Context::set_field).
+    pub fields: BTreeMap<String, String>,
+    record: Arc<Record>,
+}
+
+impl CallEvent {
+    /// Creates the event of a call that lasted from `began` to `ended`.
+    pub(crate) fn new(
+        handler: Arc<str>,
+        message: &Message,
+        record: Arc<Record>,
+        outcome: Outcome,
+        (began, ended): (Instant, Instant),
+    ) -> Self {
+        let notes = record.lock().clone();
+        let waited = notes.waited + notes.waiting_since.map_or(Duration::ZERO, |since| ended - since);
+        Self {
+            handler,
+            transport: record.transport,
+            correlation_id: message.correlation_id().to_owned(),
+            outcome,
+            waiting: record.queued + waited,
+            running: (ended - began).saturating_sub(waited),
+            fields: notes.fields,
+            record,
+        }
+    }
+
+    /// Returns a number that only the events of this call have, as long as one of them exists.
+    pub(crate) fn identity(&self) -> usize {
+        Arc::as_ptr(&self.record).addr()
+    }
+
+    pub(crate) fn write_fields(&self, line: &mut impl Write) -> fmt::Result {
+        self.fields.iter().try_for_each(|(name, value)| write!(line, " {name}={value:?}"))
+    }
+}
+
+/// Prints one line, without times.
+impl fmt::Display for CallEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { handler, transport, correlation_id, outcome, .. } = self;
+        let mut line = OneLine(f);
+        write!(line, "{handler} {correlation_id} over {transport}: {}", outcome.name())?;
+        self.write_fields(&mut line)
+    }
+}
+
+/// The result of a handler.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum Outcome {
+    /// The handler succeeded.
+    Done,
+    /// The handler failed, a policy refused the call, or the payload could not be decoded.
+    Failed(HandlerError),
+    /// The handler was not called. The cause of the [`settlement`](crate::consumer::ConsumerEvent::settlement) says why, such as
+    /// `paused`, `lease_lost` or `too_many_deliveries`.
+    NotCalled,
+    /// The handler did not finish: it was dropped by a shutdown or by its caller, or it failed after a shutdown had
+    /// cancelled it.
+    Interrupted,
+}
+
+impl Outcome {
+    /// Returns a short name for logs and metric labels, such as `done`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Done => "done",
+            Self::Failed(error) => error.name(),
+            Self::NotCalled => "not_called",
+            Self::Interrupted => "interrupted",
+        }
+    }
+
+    pub(crate) fn of<O>(result: &Result<O, HandlerError>) -> Self {
+        result.as_ref().map_or_else(|error| Self::Failed(error.clone()), |_| Self::Done)
+    }
+}
+
+/// The facts that a call collects for its event. All clones of its context share them.
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(super) transport: &'static str,
+    /// The wait in a consumer, before the call began.
+    queued: Duration,
+    notes: Mutex<Notes>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Notes {
+    fields: BTreeMap<String, String>,
+    /// The waits for policies that have ended.
+    waited: Duration,
+    waiting_since: Option<Instant>,
+}
+
+impl Record {
+    pub(crate) fn new(transport: &'static str, queued: Duration) -> Arc<Self> {
+        Arc::new(Self { transport, queued, notes: Mutex::default() })
+    }
+
+    /// Returns the record for another call, with a copy of the fields.
+    pub(super) fn fork(&self) -> Arc<Self> {
+        let fork = Self::new(self.transport, Duration::ZERO);
+        fork.lock().fields.clone_from(&self.lock().fields);
+        fork
+    }
+
+    pub(super) fn set_field(&self, name: String, value: String) {
+        self.lock().fields.insert(name, value);
+    }
+
+    pub(super) fn begin_wait(&self, now: Instant) {
+        self.lock().waiting_since = Some(now);
+    }
+
+    pub(super) fn end_wait(&self, now: Instant) {
+        let notes = &mut *self.lock();
+        notes.waited += notes.waiting_since.take().map_or(Duration::ZERO, |since| now - since);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) type Observer<E> = Box<dyn Fn(&E) + Send + Sync>;
+
+/// Calls each observer. Returns false if one of them has panicked.
+pub(crate) fn emit<E>(observers: &[Observer<E>], event: &E) -> bool {
+    let panicked = |observe: &&Observer<E>| catch_unwind(AssertUnwindSafe(|| observe(event))).is_err();
+    observers.iter().filter(panicked).count() == 0
+}
+
+/// Escapes control characters. Ids and errors come from other programs, and could break a line or control a terminal.
+pub(crate) struct OneLine<W>(pub(crate) W);
+
+impl<W: Write> Write for OneLine<W> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        text.chars().try_for_each(|character| match character.is_control() {
+            true => write!(self.0, "{}", character.escape_default()),
+            false => self.0.write_char(character),
+        })
+    }
+}
