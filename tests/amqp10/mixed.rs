@@ -1,6 +1,7 @@
 //! Mixed traffic: failing messages, busy keys, large bodies, and messages that kill the process.
 
 use crate::support::crashes::{self, FIRST, SPREAD};
+use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::mixed_tests;
 use crate::support::rabbit::Node;
 use crate::url;
@@ -16,6 +17,8 @@ mixed_tests! {
     a_busy_key_keeps_its_order_across_a_restart,
     large_messages_after_small_ones_are_handled_once,
 }
+
+handler_tests!(async { windlass::open(&url(&Node::shared().await.uri())).await.unwrap() });
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by the tests of killers"]

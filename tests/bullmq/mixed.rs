@@ -2,6 +2,7 @@
 
 use crate::broker::{LEASE, connect};
 use crate::support::crashes::{self, SPREAD};
+use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
 use crate::{start, url};
 
@@ -18,6 +19,13 @@ mixed_tests! {
 mixed_tests! {
     connect(SHORT_LEASE);
     a_busy_key_keeps_its_order_behind_a_slow_handler,
+}
+
+handler_tests!(connect(LEASE));
+
+handler_tests! {
+    connect(SHORT_LEASE);
+    a_loop_keeps_the_leases_of_its_deliveries,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

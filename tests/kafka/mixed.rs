@@ -7,6 +7,7 @@ use windlass::source::Nack;
 use windlass::{Broker, Message, kafka};
 
 use crate::support::crashes::{self, FIRST, SPREAD};
+use crate::support::handler_cases::handler_tests;
 use crate::support::kafka::Kafka;
 use crate::support::mixed_cases::mixed_tests;
 use crate::support::receive;
@@ -33,6 +34,8 @@ mixed_tests! {
     #[ignore = "slow; see `tests/run long`"]
     large_messages_after_small_ones_are_handled_once,
 }
+
+handler_tests!(connect());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by the tests of killers"]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use windlass::Broker;
 
+use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
 use crate::support::nats::Nats;
 
@@ -31,4 +32,11 @@ mixed_tests! {
     connect(SHORT_LEASE);
     #[ignore = "slow"]
     a_busy_key_keeps_its_order_behind_a_slow_handler,
+}
+
+handler_tests!(connect(Duration::from_secs(30)));
+
+handler_tests! {
+    connect(SHORT_LEASE);
+    a_loop_keeps_the_leases_of_its_deliveries,
 }

@@ -8,6 +8,7 @@ use windlass::postgres::Postgres;
 
 use crate::support::Server;
 use crate::support::crashes::{self, FIRST};
+use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
 use crate::{start_server, url};
 
@@ -36,6 +37,13 @@ mixed_tests! {
 mixed_tests! {
     async { with_lease(&shared_url().await, SHORT_LEASE).await };
     a_busy_key_keeps_its_order_behind_a_slow_handler,
+}
+
+handler_tests!(async { windlass::open(&shared_url().await).await.unwrap() });
+
+handler_tests! {
+    async { with_lease(&shared_url().await, SHORT_LEASE).await };
+    a_loop_keeps_the_leases_of_its_deliveries,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

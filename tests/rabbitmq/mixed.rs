@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::broker_with;
 use crate::support::crashes::{self, FIRST, SPREAD};
+use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::mixed_tests;
 use crate::support::rabbit::Node;
 use crate::support::{Direction, Proxy, until};
@@ -20,6 +21,8 @@ mixed_tests! {
     a_busy_key_keeps_its_order_across_a_restart,
     large_messages_after_small_ones_are_handled_once,
 }
+
+handler_tests!(async { broker_with("any").await.1 });
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by the tests of killers"]

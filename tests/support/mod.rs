@@ -17,6 +17,7 @@ mod certificates;
 pub(crate) mod child;
 #[cfg(unix)]
 pub(crate) mod crashes;
+pub(crate) mod handler_cases;
 mod http;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
