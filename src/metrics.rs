@@ -1,5 +1,6 @@
 //! Metrics of consumers, for the [`metrics`](https://docs.rs/metrics) facade. Your program installs an exporter for
-//! `metrics` 0.24.
+//! `metrics` 0.24 or 0.25, such as `metrics-exporter-prometheus` 0.18 or 0.19. If it has one for each version, both get all
+//! metrics.
 //!
 //! ```
 //! # #[cfg(feature = "json")]
@@ -33,12 +34,12 @@
 //! recorder, and change only when a message is settled. If `windlass_messages_total` stays the same while the queue has
 //! messages, the consumer is paused or hangs.
 
+mod versions;
+
+use std::sync::Arc;
 use std::time::SystemTime;
 
-use metrics::{
-    SharedString, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
-};
-
+use self::versions::for_each_version;
 use crate::clock::{Clock, SystemClock};
 use crate::consumer::{ConsumerEvent, Outcome};
 use crate::source::{Cause, Nack, Settlement};
@@ -49,6 +50,7 @@ const SETTLE_ERRORS: &str = "windlass_settle_errors_total";
 const HANDLER_DURATION: &str = "windlass_handler_duration_seconds";
 const SETTLE_DURATION: &str = "windlass_settle_duration_seconds";
 const LAST_SUCCESS: &str = "windlass_last_success_timestamp_seconds";
+const HOLDING_BACK: &str = "windlass_consumers_holding_back";
 
 /// Suggested buckets for the histograms, from 100 µs to a minute.
 pub const SECONDS_BUCKETS: [f64; 14] =
@@ -61,24 +63,38 @@ const CAUSES: [&str; 7] =
 /// Returns a function for [`QueueConsumer::on_event`](crate::QueueConsumer::on_event). `queue` sets the label.
 pub fn recorder(queue: impl Into<String>) -> impl Fn(&ConsumerEvent) + Send + Sync + 'static {
     describe();
-    let queue = SharedString::from_shared(queue.into().into());
+    let queue = Arc::from(queue.into());
     move |event| record(&queue, event)
 }
 
-fn describe() {
-    describe_counter!(MESSAGES, Unit::Count, "deliveries by outcome and settlement");
-    describe_counter!(DEAD_LETTERS, Unit::Count, "dead-lettered messages by cause");
-    describe_counter!(SETTLE_ERRORS, Unit::Count, "settlements that failed");
-    describe_histogram!(
-        HANDLER_DURATION,
-        Unit::Seconds,
-        "time from receiving a message to the end of the handler"
-    );
-    describe_histogram!(SETTLE_DURATION, Unit::Seconds, "time from the end of the handler to the settlement");
-    describe_gauge!(LAST_SUCCESS, Unit::Seconds, "Unix time of the last ack");
+/// Counts a consumer that begins or ceases to hold back for this reason.
+pub(crate) fn count_holding_back(queue: &str, reason: &'static str, begins: bool) {
+    for_each_version!(|facade| {
+        facade::describe_gauge!(HOLDING_BACK, "consumers that are paused or throttled, by reason");
+        let gauge = facade::gauge!(HOLDING_BACK, "queue" => queue.to_owned(), "reason" => reason);
+        if begins { gauge.increment(1) } else { gauge.decrement(1) }
+    });
 }
 
-fn record(queue: &SharedString, event: &ConsumerEvent) {
+fn describe() {
+    for_each_version!(|facade| {
+        use facade::Unit::{Count, Seconds};
+        use facade::{describe_counter, describe_gauge, describe_histogram};
+
+        describe_counter!(MESSAGES, Count, "deliveries by outcome and settlement");
+        describe_counter!(DEAD_LETTERS, Count, "dead-lettered messages by cause");
+        describe_counter!(SETTLE_ERRORS, Count, "settlements that failed");
+        describe_histogram!(
+            HANDLER_DURATION,
+            Seconds,
+            "time from receiving a message to the end of the handler"
+        );
+        describe_histogram!(SETTLE_DURATION, Seconds, "time from the end of the handler to the settlement");
+        describe_gauge!(LAST_SUCCESS, Seconds, "Unix time of the last ack");
+    });
+}
+
+fn record(queue: &Arc<str>, event: &ConsumerEvent) {
     let outcome = event.outcome.name();
     let settlement = match &event.settlement {
         _ if event.settle_error.is_some() => "failed",
@@ -87,25 +103,29 @@ fn record(queue: &SharedString, event: &ConsumerEvent) {
         Settlement::Nack(Nack::DeadLetter { .. }) => "dead_letter",
         Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. }) => "requeue",
     };
-    let labels = [("queue", queue.clone()), ("outcome", outcome.into()), ("settlement", settlement.into())];
-    counter!(MESSAGES, &labels).increment(1);
-    if !matches!(event.outcome, Outcome::NotCalled) {
-        histogram!(HANDLER_DURATION, "queue" => queue.clone(), "outcome" => outcome).record(event.handling);
-    }
-    histogram!(SETTLE_DURATION, "queue" => queue.clone()).record(event.settling);
-    match (&event.settlement, &event.settle_error) {
-        (_, Some(error)) => {
-            counter!(SETTLE_ERRORS, "queue" => queue.clone(), "kind" => error.kind().name()).increment(1);
+    for_each_version!(|facade| {
+        use facade::{SharedString, counter, gauge, histogram};
+
+        let queue = || SharedString::from_shared(Arc::clone(queue));
+        counter!(MESSAGES, "queue" => queue(), "outcome" => outcome, "settlement" => settlement).increment(1);
+        if !matches!(event.outcome, Outcome::NotCalled) {
+            histogram!(HANDLER_DURATION, "queue" => queue(), "outcome" => outcome).record(event.handling);
         }
-        (Settlement::Nack(Nack::DeadLetter { cause }), None) => {
-            counter!(DEAD_LETTERS, "queue" => queue.clone(), "cause" => label(cause)).increment(1);
+        histogram!(SETTLE_DURATION, "queue" => queue()).record(event.settling);
+        match (&event.settlement, &event.settle_error) {
+            (_, Some(error)) => {
+                counter!(SETTLE_ERRORS, "queue" => queue(), "kind" => error.kind().name()).increment(1);
+            }
+            (Settlement::Nack(Nack::DeadLetter { cause }), None) => {
+                counter!(DEAD_LETTERS, "queue" => queue(), "cause" => label(cause)).increment(1);
+            }
+            (Settlement::Ack, None) => {
+                let now = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                gauge!(LAST_SUCCESS, "queue" => queue()).set(now.as_secs_f64());
+            }
+            _ => {}
         }
-        (Settlement::Ack, None) => {
-            let now = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            gauge!(LAST_SUCCESS, "queue" => queue.clone()).set(now.as_secs_f64());
-        }
-        _ => {}
-    }
+    });
 }
 
 /// Returns the code of a cause without its parameter, such as `retry_exhausted` for `retry_exhausted:4`.

@@ -39,7 +39,7 @@ impl Announcer {
         }
         if let Some((reason, since)) = self.current.take() {
             #[cfg(feature = "metrics")]
-            gauge(queue, reason).decrement(1);
+            crate::metrics::count_holding_back(queue, reason, false);
             if status == Status::Running {
                 tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
             }
@@ -47,7 +47,7 @@ impl Announcer {
         if let Some((reason, explanation)) = next {
             self.current = Some((reason, now));
             #[cfg(feature = "metrics")]
-            gauge(queue, reason).increment(1);
+            crate::metrics::count_holding_back(queue, reason, true);
             if status == Status::Paused(PauseReason::Requested) {
                 tracing::info!(queue, reason, "the consumer holds back: {explanation}");
             } else {
@@ -55,11 +55,4 @@ impl Announcer {
             }
         }
     }
-}
-
-#[cfg(feature = "metrics")]
-fn gauge(queue: &str, reason: &'static str) -> metrics::Gauge {
-    const NAME: &str = "windlass_consumers_holding_back";
-    metrics::describe_gauge!(NAME, "consumers that are paused or throttled, by reason");
-    metrics::gauge!(NAME, "queue" => queue.to_owned(), "reason" => reason)
 }

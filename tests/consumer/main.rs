@@ -10,6 +10,8 @@ mod circuit_breaker;
 mod consumer;
 mod errors;
 mod events;
+#[cfg(feature = "metrics")]
+mod exporters;
 mod forward;
 #[cfg(feature = "json")]
 mod http;
