@@ -33,14 +33,17 @@
 mod backend;
 mod driver;
 mod exchange;
+mod history;
 mod store;
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+pub use history::{Ending, History, HistoryEntry};
 pub use store::Operation;
 
 use self::backend::Connection;
@@ -73,6 +76,8 @@ struct Shared {
     clock: Arc<dyn Clock>,
     store: Mutex<Store>,
     changed: Notify,
+    /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
+    is_watched: AtomicBool,
 }
 
 impl Shared {
@@ -91,7 +96,7 @@ impl MemoryBroker {
     /// Creates a broker whose delays and leases follow `clock`.
     pub fn with_clock(clock: impl Clock) -> Self {
         let (store, changed) = (Mutex::default(), Notify::new());
-        Self(Arc::new(Shared { clock: Arc::new(clock), store, changed }))
+        Self(Arc::new(Shared { clock: Arc::new(clock), store, changed, is_watched: AtomicBool::new(false) }))
     }
 
     /// Returns a connection, for code that works with any broker.
@@ -137,6 +142,9 @@ impl MemoryQueue {
     }
 
     /// Returns the driver of a new source, for tests that wrap it in a driver with faults.
+    ///
+    /// For [`history`](Self::history) and [`in_flight`](Self::in_flight), the wrapper must forward
+    /// [`note_settlement`](Driver::note_settlement) and [`set_in_use`](Driver::set_in_use).
     pub fn driver(&self) -> impl Driver<Token = u64> {
         MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name)
     }
@@ -168,6 +176,62 @@ impl MemoryQueue {
         self.with(|queue| queue.messages(usize::MAX))
     }
 
+    /// Returns the messages that were received and are not settled, in the order of their fetch.
+    ///
+    /// [`QueueStats::in_flight`] counts them together with the [prefetched](Self::prefetched) ones.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// let orders = windlass::memory::MemoryBroker::new().queue("orders");
+    /// orders.publish("lamp");
+    /// orders.publish("desk");
+    ///
+    /// let source = orders.source();
+    /// let delivery = source.receive().await?;
+    /// assert_eq!(orders.in_flight()[0].body(), "lamp");
+    /// assert_eq!(orders.prefetched().len() + orders.messages().len(), 1);
+    /// source.ack(delivery.receipt).await?;
+    /// assert!(orders.in_flight().is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn in_flight(&self) -> Vec<Message> {
+        self.with(|queue| queue.fetched(true))
+    }
+
+    /// Returns the messages that sources have fetched ahead, and that were not received yet.
+    pub fn prefetched(&self) -> Vec<Message> {
+        self.with(|queue| queue.fetched(false))
+    }
+
+    /// Returns each ack and nack with its reason, and the deliveries that ended without one.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use windlass::Message;
+    /// use windlass::memory::MemoryBroker;
+    /// use windlass::source::Nack;
+    ///
+    /// let orders = MemoryBroker::new().queue("orders");
+    /// orders.publish(Message::new("lamp").with_id("m-1"));
+    ///
+    /// let source = orders.source();
+    /// source.nack(source.receive().await?.receipt, Nack::retry("no_stock")).await?;
+    /// source.ack(source.receive().await?.receipt).await?;
+    /// assert_eq!(
+    ///     orders.history().to_string(),
+    ///     "m-1 attempt 1: retry (no_stock)\n\
+    ///      m-1 attempt 2: ack\n"
+    /// );
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn history(&self) -> History {
+        self.with(|queue| queue.history.read())
+    }
+
     /// Returns the messages in the dead-letter queue, oldest first. [`DeadLetter::of`](crate::source::DeadLetter::of)
     /// returns their reasons.
     pub fn dead_letters(&self) -> Vec<Message> {
@@ -185,7 +249,8 @@ impl MemoryQueue {
 
     /// Cuts the connections of all sources. Their unsettled messages return to the queue.
     pub fn cut_connections(&self) {
-        self.change(Queue::cut_connections);
+        let now = self.shared.clock.now();
+        self.change(|queue| queue.cut_connections(now));
     }
 
     /// Waits until `condition` returns true. It is checked after each change of a queue. Cancel safe.
@@ -194,6 +259,7 @@ impl MemoryQueue {
     ///
     /// `Timeout` after 10 s of real time.
     pub async fn until(&self, mut condition: impl FnMut(&Self) -> bool) -> Result<()> {
+        self.shared.is_watched.store(true, Ordering::SeqCst);
         let explain = || format!("the condition is false; {} acked, {self:?}", self.acked());
         until(&self.shared.changed, || condition(self), explain).await
     }

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Cause, Prefetch};
+use crate::source::{Capabilities, Cause, Prefetch, Settlement};
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -74,6 +74,15 @@ pub trait Driver: Send + Sync + 'static {
         let _ = (token, cause);
     }
 
+    /// Notes the ack or nack that the program has asked for, before its [`Action`]. Only brokers that keep a history need
+    /// it. Must not block.
+    ///
+    /// `attempt` includes the retries within this delivery. An action without a note is the engine's own, such as the
+    /// requeue of a prefetched message.
+    fn note_settlement(&self, token: &Self::Token, attempt: u32, settlement: &Settlement) {
+        let _ = (token, attempt, settlement);
+    }
+
     /// Returns true if a settlement that failed with this error may succeed in a moment, as after throttling. The engine
     /// then repeats the failed actions for about 5 s. Default: false.
     fn is_worth_repeating(&self, error: &Error) -> bool {
@@ -110,7 +119,7 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
-    /// Notes that the program begins or interrupts its work on a delivery. Only [partitioned](Capabilities::partitioned)
+    /// Notes that the program begins or interrupts its work on a delivery. [Partitioned](Capabilities::partitioned)
     /// brokers need it, to wait for that work before a partition moves. Must not block.
     ///
     /// A fetched delivery is not in use. Return false if the work must not begin, because the partition is moving. The

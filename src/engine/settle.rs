@@ -47,6 +47,7 @@ impl<D: Driver> Shared<D> {
                     self.driver.note_failure(&claim.token, cause);
                 }
                 let attempt = message.attempt().saturating_add(receipt.retries());
+                self.driver.note_settlement(&claim.token, attempt, &settlement);
                 let action = self.action(state, message.with_attempt(attempt), settlement);
                 self.start(state, claim, action)
             }

@@ -4,6 +4,7 @@
 
 mod broker;
 mod dead_letters;
+mod history;
 mod options;
 mod routing;
 #[path = "../support/mod.rs"]

@@ -9,7 +9,7 @@ use crate::clock::LONGEST_WAIT;
 use crate::engine::{Action, Driver};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::Capabilities;
+use crate::source::{Capabilities, Settlement};
 
 /// Fetches and settles the messages of one queue for one source.
 pub(super) struct MemoryDriver {
@@ -21,6 +21,7 @@ pub(super) struct MemoryDriver {
     source: u64,
     lease: Option<Duration>,
     lost_before: Arc<AtomicU64>,
+    received_before: Arc<AtomicU64>,
 }
 
 impl MemoryDriver {
@@ -30,18 +31,20 @@ impl MemoryDriver {
             let queue = store.create(&queue);
             (queue.lease, Arc::clone(&queue.lost_before), queue.dead_letters.clone())
         };
-        Self { shared, queue, name: name.to_owned(), dead_letters, source: next_number(), lease, lost_before }
+        let (name, source, received_before) = (name.to_owned(), next_number(), Arc::default());
+        Self { shared, queue, name, dead_letters, source, lease, lost_before, received_before }
     }
 
     /// Returns the unsettled messages of this source to the queue. Deletes a queue that only this source may consume.
     fn disconnect(&self) {
+        let now = self.shared.clock.now();
         {
             let mut store = self.shared.lock();
-            match store.queue(&self.queue) {
+            match store.queue_at(now, &self.queue) {
                 // The queue may have been deleted, and created again for another source.
                 Ok(queue) if !Arc::ptr_eq(&queue.lost_before, &self.lost_before) => {}
                 Ok(queue) if queue.exclusive => store.delete(&self.queue),
-                Ok(queue) => queue.take_back_from(self.source),
+                Ok(queue) => queue.take_back_from(self.source, now),
                 Err(_) => {}
             }
         }
@@ -75,6 +78,7 @@ impl Driver for MemoryDriver {
             let queue = store.queue(&self.queue)?;
             queue.fail(Operation::Receive)?;
             queue.advance(now);
+            queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
             queue.fetch(max, bytes, self.source, self.lease, now)
         };
         if !messages.is_empty() {
@@ -99,6 +103,26 @@ impl Driver for MemoryDriver {
         };
         self.shared.changed.notify_waiters();
         Ok(results)
+    }
+
+    fn note_settlement(&self, delivery: &u64, attempt: u32, settlement: &Settlement) {
+        // The usual case needs no lock, because its action says everything.
+        if attempt == 1 && *settlement == Settlement::Ack {
+            return;
+        }
+        if let Ok(queue) = self.shared.lock().queue(&self.queue) {
+            queue.note(*delivery, attempt, settlement);
+        }
+    }
+
+    fn set_in_use(&self, delivery: &u64, in_use: bool) -> bool {
+        if in_use {
+            self.received_before.fetch_max(delivery + 1, Ordering::SeqCst);
+            if self.shared.is_watched.load(Ordering::SeqCst) {
+                self.shared.changed.notify_waiters();
+            }
+        }
+        true
     }
 
     async fn wait(&self) {

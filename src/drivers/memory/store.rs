@@ -1,18 +1,19 @@
 //! The queues of a memory broker.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::exchange::Exchange;
+use super::history::{Ending, Log, Note};
 use crate::broker::QueueStats;
 use crate::clock::after;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing};
+use crate::source::Settlement;
 
 /// An operation that [`MemoryQueue::fail_next`](super::MemoryQueue::fail_next) can make fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +48,11 @@ pub(super) struct Queue {
     pub(super) exclusive: bool,
     /// Deliveries with a smaller number were lost with their connection.
     pub(super) lost_before: Arc<AtomicU64>,
+    /// For each source, the number below which its deliveries were received. A source receives in the order of its fetches.
+    pub(super) received_before: BTreeMap<u64, Arc<AtomicU64>>,
+    /// The last ack or nack of deliveries in `in_flight`.
+    notes: BTreeMap<u64, Note>,
+    pub(super) history: Log,
     pub(super) dead_letters: String,
 }
 
@@ -131,23 +137,26 @@ impl Store {
         if !queue.in_flight.contains_key(&delivery) {
             return Err(stale());
         }
-        queue.fail(match action {
+        let mut result = queue.fail(match action {
             Action::Remove => Operation::Ack,
             Action::Requeue => Operation::Requeue,
             Action::Retry { .. } => Operation::Retry,
             Action::DeadLetter(_) => Operation::DeadLetter,
             Action::Extend => Operation::Extend,
-        })?;
-        if let Action::DeadLetter(letter) = action {
-            self.queue(dead_letters)?.publish(letter.as_sent());
+        });
+        if let (Ok(()), Action::DeadLetter(letter)) = (&result, action) {
+            result = self.queue(dead_letters).map(|letters| letters.publish(letter.as_sent()));
         }
         let queue = self.queue(name)?;
+        queue.record(delivery, action, result.as_ref().err().map(Error::kind), now);
+        result?;
         if let Action::Extend = action {
             queue.in_flight.entry(delivery).and_modify(|entry| {
                 entry.leased_until = entry.lease.map(|lease| after(now, lease));
             });
             return Ok(());
         }
+        queue.notes.remove(&delivery);
         let settled = queue.in_flight.remove(&delivery);
         match action {
             Action::Remove => queue.acked += 1,
@@ -193,6 +202,42 @@ impl Queue {
         fetched.collect()
     }
 
+    /// Keeps an ack or a nack until its action arrives.
+    pub(super) fn note(&mut self, delivery: u64, attempt: u32, settlement: &Settlement) {
+        if self.in_flight.contains_key(&delivery) {
+            self.notes.insert(delivery, Note { attempt, settlement: settlement.clone() });
+        }
+    }
+
+    /// Adds an action to the history. Leaves out renewals, and the return of prefetched messages.
+    fn record(&mut self, delivery: u64, action: &Action, error: Option<ErrorKind>, now: Instant) {
+        let Some(entry) = self.in_flight.get(&delivery) else { return };
+        let message = &entry.stored.message;
+        let note = self.notes.get(&delivery).filter(|note| note.explains(action)).cloned();
+        let (attempt, ending) = match (note.or_else(|| Note::infer(action, message)), error) {
+            (Some(Note { attempt, settlement }), None) => (attempt, Ending::Settled(settlement)),
+            (Some(Note { attempt, settlement }), Some(kind)) => {
+                (attempt, Ending::Failed { settlement, kind })
+            }
+            (None, None) if matches!(action, Action::Requeue) && self.is_received(delivery, entry) => {
+                (message.attempt(), Ending::Returned)
+            }
+            (None, _) => return,
+        };
+        self.history.add(message.id(), attempt, ending, now);
+    }
+
+    fn is_received(&self, delivery: u64, entry: &InFlight) -> bool {
+        self.received_before.get(&entry.source).is_some_and(|before| delivery < before.load(Ordering::SeqCst))
+    }
+
+    /// Returns the unsettled messages that were `received`, or the others.
+    pub(super) fn fetched(&self, received: bool) -> Vec<Message> {
+        let chosen =
+            self.in_flight.iter().filter(|(delivery, entry)| self.is_received(**delivery, entry) == received);
+        chosen.map(|(_, entry)| entry.stored.message.clone()).collect()
+    }
+
     /// Returns the next error that a test has set for this operation.
     pub(super) fn fail(&mut self, operation: Operation) -> Result<()> {
         let position = self.faults.iter().position(|(faulty, _)| *faulty == operation);
@@ -206,25 +251,35 @@ impl Queue {
             self.publish(message);
         }
         if self.lease.is_some() {
-            self.take_back(|entry| entry.leased_until.is_some_and(|until| until <= now));
+            self.take_back(&Ending::LeaseExpired, |entry| entry.leased_until.filter(|until| *until <= now));
         }
     }
 
     /// Returns the unsettled messages of a closed source to the queue.
-    pub(super) fn take_back_from(&mut self, source: u64) {
-        self.take_back(|entry| entry.source == source);
+    pub(super) fn take_back_from(&mut self, source: u64, now: Instant) {
+        self.take_back(&Ending::ConnectionLost, |entry| (entry.source == source).then_some(now));
+        self.received_before.remove(&source);
     }
 
     /// Returns all unsettled messages to the queue.
-    pub(super) fn cut_connections(&mut self) {
+    pub(super) fn cut_connections(&mut self, now: Instant) {
         self.lost_before.store(next_number(), Ordering::Relaxed);
-        self.take_back(|_| true);
+        self.take_back(&Ending::ConnectionLost, |_| Some(now));
     }
 
-    fn take_back(&mut self, is_lost: impl Fn(&InFlight) -> bool) {
-        let (lost, kept) = take(&mut self.in_flight).into_iter().partition(|(_, entry)| is_lost(entry));
-        self.in_flight = kept;
-        for InFlight { stored: Stored { position, message }, .. } in BTreeMap::into_values(lost) {
+    /// Returns the messages to the queue for which `lost_at` has a time.
+    fn take_back(&mut self, ending: &Ending, lost_at: impl Fn(&InFlight) -> Option<Instant>) {
+        let lost = self.in_flight.iter().filter_map(|(delivery, entry)| Some((lost_at(entry)?, *delivery)));
+        let mut lost: Vec<_> = lost.collect();
+        lost.sort_unstable();
+        for (at, delivery) in lost {
+            let Some(entry) = self.in_flight.remove(&delivery) else { continue };
+            let is_received = self.is_received(delivery, &entry);
+            let Stored { position, message } = entry.stored;
+            if is_received {
+                self.history.add(message.id(), message.attempt(), ending.clone(), at);
+            }
+            self.notes.remove(&delivery);
             let unsettled = message.unsettled_deliveries().saturating_add(1);
             self.put_back(Stored { position, message: message.with_unsettled_deliveries(unsettled) });
         }
