@@ -131,7 +131,7 @@ pub use drivers::sqs;
 pub use error::{Error, ErrorKind, Result};
 pub use handler::{BatchContext, Context, HandlerError};
 pub use message::Message;
-pub use open::{Connector, open};
+pub use open::{ConnectRequest, Connector, open, register_scheme};
 pub use queue::{Queue, Topic};
 pub use source::MessageSource;
 

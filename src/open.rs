@@ -1,10 +1,18 @@
 //! Connects to the broker that a URL names.
 
+mod passwords;
+mod request;
+mod schemes;
+
 use std::fmt;
 use std::sync::Arc;
 
+pub use request::ConnectRequest;
+pub use schemes::register_scheme;
+
 use crate::broker::Broker;
 use crate::connection::{ConnectionEvent, Credentials, Settings};
+use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
 use crate::drivers::common::url::{Dialect, split_scheme};
 use crate::error::{Error, ErrorKind, Result};
@@ -29,6 +37,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// | `kafka://` | Apache Kafka | `kafka` |
 /// | `nats://` | NATS JetStream | `nats` |
 /// | `sqs:`, `sqs://region` | Amazon SQS, which connects at the first use | `sqs` |
+/// | a scheme from [`register_scheme`] | your own driver | |
 ///
 /// Each URL can have the parameters of [`Settings`], besides those of its broker. [`Connector`] has more options.
 ///
@@ -94,7 +103,8 @@ impl Connector {
     /// [`startup_timeout_ms`](Settings::startup_timeout_ms): the last error of each host.
     pub async fn connect(self) -> Result<Broker> {
         let (scheme, rest) = split_scheme(&self.settings.url);
-        match feature(&scheme)? {
+        let Some(feature) = schemes::feature(&scheme) else { return self.run_registered(&scheme).await };
+        match feature {
             "memory" => self.run(Dialect::STANDARD, crate::drivers::memory::connect).await,
             #[cfg(feature = "rabbitmq")]
             "rabbitmq" => {
@@ -125,6 +135,18 @@ impl Connector {
         }
     }
 
+    async fn run_registered(self, scheme: &str) -> Result<Broker> {
+        let (connect, url) = (schemes::find_registered(scheme)?, self.settings.url.clone());
+        self.run(Dialect::STANDARD, |endpoint| async move {
+            let (dialer, request) = (Dialer::for_startup(&endpoint), ConnectRequest::new(url, endpoint));
+            let attempt = || async {
+                connect(request.clone()).await.map_err(|error| request.passwords().conceal(error))
+            };
+            dialer.start(attempt).await
+        })
+        .await
+    }
+
     async fn run<F: Future<Output = Result<Broker>>>(
         self,
         dialect: Dialect,
@@ -140,25 +162,6 @@ impl Connector {
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connector").field("settings", &self.settings).finish_non_exhaustive()
-    }
-}
-
-/// Returns the feature with the driver for a scheme.
-fn feature(scheme: &str) -> Result<&'static str> {
-    match scheme {
-        "memory" => Ok("memory"),
-        "amqp" | "amqps" => Ok("rabbitmq"),
-        "amqp10" | "amqps10" => Ok("amqp10"),
-        "postgres" | "postgresql" => Ok("postgres"),
-        "redis" | "rediss" | "valkey" | "valkeys" | "redis+sentinel" | "rediss+sentinel" => Ok("redis"),
-        "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => Ok("bullmq"),
-        "kafka" => Ok("kafka"),
-        "nats" => Ok("nats"),
-        "sqs" => Ok("sqs"),
-        _ => Err(invalid(
-            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://`, `bullmq://`, `kafka://`, \
-             `nats://` or `sqs:`",
-        )),
     }
 }
 

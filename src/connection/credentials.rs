@@ -21,6 +21,16 @@ impl Credentials {
         self.user = Some(user.into());
         self
     }
+
+    /// Returns the user.
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Returns the password or the token.
+    pub fn password(&self) -> Option<&str> {
+        self.password.as_deref()
+    }
 }
 
 /// Hides the user and the password.

@@ -20,7 +20,8 @@ pub enum ConnectionEvent {
         /// The reason.
         error: Error,
     },
-    /// The broker accepts no messages, because it is short of memory or disk space. Only over `amqp://`.
+    /// The broker accepts no messages, because it is short of memory or disk space. Of the built-in drivers, only
+    /// the one for `amqp://` reports this.
     #[non_exhaustive]
     Blocked {
         /// The text of the broker.
@@ -28,6 +29,24 @@ pub enum ConnectionEvent {
     },
     /// The broker accepts messages again.
     Unblocked,
+}
+
+/// Constructors for a registered driver, which [reports](crate::ConnectRequest::report) its events.
+impl ConnectionEvent {
+    /// Creates a [`Connected`](Self::Connected). `host` includes the port.
+    pub fn connected(host: impl Into<String>) -> Self {
+        Self::Connected { host: host.into() }
+    }
+
+    /// Creates a [`Lost`](Self::Lost).
+    pub fn lost(error: Error) -> Self {
+        Self::Lost { error }
+    }
+
+    /// Creates a [`Blocked`](Self::Blocked).
+    pub fn blocked(reason: impl Into<String>) -> Self {
+        Self::Blocked { reason: reason.into() }
+    }
 }
 
 impl fmt::Display for ConnectionEvent {

@@ -7,7 +7,6 @@
 pub(crate) mod amqp;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod amqp_url;
-#[cfg(feature = "_network")]
 pub(crate) mod dialer;
 pub(crate) mod endpoint;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]

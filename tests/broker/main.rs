@@ -7,5 +7,6 @@ mod dead_letters;
 mod history;
 mod options;
 mod routing;
+mod schemes;
 #[path = "../support/mod.rs"]
 mod support;

@@ -59,6 +59,11 @@ impl Dialer {
         })
     }
 
+    /// Creates a dialer only for [`start`](Self::start), which reports no events.
+    pub(crate) fn for_startup(endpoint: &Endpoint) -> Arc<Self> {
+        Self::new(endpoint, |_, _| {})
+    }
+
     /// Opens the first connection. Tries again after transient errors, until the time for the startup is over.
     pub(crate) async fn start<T, F: Future<Output = Result<T>>>(&self, connect: impl Fn() -> F) -> Result<T> {
         let mut last_error = Error::new(ErrorKind::Timeout, "connect");

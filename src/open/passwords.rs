@@ -1,0 +1,43 @@
+//! Removes passwords from the texts of a registered driver, whose client library may quote its URL.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use percent_encoding::percent_decode_str;
+
+use crate::error::{Chain, Error};
+
+pub(super) const HIDDEN: &str = "[hidden]";
+
+/// Passwords, also as `Debug` prints them. The longest is first, because it can contain another one.
+pub(super) struct Passwords(Vec<String>);
+
+impl Passwords {
+    pub(super) fn new<'a>(passwords: impl Iterator<Item = &'a String>) -> Self {
+        let spellings = passwords.filter(|password| !password.is_empty()).flat_map(|password| {
+            let quoted = format!("{password:?}");
+            [password.clone(), quoted[1..quoted.len() - 1].to_owned()]
+        });
+        let mut all = Vec::from_iter(spellings.collect::<BTreeSet<_>>());
+        all.sort_by_key(|password| Reverse(password.len()));
+        Self(all)
+    }
+
+    /// Replaces each password in a text, also if it is percent-encoded.
+    pub(super) fn hide(&self, text: &str) -> String {
+        let replace =
+            |text: &str| self.0.iter().fold(text.to_owned(), |text, found| text.replace(found, HIDDEN));
+        let hidden = replace(text);
+        let decoded = percent_decode_str(&hidden).decode_utf8_lossy();
+        let again = replace(&decoded);
+        if decoded == hidden || again == decoded { hidden } else { again }
+    }
+
+    /// Returns the error itself, unless it or one of its causes has a password.
+    pub(super) fn conceal(&self, error: Error) -> Error {
+        let (text, bare) = (Chain(&error).to_string(), Error::new(error.kind(), error.operation()));
+        let details = text.strip_prefix(&bare.to_string()).unwrap_or(&text).trim_start_matches([':', ' ']);
+        let hidden = self.hide(details);
+        if hidden == details { error } else { bare.with_transient(error.is_transient()).with_message(hidden) }
+    }
+}

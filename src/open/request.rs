@@ -1,0 +1,148 @@
+//! The input from which a registered driver connects.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use super::passwords::{HIDDEN, Passwords};
+use crate::connection::{ConnectionEvent, Credentials, Tls};
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::url::{Clarity, Dialect, Url};
+use crate::error::Result;
+
+const LOG: &str = "windlass::broker::connect";
+
+/// The address, the login and the settings for a [registered](crate::register_scheme) driver.
+///
+/// The methods combine the URL with the other [`Settings`](crate::connection::Settings), and return percent-decoded text.
+/// Keep a clone to connect again and to report events. `Debug` shows only the scheme.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> windlass::Result<()> {
+/// windlass::register_scheme("jobs", |request: windlass::ConnectRequest| async move {
+///     assert_eq!(request.hosts(7000), [("jobs-1".to_owned(), 7000)]);
+///     assert_eq!(request.path(), "shop");
+///     assert_eq!(request.login().await?.password(), Some("a#b"));
+///     // Connect here.
+/// #   Ok(windlass::memory::MemoryBroker::new().broker())
+/// })?;
+/// let broker = windlass::open("jobs://user:a%23b@jobs-1/shop").await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct ConnectRequest(Arc<Shared>);
+
+struct Shared {
+    url: String,
+    endpoint: Endpoint,
+    /// The password of the last login, which may come from a file or a function.
+    last_password: Mutex<Option<String>>,
+}
+
+impl ConnectRequest {
+    pub(super) fn new(url: String, endpoint: Endpoint) -> Self {
+        Self(Arc::new(Shared { url, endpoint, last_password: Mutex::default() }))
+    }
+
+    /// Returns the URL as it was written, without the other settings. It can contain a password, so never log it.
+    pub fn url(&self) -> &str {
+        &self.0.url
+    }
+
+    /// Returns the scheme in lower case.
+    pub fn scheme(&self) -> &str {
+        &self.0.endpoint.url.scheme
+    }
+
+    /// Returns each host with its port. The list is empty if there is neither a host nor a port.
+    pub fn hosts(&self, default_port: u16) -> Vec<(String, u16)> {
+        let addresses = self.0.endpoint.url.hosts.iter().map(|host| host.address(default_port));
+        addresses.map(|address| (address.name, address.port)).collect()
+    }
+
+    /// Returns the setting `database`, or else the path without its first slash.
+    pub fn path(&self) -> &str {
+        &self.0.endpoint.url.path
+    }
+
+    /// Returns the names and values of the parameters, except those of [`Settings`](crate::connection::Settings).
+    /// Return `Invalid` for one that your driver does not know.
+    pub fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.endpoint.url.parameters.iter().map(|(name, value)| (&**name, &**value))
+    }
+
+    /// Returns the settings for encryption. If there are any, encrypt the connection or return an error.
+    pub fn tls(&self) -> Option<&Tls> {
+        self.0.endpoint.tls.as_ref()
+    }
+
+    /// Returns the time limit for publishing a message, if it is set.
+    pub fn publish_timeout(&self) -> Option<Duration> {
+        self.0.endpoint.publish_timeout
+    }
+
+    /// Returns the length of a lease, if it is set.
+    pub fn lease(&self) -> Option<Duration> {
+        self.0.endpoint.lease
+    }
+
+    /// Returns the current login. Call it for each connection, so that rotated passwords are used.
+    ///
+    /// The password comes from the first of: [`Connector::credentials`](crate::Connector::credentials), `password_file`,
+    /// `password`, the URL.
+    ///
+    /// # Errors
+    ///
+    /// The error of the credentials function, `Timeout` if it takes over 10 s, and `Invalid` if the file cannot be read.
+    pub async fn login(&self) -> Result<Credentials> {
+        let login = self.0.endpoint.login().await?;
+        self.0.last_password.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&login.password);
+        Ok(login)
+    }
+
+    /// Logs an event, and passes it to the function of [`Connector::on_event`](crate::Connector::on_event). Removes
+    /// passwords from it first.
+    pub fn report(&self, event: ConnectionEvent) {
+        let (clarity, passwords) = (self.0.endpoint.url.clarity, self.passwords());
+        let event = match event {
+            ConnectionEvent::Connected { .. } if clarity == Clarity::Ambiguous => {
+                ConnectionEvent::connected(HIDDEN)
+            }
+            ConnectionEvent::Connected { host } => ConnectionEvent::connected(passwords.hide(&host)),
+            ConnectionEvent::Lost { error } => {
+                ConnectionEvent::lost(clarity.conceal(passwords.conceal(error)))
+            }
+            ConnectionEvent::Blocked { reason } => ConnectionEvent::blocked(passwords.hide(&reason)),
+            ConnectionEvent::Unblocked => event,
+        };
+        match event {
+            ConnectionEvent::Connected { .. } | ConnectionEvent::Unblocked => {
+                tracing::info!(target: LOG, "{}: {event}", self.scheme());
+            }
+            _ => tracing::warn!(target: LOG, "{}: {event}", self.scheme()),
+        }
+        if let Some(on_event) = &self.0.endpoint.on_event {
+            on_event(event);
+        }
+    }
+
+    /// Returns the passwords of the URL, of the settings and of the last login.
+    pub(super) fn passwords(&self) -> Passwords {
+        let last = self.0.last_password.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        // The URL as it was written has the passwords that the settings override.
+        let written = Url::parse(&self.0.url, Dialect::STANDARD).ok();
+        let of_urls = written.iter().chain([&self.0.endpoint.url]).flat_map(|url| {
+            let parameters = url.parameters.iter().filter(|(name, _)| name.ends_with("password"));
+            parameters.map(|(_, value)| value).chain(&url.password)
+        });
+        Passwords::new(of_urls.chain(&last))
+    }
+}
+
+impl fmt::Debug for ConnectRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectRequest").field("scheme", &self.scheme()).finish_non_exhaustive()
+    }
+}
