@@ -1,16 +1,18 @@
 //! Brokers: create queues, publish messages, and open sources.
 
 mod backend;
+mod creation;
 mod sources;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tracing::Instrument;
 use tracing::field::Empty;
 
 pub use backend::{Backend, QueueStats};
+pub(crate) use creation::Deploy;
 
 use self::sources::OpenSources;
 use crate::clock::Clock;
@@ -43,13 +45,14 @@ pub struct Broker(Arc<Open<dyn Backend>>);
 /// A backend, with the sources that it has opened.
 struct Open<B: ?Sized> {
     sources: OpenSources,
+    deploy: OnceLock<Deploy>,
     backend: B,
 }
 
 impl Broker {
     /// Creates a broker from its implementation. For authors of a [`Backend`].
     pub fn new(backend: impl Backend) -> Self {
-        Self(Arc::new(Open { sources: OpenSources::default(), backend }))
+        Self(Arc::new(Open { sources: OpenSources::default(), deploy: OnceLock::new(), backend }))
     }
 
     /// Returns the backend, unless this connection is closed.
@@ -295,17 +298,6 @@ impl Broker {
             return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_context("queue", queue));
         }
         self.0.sources.add(backend.claim(queue).await?)
-    }
-
-    /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist, also without the
-    /// permission to create them. An SQS queue with a redrive policy gets no second dead-letter queue.
-    ///
-    /// # Errors
-    ///
-    /// `Unsupported` if the queue exists and cannot retry messages, such as a stream of RabbitMQ.
-    pub async fn create_queue(&self, queue: &str) -> Result<()> {
-        check_name("create queue", queue)?;
-        self.backend("create queue")?.create_queue(queue).await
     }
 
     /// Deletes a queue with its messages. Its dead-letter queue stays. Succeeds if the queue does not exist.

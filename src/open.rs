@@ -1,5 +1,7 @@
 //! Connects to the broker that a URL names.
 
+#[cfg(feature = "admin")]
+mod deployment;
 mod passwords;
 mod request;
 mod schemes;
@@ -7,10 +9,12 @@ mod schemes;
 use std::fmt;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+
 pub use request::ConnectRequest;
 pub use schemes::register_scheme;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, Deploy};
 use crate::connection::{ConnectionEvent, Credentials, Settings};
 use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
@@ -70,12 +74,16 @@ pub struct Connector {
     settings: Settings,
     credentials: Option<GetCredentials>,
     on_event: Option<OnEvent>,
+    prepare: Option<Prepare>,
 }
+
+/// Prepares the broker for the connection. Can return a function that creates queues.
+type Prepare = Arc<dyn Fn(Endpoint) -> BoxFuture<'static, Result<Option<Deploy>>> + Send + Sync>;
 
 impl Connector {
     /// Uses these settings.
     pub fn new(settings: Settings) -> Self {
-        Self { settings, credentials: None, on_event: None }
+        Self { settings, credentials: None, on_event: None, prepare: None }
     }
 
     /// Calls a function for the login of each connection, so that rotated passwords are used. The call may take up to
@@ -152,10 +160,18 @@ impl Connector {
         dialect: Dialect,
         connect: impl FnOnce(Endpoint) -> F,
     ) -> Result<Broker> {
-        let Self { settings, credentials, on_event } = self;
+        let Self { settings, credentials, on_event, prepare } = self;
         let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings, dialect)? };
         let clarity = endpoint.url.clarity;
-        Box::pin(connect(endpoint)).await.map_err(|error| clarity.conceal(error))
+        let deploy = match prepare {
+            Some(prepare) => prepare(endpoint.clone()).await.map_err(|error| clarity.conceal(error))?,
+            None => None,
+        };
+        let broker = Box::pin(connect(endpoint)).await.map_err(|error| clarity.conceal(error))?;
+        if let Some(deploy) = deploy {
+            broker.deploy_with(deploy);
+        }
+        Ok(broker)
     }
 }
 

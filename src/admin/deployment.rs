@@ -153,8 +153,21 @@ impl Deployment {
         self
     }
 
+    /// Moves a deployment from the default virtual host to this one. If it names another one, returns that as the error.
+    pub(crate) fn in_vhost(self, vhost: &str) -> Result<Self, String> {
+        if self.vhost != vhost && self.vhost != Self::default().vhost {
+            return Err(self.vhost);
+        }
+        Ok(Self { vhost: vhost.to_owned(), ..self })
+    }
+
+    /// Returns the parts that a connection needs: the virtual host, and the user with its permissions.
+    pub(crate) fn access(&self) -> Self {
+        Self { topics: BTreeSet::new(), queues: BTreeMap::new(), ..self.clone() }
+    }
+
     /// Returns an error for values that the broker would refuse, or that would lose messages.
-    pub(super) fn check(&self, operation: &'static str) -> Result<()> {
+    pub(crate) fn check(&self, operation: &'static str) -> Result<()> {
         let invalid = |text: String| Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
         let exchanges = self.topics.iter().chain([&self.dead_letter_exchange]);
         for name in exchanges.chain(self.queues.keys()).chain([&self.vhost]) {

@@ -45,6 +45,12 @@ pub trait Backend: Send + Sync + 'static {
         Arc::new(SystemClock)
     }
 
+    /// Returns `Invalid` if `create_queue` would refuse this name. Creates nothing. Default: accepts all names.
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        let _ = queue;
+        Box::pin(ready(Ok(())))
+    }
+
     fn publish_after<'a>(
         &'a self,
         queue: &'a str,

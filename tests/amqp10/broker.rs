@@ -1,6 +1,6 @@
 //! The methods of `Broker`.
 
-use crate::support::broker_cases::broker_tests;
+use crate::support::broker_cases::{broker_tests, refused_names_leave_no_queue};
 use crate::support::rabbit::{Node, counts};
 use crate::url;
 
@@ -8,6 +8,7 @@ broker_tests! {
     async { windlass::open(&url(&Node::shared().await.uri())).await.unwrap() };
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
+    several_queues_are_created_after_all_names_are_checked,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     a_retry_can_have_any_delay,
@@ -33,4 +34,10 @@ async fn an_empty_queue_of_a_distant_broker_is_counted() {
 #[tokio::test]
 async fn dead_letters_that_return_to_a_slow_disk_are_counted() {
     counts::dead_letters_that_return_to_a_slow_disk_are_counted(|node| url(&node.uri())).await;
+}
+
+#[tokio::test]
+async fn several_queues_are_refused_for_one_name_that_this_broker_cannot_use() {
+    let broker = windlass::open(&url(&Node::shared().await.uri())).await.unwrap();
+    refused_names_leave_no_queue(&broker, &["amq.orders"]).await;
 }

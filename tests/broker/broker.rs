@@ -17,6 +17,7 @@ broker_tests! {
     async { windlass::open("memory:").await.unwrap() };
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
+    several_queues_are_created_after_all_names_are_checked,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     commands_for_dead_letters_can_follow_each_other_at_once,
@@ -171,4 +172,35 @@ async fn an_empty_too_long_or_unprintable_queue_name_is_refused() {
         }
     }
     broker.create_queue(&"a".repeat(237)).await.unwrap();
+}
+
+#[tokio::test]
+async fn typed_queues_are_created_together() {
+    const ORDERS: windlass::Queue<u64> = windlass::Queue::new("orders");
+    const PARCELS: windlass::Queue<String> = windlass::Queue::new("parcels");
+    let broker = windlass::open("memory:").await.unwrap();
+    broker.create_queues([&ORDERS as &dyn AsRef<str>, &PARCELS, &"audit"]).await.unwrap();
+    let shared = broker.clone();
+    let shards = async move { shared.create_queues((0..2).map(|shard| ORDERS.numbered(shard))).await };
+    tokio::spawn(shards).await.unwrap().unwrap();
+    for queue in ["orders", "parcels", "audit", "orders_0", "orders_1.dlq"] {
+        assert_eq!(broker.stats(queue).await.unwrap().ready, 0);
+    }
+    broker.close().await.unwrap();
+    assert_eq!(kind(broker.create_queues(["late"]).await), ErrorKind::Closed);
+}
+
+#[cfg(feature = "admin")]
+#[tokio::test]
+async fn another_broker_than_rabbitmq_ignores_a_deployment_with_a_warning() {
+    use windlass::admin::{Admin, Deployment};
+
+    let logs = crate::support::Logs::default();
+    let _guard = crate::support::log_to(logs.clone());
+    let connector = windlass::Connector::new(windlass::connection::Settings::new("memory:"));
+    let broker =
+        connector.admin(Admin::new("unused", "", ""), Deployment::default()).connect().await.unwrap();
+    broker.create_queues(["orders"]).await.unwrap();
+    assert_eq!(broker.stats("orders").await.unwrap().ready, 0);
+    assert!(logs.text().contains("WARN message=ignoring the deployment"), "{}", logs.text());
 }

@@ -10,7 +10,7 @@ use windlass::source::Nack;
 use windlass::{Broker, ErrorKind, Message};
 
 use crate::support::Server;
-use crate::support::broker_cases::broker_tests;
+use crate::support::broker_cases::{broker_tests, refused_names_leave_no_queue};
 use crate::{Shop, counts, plain, receive, run, start, url, with_queue};
 
 pub(crate) async fn connect(lease: Duration) -> Broker {
@@ -25,6 +25,7 @@ broker_tests! {
     connect(LEASE);
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
+    several_queues_are_created_after_all_names_are_checked,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     commands_for_dead_letters_can_follow_each_other_at_once,
@@ -120,4 +121,10 @@ async fn the_dead_letters_of_a_deleted_queue_stay() {
     assert_eq!(letters.list().await.unwrap()[0].body(), "1");
     shop.broker.delete_queue("orders.dlq").await.unwrap();
     assert_eq!((letters.count().await.unwrap(), counts(&shop.broker).await), (0, (1, 0, 0)));
+}
+
+#[tokio::test]
+async fn several_queues_are_refused_for_one_name_that_this_broker_cannot_use() {
+    let broker = connect(LEASE).await;
+    refused_names_leave_no_queue(&broker, &["eu:orders"]).await;
 }

@@ -8,7 +8,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 
 use crate::ack_next;
-use crate::support::broker_cases::broker_tests;
+use crate::support::broker_cases::{broker_tests, refused_names_leave_no_queue};
 use crate::support::kafka::Kafka;
 use crate::support::receive;
 
@@ -21,6 +21,7 @@ broker_tests! {
     connect();
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
+    several_queues_are_created_after_all_names_are_checked,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     commands_for_dead_letters_can_follow_each_other_at_once,
@@ -49,4 +50,10 @@ async fn a_record_is_retried_dead_lettered_and_redriven_with_both_protocols() {
         let stats = broker.stats(queue).await.unwrap();
         assert_eq!((stats.ready, stats.delayed), (0, Some(0)));
     }
+}
+
+#[tokio::test]
+async fn several_queues_are_refused_for_one_name_that_this_broker_cannot_use() {
+    let broker = connect().await;
+    refused_names_leave_no_queue(&broker, &["my orders"]).await;
 }

@@ -5,7 +5,7 @@ use windlass::source::{Body, SourceOptions};
 use windlass::{Broker, ErrorKind};
 
 use crate::steps::{ack_next, assert_error, assert_works, fill, group};
-use crate::support::broker_cases::broker_tests;
+use crate::support::broker_cases::{broker_tests, refused_names_leave_no_queue};
 use crate::support::nats::Nats;
 
 async fn connect() -> Broker {
@@ -17,6 +17,7 @@ broker_tests! {
     connect();
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
+    several_queues_are_created_after_all_names_are_checked,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     commands_for_dead_letters_can_follow_each_other_at_once,
@@ -74,4 +75,10 @@ async fn wrong_names_and_options_are_refused() {
     assert_error(broker.stats_with("orders", &group("a.b c")).await, ErrorKind::Invalid, "`group`");
     assert_error(broker.source("").await, ErrorKind::Invalid, "0 bytes");
     assert_error(broker.delete_queue("a\r\nPING").await, ErrorKind::Invalid, "control characters");
+}
+
+#[tokio::test]
+async fn several_queues_are_refused_for_one_name_that_this_broker_cannot_use() {
+    let broker = connect().await;
+    refused_names_leave_no_queue(&broker, &[&"*".repeat(84)]).await;
 }

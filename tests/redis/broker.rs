@@ -16,6 +16,7 @@ broker_tests! {
     connect();
     a_missing_queue_is_named_with_the_fix,
     creating_a_queue_again_keeps_its_messages,
+    several_queues_are_created_after_all_names_are_checked,
     a_source_reports_a_deleted_queue_until_it_is_back,
     messages_are_counted_and_browsed,
     commands_for_dead_letters_can_follow_each_other_at_once,
@@ -52,4 +53,16 @@ async fn a_queue_cannot_replace_another_key() {
     run::<()>(&plain(&server).await, "SET orders 1").await;
     let broker = windlass::open(&url(&server)).await.unwrap();
     assert_eq!(broker.create_queue("orders").await.unwrap_err().kind(), windlass::ErrorKind::Refused);
+}
+
+#[tokio::test]
+async fn the_error_for_several_queues_names_the_one_that_failed() {
+    let server = start(&[]).await;
+    run::<()>(&plain(&server).await, "SET parcels 1").await;
+    let broker = windlass::open(&url(&server)).await.unwrap();
+    let error = broker.create_queues(["orders", "parcels", "mails"]).await.unwrap_err();
+    assert_eq!(error.to_string().matches("queue parcels").count(), 1, "{error}");
+    run::<()>(&plain(&server).await, "DEL parcels").await;
+    broker.create_queues(["orders", "parcels", "mails"]).await.unwrap();
+    assert_eq!(broker.stats("mails").await.unwrap().ready, 0);
 }

@@ -57,6 +57,27 @@ pub(crate) async fn creating_a_queue_again_keeps_its_messages(broker: &Broker) {
     assert_eq!(broker.stats(&format!("{queue}.dlq")).await.unwrap().ready, 0);
 }
 
+pub(crate) async fn several_queues_are_created_after_all_names_are_checked(broker: &Broker) {
+    refused_names_leave_no_queue(broker, &["", "new\nline"]).await;
+    broker.create_queues(["stage-1", "stage-2"]).await.unwrap();
+    broker.publish("stage-2", "{}").await.unwrap();
+    broker.create_queues(["stage-1", "stage-2", "stage-3", "stage-3"]).await.unwrap();
+    until("the message is ready", async || broker.stats("stage-2").await.unwrap().ready == 1).await;
+    for queue in ["stage-1", "stage-1.dlq", "stage-2.dlq", "stage-3", "stage-3.dlq"] {
+        assert_eq!(broker.stats(queue).await.unwrap().ready, 0);
+    }
+}
+
+/// Checks that `create_queues` names each of `names` in its error, and does not create the queue before it.
+pub(crate) async fn refused_names_leave_no_queue(broker: &Broker, names: &[&str]) {
+    for name in names {
+        let error = broker.create_queues(["never-created", name]).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+        assert!(error.to_string().ends_with(&format!(" {})", name.escape_debug())), "{error}");
+        assert_eq!(kind(broker.stats("never-created").await), ErrorKind::NotFound);
+    }
+}
+
 pub(crate) async fn a_source_reports_a_deleted_queue_until_it_is_back(broker: &Broker) {
     let queue = "recreated";
     broker.create_queue(queue).await.unwrap();

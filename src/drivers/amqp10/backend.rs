@@ -17,7 +17,7 @@ use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
 use crate::broker::{Backend, QueueStats};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::{Count, InOrder};
+use crate::drivers::common::amqp::{Count, InOrder, refuse_reserved_name};
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -207,6 +207,10 @@ impl Backend for Amqp10Backend {
         pattern: &'a str,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { self.manage("unbind").unbind(queue, exchange, pattern).await })
+    }
+
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { refuse_reserved_name(queue) })
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {

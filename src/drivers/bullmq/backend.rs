@@ -183,6 +183,10 @@ impl Backend for BullBackend {
         })
     }
 
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.queue(queue, Part::All).check_name("create queue", self.in_cluster) })
+    }
+
     fn create_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(
             async move { self.find("create queue", name, &SourceOptions::default()).await?.create().await },

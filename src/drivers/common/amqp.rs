@@ -10,7 +10,9 @@ pub(crate) use self::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
 pub(crate) use self::history::{Death, record_death, route_headers, take_route};
 use self::history::{EXCHANGE, ROUTING_KEY};
 pub(crate) use self::in_order::InOrder;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
+use crate::queue::dead_letter_queue;
 
 pub(crate) const ATTEMPT: &str = "windlass-attempt";
 
@@ -25,6 +27,15 @@ pub(crate) const ANNOTATION: &str = "x-opt-header-";
 
 /// Higher counts are ignored, because any publisher can set these headers.
 const HIGHEST: i64 = 1_000_000;
+
+/// Returns an error for the name of a queue that only the broker can create.
+pub(crate) fn refuse_reserved_name(queue: &str) -> Result<()> {
+    if !dead_letter_queue(queue).starts_with("amq.") {
+        return Ok(());
+    }
+    let text = "RabbitMQ reserves the names that start with `amq.`; choose another one";
+    Err(Error::new(ErrorKind::Invalid, "create queue").with_message(text))
+}
 
 /// Returns true for headers that the broker writes or interprets. They must not be published.
 ///

@@ -174,6 +174,10 @@ impl Backend for Kafka {
         })
     }
 
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(ready(self.managed_topics(queue).map(drop)))
+    }
+
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         self.run(self.create(queue))
     }

@@ -8,7 +8,7 @@ use futures::future::{BoxFuture, ready};
 use super::LOG;
 use super::api::Api;
 use super::driver::NatsDriver;
-use super::names::Names;
+use super::names::{Names, check_length};
 use super::options::Options;
 use super::publisher::Publisher;
 use super::session::{self, Session};
@@ -95,6 +95,10 @@ impl Backend for Nats {
         Box::pin(
             async move { self.publisher.republish(&Names::new("publish", queue, options)?, &message).await },
         )
+    }
+
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { check_length(queue) })
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {

@@ -10,6 +10,8 @@ pub(super) const DEFAULT_GROUP: &str = "windlass";
 /// The server ends a connection that sends a line of more than 4,096 bytes.
 const LONGEST_SUBJECT: usize = 2_048;
 
+const LONGEST_STREAM: usize = 255;
+
 /// Returns true for a character that the name of a stream or of a consumer cannot have.
 fn is_forbidden(character: char) -> bool {
     character.is_ascii_control() || " .*>/\\".contains(character)
@@ -27,6 +29,19 @@ pub(super) fn stream(queue: &str) -> String {
         }
     }
     name
+}
+
+/// Returns an error if the stream of a queue's dead letters would have too long a name.
+pub(super) fn check_length(queue: &str) -> Result<()> {
+    let bytes = stream(&dead_letter_queue(queue)).len();
+    if bytes <= LONGEST_STREAM {
+        return Ok(());
+    }
+    let text = format!(
+        "the name of a stream would have {bytes} bytes, and NATS allows {LONGEST_STREAM}; shorten the name, or remove its \
+         special characters"
+    );
+    Err(Error::new(ErrorKind::Invalid, "create queue").with_message(text))
 }
 
 /// Returns the subject of the messages in the stream of a queue.

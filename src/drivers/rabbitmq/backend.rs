@@ -18,7 +18,7 @@ use super::publisher::{Publisher, Target};
 use super::wait::Wait;
 use crate::broker::{Backend, Broker, QueueStats};
 use crate::clock::SystemClock;
-use crate::drivers::common::amqp::delivery_limit_advice;
+use crate::drivers::common::amqp::{delivery_limit_advice, refuse_reserved_name};
 use crate::engine::Engine;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
@@ -154,6 +154,10 @@ impl Backend for RabbitBackend {
                 published => published,
             }
         })
+    }
+
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { check("create queue", queue).and_then(|()| refuse_reserved_name(queue)) })
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {

@@ -90,6 +90,14 @@ impl SqsBackend {
         let found = self.connection.find_url(CREATE, queue).await;
         found.map(drop).map_err(|error| if is_out_of_reach(&error) { refusal } else { error })
     }
+
+    /// Returns true if the queue exists, and SQS moves its dead letters to a queue of any name.
+    async fn has_redrive_policy(&self, queue: &str) -> Result<bool> {
+        match async { Queue::find(&self.connection, CREATE, queue).await?.policy().await }.await {
+            Err(error) if !is_out_of_reach(&error) => Err(error),
+            policy => Ok(matches!(policy, Ok(Policy::Moves { .. }))),
+        }
+    }
 }
 
 impl Backend for SqsBackend {
@@ -145,13 +153,23 @@ impl Backend for SqsBackend {
         for_user(async move { self.publisher.copy(queue, &message, None).await })
     }
 
+    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        for_user(async move {
+            Name::new(queue).check(CREATE)?;
+            if self.has_redrive_policy(queue).await? {
+                return Ok(());
+            }
+            targets::refuse_native_name(CREATE, queue)?;
+            Name::new(&dead_letter_queue(queue)).check(CREATE)
+        })
+    }
+
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         for_user(async move {
-            match async { Queue::find(&self.connection, CREATE, queue).await?.policy().await }.await {
-                Ok(Policy::Moves { .. }) => return Ok(()),
-                Err(error) if !is_out_of_reach(&error) => return Err(error),
-                _ => targets::refuse_native_name(CREATE, queue)?,
+            if self.has_redrive_policy(queue).await? {
+                return Ok(());
             }
+            targets::refuse_native_name(CREATE, queue)?;
             // If only the longer name of the dead-letter queue is refused, no queue is created.
             self.create(&dead_letter_queue(queue)).await?;
             self.create(queue).await

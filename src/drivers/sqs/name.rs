@@ -1,5 +1,6 @@
 //! Reads the name, the URL or the ARN of a queue.
 
+use crate::error::{Error, ErrorKind, Result};
 use crate::queue::origin_of;
 
 const FIFO: &str = ".fifo";
@@ -40,6 +41,19 @@ impl<'a> Name<'a> {
         origin
             .strip_suffix(FIFO)
             .map_or_else(|| format!("{origin}{DEAD}"), |name| format!("{name}{DEAD}{FIFO}"))
+    }
+
+    /// Returns an error if no queue of SQS can have this name.
+    pub(super) fn check(self, operation: &'static str) -> Result<()> {
+        let native = self.native();
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+        if native.len() <= 80 && native.strip_suffix(FIFO).unwrap_or(&native).chars().all(is_allowed) {
+            return Ok(());
+        }
+        let text = format!(
+            "no queue of SQS can have the name {native:?}; use at most 80 letters, digits, `-` and `_`"
+        );
+        Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
     }
 
     /// Returns `orders` for `orders-dlq`.

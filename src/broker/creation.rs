@@ -1,0 +1,103 @@
+//! Creates queues, with the help of a deployment if the connection has one.
+
+use futures::future::BoxFuture;
+
+use super::Broker;
+use crate::error::{Error, Result};
+use crate::queue::{Queue, check_name};
+
+const CREATE: &str = "create queue";
+
+/// Creates queues by other means than the connection, which then finds them.
+pub(crate) type Deploy = Box<dyn Fn(&[String]) -> BoxFuture<'static, Result<()>> + Send + Sync>;
+
+impl Broker {
+    /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist, also without the
+    /// permission to create them. An SQS queue with a redrive policy gets no second dead-letter queue.
+    ///
+    /// [`create_queues`](Self::create_queues) creates several, and describes the use of `admin` on RabbitMQ.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the queue exists and cannot retry messages, such as a stream of RabbitMQ.
+    pub async fn create_queue(&self, queue: &str) -> Result<()> {
+        if self.0.deploy.get().is_some() {
+            return self.create_queues([queue]).await;
+        }
+        check_name(CREATE, queue)?;
+        self.backend(CREATE)?.create_queue(queue).await
+    }
+
+    /// Creates several queues like [`create_queue`](Self::create_queue), after checking all their names.
+    ///
+    /// Takes names or typed [`Queue`]s. For queues with different payloads, pass their [names](Queue::name).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use windlass::Queue;
+    ///
+    /// const ORDERS: Queue<u64> = Queue::new("orders");
+    /// const PARCELS: Queue<String> = Queue::new("parcels");
+    ///
+    /// let broker = windlass::open("memory:").await?;
+    /// broker.create_queues([ORDERS.name(), PARCELS.name(), "audit"]).await?;
+    /// broker.create_queues((0..4).map(|shard| ORDERS.numbered(shard))).await?;
+    /// assert_eq!(broker.stats("orders_3.dlq").await?.ready, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// On RabbitMQ, `Connector::admin` makes this call use the management API. The queues then also get the policies and
+    /// the dead-letter limits of a deployment. That needs the feature `admin`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for a name that this broker cannot use. No queue is created then.
+    ///
+    /// Otherwise, the first error of `create_queue`, with the name of its queue. Earlier queues stay, so call it again
+    /// after the fix.
+    pub fn create_queues(
+        &self,
+        queues: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> impl Future<Output = Result<()>> + Send {
+        // With copies of the names, the future is `Send` for any iterator.
+        let queues: Vec<_> = queues.into_iter().map(|queue| queue.as_ref().to_owned()).collect();
+        async move {
+            let backend = self.backend(CREATE)?;
+            for queue in &queues {
+                check_name(CREATE, queue)?;
+                backend.check_queue_name(queue).await.map_err(with_queue(queue))?;
+            }
+            if let Some(deploy) = self.0.deploy.get() {
+                deploy(&queues).await?;
+            }
+            // After a deployment, this finds the queues, and refuses those of the wrong type.
+            for queue in &queues {
+                backend.create_queue(queue).await.map_err(with_queue(queue))?;
+            }
+            Ok(())
+        }
+    }
+
+    /// Makes a new connection create its queues with `deploy`.
+    pub(crate) fn deploy_with(&self, deploy: Deploy) {
+        self.0.deploy.get_or_init(|| deploy);
+    }
+}
+
+/// Returns a function that adds the queue to an error, unless its context has it.
+fn with_queue(queue: &str) -> impl Fn(Error) -> Error {
+    move |error| {
+        let text = error.to_string();
+        let is_named = [',', ')'].iter().any(|end| text.contains(&format!("queue {queue}{end}")));
+        if is_named { error } else { error.with_context("queue", queue) }
+    }
+}
+
+/// Returns the name, for [`Broker::create_queues`].
+impl<T, C> AsRef<str> for Queue<T, C> {
+    fn as_ref(&self) -> &str {
+        self.name()
+    }
+}

@@ -1,0 +1,76 @@
+//! Lets a connection to RabbitMQ create its queues over the management API.
+
+use std::sync::Arc;
+
+use super::{Connector, invalid, schemes};
+use crate::admin::{Admin, Deployment};
+use crate::broker::Deploy;
+use crate::drivers::common::dialer::Dialer;
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::url::Url;
+use crate::error::Result;
+use crate::queue::is_dead_letter_queue;
+
+impl Connector {
+    /// Creates queues on RabbitMQ with [`admin`](crate::admin), so that they get the policies and the dead-letter limits
+    /// of `deployment`. Other brokers log a warning, and create their queues as usual.
+    ///
+    /// [`connect`](Self::connect) first creates the virtual host and the user of the deployment.
+    /// [`create_queues`](crate::Broker::create_queues) and `create_queue` add their queues to the deployment, and
+    /// [apply](Admin::apply) it. Its [conflicts](crate::admin::Plan::conflicts) are logged as warnings.
+    ///
+    /// ```no_run
+    /// # async fn deploy(url: String, admin_password: String) -> windlass::Result<()> {
+    /// use windlass::Connector;
+    /// use windlass::admin::{Admin, Deployment};
+    /// use windlass::connection::Settings;
+    ///
+    /// let admin = Admin::new("https://rabbit-1:15671", "admin", admin_password);
+    /// let deployment = Deployment::default().dead_letter_max_age_days(7);
+    /// let broker = Connector::new(Settings::new(url)).admin(admin, deployment).connect().await?;
+    /// broker.create_queues(["orders", "parcels"]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A deployment in the default virtual host `/` takes the one of the URL. If it names another one than the URL,
+    /// `connect` returns `Invalid`. `connect` also has the errors of [`Admin::apply`].
+    pub fn admin(mut self, admin: Admin, deployment: Deployment) -> Self {
+        self.prepare =
+            Some(Arc::new(move |endpoint| Box::pin(prepare(admin.clone(), deployment.clone(), endpoint))));
+        self
+    }
+}
+
+/// Creates the parts of a deployment that a connection needs. Returns the function that creates the rest.
+async fn prepare(admin: Admin, deployment: Deployment, endpoint: Endpoint) -> Result<Option<Deploy>> {
+    let Some(vhost) = virtual_host(&endpoint.url) else {
+        let scheme = &endpoint.url.scheme;
+        tracing::warn!(target: "windlass::admin", scheme, "ignoring the deployment, which is only for RabbitMQ");
+        return Ok(None);
+    };
+    let deployment = deployment.in_vhost(vhost).map_err(|own| {
+        invalid(format!(
+            "the deployment has the virtual host {own:?}, and the URL has {vhost:?}; use the same in both"
+        ))
+    })?;
+    deployment.check("open")?;
+    let access = deployment.access();
+    Dialer::for_startup(&endpoint).start(|| admin.apply(&access)).await?;
+    Ok(Some(Box::new(move |queues| {
+        // A deployment has a dead-letter queue only as a part of its queue.
+        let queues = queues.iter().filter(|queue| !is_dead_letter_queue(queue));
+        let (admin, deployment) = (admin.clone(), queues.fold(deployment.clone(), Deployment::queue));
+        Box::pin(async move { admin.apply(&deployment).await.map(drop) })
+    })))
+}
+
+/// Returns the virtual host as the driver reads it, or `None` if the URL is not for RabbitMQ.
+fn virtual_host(url: &Url) -> Option<&str> {
+    let name = match schemes::feature(&url.scheme)? {
+        "rabbitmq" => &url.path,
+        "amqp10" => url.path.get(url.extra_slashes..).unwrap_or_default(),
+        _ => return None,
+    };
+    Some(if name.is_empty() { "/" } else { name })
+}
