@@ -41,6 +41,9 @@
 //! # assert!(format!("{deployment:?}").contains("50000"));
 //! ```
 //!
+//! A program that runs on several brokers passes both to [`Connector::admin`](crate::Connector::admin), and calls
+//! [`create_queues`](crate::Broker::create_queues). The command `windlass create --admin-url` does the same.
+//!
 //! # What is created
 //!
 //! | for | on the broker |

@@ -42,6 +42,16 @@ async fn run_json(memory: &MemoryBroker, line: &str) -> Value {
 }
 
 #[tokio::test]
+async fn create_adds_the_missing_queues() {
+    let (memory, orders) = orders_with(&["a"]).await;
+    let expected = "queue orders exists\nqueue mails exists".to_owned();
+    assert_eq!(run(&memory, "create orders mails", false).await, (expected, true));
+    assert_eq!(run_json(&memory, "create mails").await, json!([{ "queue": "mails" }]));
+    assert_eq!(run_json(&memory, "status mails").await[0]["dead_letters"], 0);
+    assert_eq!((orders.messages().len(), orders.dead_letters().len()), (1, 1));
+}
+
+#[tokio::test]
 async fn status_shows_each_queue_and_its_dead_letters() {
     let (memory, _) = orders_with(&["a", "b"]).await;
     memory.queue("mails");
@@ -101,6 +111,11 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("", None, 2, "Usage"),
         ("dlq redrive orders --rate 0", None, 2, "--rate"),
         ("dlq purge orders --yes", None, 2, "--all"),
+        ("create", Some("memory:"), 2, "QUEUE"),
+        ("create orders a\u{1b}b", Some("memory:"), 2, "control characters"),
+        ("create orders --group billing", Some("memory:"), 2, "remove them"),
+        ("create orders --deployment shop.toml", Some("memory:"), 2, "--admin-url"),
+        ("create orders --admin-url unused", Some("memory:"), 2, "WINDLASS_ADMIN_USER"),
         ("status orders", None, 2, "WINDLASS_URL"),
         ("status orders --url amqp://guest:secret@localhost", None, 2, "WINDLASS_URL"),
         ("status orders --url postgres://localhost/x?password=secret", None, 2, "WINDLASS_URL"),
@@ -109,7 +124,7 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("dlq list orders --url memory:", Some("ftp:"), 3, "queue \"orders.dlq\" does not exist"),
     ] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
-        program.args(line.split_whitespace()).env_remove("WINDLASS_URL");
+        program.args(line.split_whitespace()).env_remove("WINDLASS_URL").env_remove("WINDLASS_ADMIN_USER");
         let output = program.envs(url.map(|url| ("WINDLASS_URL", url))).output().unwrap();
         let error = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}: {error}");

@@ -10,6 +10,8 @@ mod broker;
 #[cfg(feature = "cli")]
 mod cli;
 mod conformance;
+#[cfg(feature = "cli")]
+mod create_queues;
 mod dead_letters;
 mod exclusive;
 mod existing;

@@ -1,5 +1,6 @@
 //! The command line.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
@@ -25,7 +26,7 @@ parts of WINDLASS_URL. They do not apply to --url.";
 /// The options that select dead letters.
 const FILTERS: [&str; 5] = ["causes", "ids", "older_than", "newer_than", "limit"];
 
-/// Shows queues, and lists, redrives and purges dead letters
+/// Creates and shows queues, and lists, redrives and purges dead letters
 #[derive(Debug, Parser)]
 #[command(name = "windlass", version, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
@@ -73,6 +74,8 @@ fn parse_body(text: &str) -> Result<Body, &'static str> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Create queues and their dead-letter queues, unless they exist
+    Create(Create),
     /// Show the number of messages in queues
     Status {
         #[arg(required = true, value_name = "QUEUE")]
@@ -81,6 +84,27 @@ pub(crate) enum Command {
     /// Work with the dead letters of a queue
     #[command(subcommand)]
     Dlq(Dlq),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// The queues, such as `orders parcels`
+    #[arg(required = true, value_name = "QUEUE")]
+    pub(crate) queues: Vec<String>,
+
+    /// On RabbitMQ, create the queues with policies and dead-letter limits over this management API, such as
+    /// `https://rabbit-1:15671`. The login is in WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD
+    #[arg(long, value_name = "URL")]
+    pub(crate) admin_url: Option<String>,
+
+    /// A PEM file with further certificate authorities for the management API
+    #[arg(long, value_name = "FILE", requires = "admin_url")]
+    pub(crate) admin_ca_file: Option<PathBuf>,
+
+    /// A TOML file with the deployment to which the queues are added. The password for its `user` is in
+    /// WINDLASS_ADMIN_SERVICE_PASSWORD [default: keep 100,000 dead letters for 30 days]
+    #[arg(long, value_name = "FILE", requires = "admin_url")]
+    pub(crate) deployment: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -152,6 +176,16 @@ impl Cli {
         options.dead_letter_queue.clone_from(&self.source.dead_letter_queue);
         options.group.clone_from(&self.source.group);
         options
+    }
+
+    /// Refuses options that the command would ignore.
+    pub(crate) fn check(&self) -> Result<()> {
+        if matches!(self.command, Command::Create(_)) && self.source_options() != SourceOptions::default() {
+            let text = "`create` takes none of `--dead-letter-queue`, `--group` and `--body`; remove them, and on Kafka \
+                        put the group in the URL";
+            return Err(Error::new(ErrorKind::Invalid, "create queue").with_message(text));
+        }
+        Ok(())
     }
 
     /// Returns the settings of the broker: `--url`, or else the environment variables.

@@ -25,6 +25,7 @@ pub(crate) struct Output {
 pub(crate) async fn run(broker: &Broker, cli: &Cli, confirm: impl FnOnce(&str) -> bool) -> Result<Output> {
     let (options, mut complete) = (&cli.source_options(), true);
     let (value, text) = match &cli.command {
+        Command::Create(command) => create(broker, &command.queues).await?,
         Command::Status { queues } => status(broker, options, queues).await?,
         Command::Dlq(Dlq::List(selection)) => show(broker, options, selection, 20, list).await?,
         Command::Dlq(Dlq::Peek(selection)) => show(broker, options, selection, 1, peek).await?,
@@ -77,6 +78,12 @@ fn select(
         letters = letters.id(id);
     }
     letters
+}
+
+async fn create(broker: &Broker, queues: &[String]) -> Result<(Value, String)> {
+    broker.create_queues(queues).await?;
+    let lines: Vec<_> = queues.iter().map(|queue| format!("queue {} exists", printable(queue))).collect();
+    Ok((queues.iter().map(|queue| json!({ "queue": queue })).collect(), lines.join("\n")))
 }
 
 async fn status(broker: &Broker, options: &SourceOptions, queues: &[String]) -> Result<(Value, String)> {

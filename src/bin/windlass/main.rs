@@ -2,6 +2,7 @@
 
 mod args;
 mod commands;
+mod deployment;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -13,7 +14,7 @@ use tracing_subscriber::prelude::*;
 use windlass::error::Chain;
 use windlass::{Connector, ErrorKind, Result};
 
-use self::args::Cli;
+use self::args::{Cli, Command};
 use self::commands::{Output, printable};
 
 #[tokio::main]
@@ -41,7 +42,12 @@ async fn main() -> ExitCode {
 }
 
 async fn run(cli: &Cli) -> Result<Output> {
-    let broker = Connector::new(cli.settings()?).connect().await?;
+    cli.check()?;
+    let mut connector = Connector::new(cli.settings()?);
+    if let Command::Create(create) = &cli.command {
+        connector = deployment::add_to(connector, create)?;
+    }
+    let broker = connector.connect().await?;
     let output = commands::run(&broker, cli, confirm).await;
     let closed = broker.close().await;
     output.and_then(|output| closed.map(|()| output))
