@@ -32,8 +32,9 @@ impl Rustdoc {
                 dependencies.push(folder);
             }
             if file.ends_with(".rmeta") && direct.iter().any(|direct| package.ends_with(direct)) {
-                dependencies
-                    .push(format!("--extern={}={file}", artifact["target"]["name"].as_str().unwrap()));
+                let name =
+                    new_name(package).unwrap_or_else(|| artifact["target"]["name"].as_str().unwrap().into());
+                dependencies.push(format!("--extern={name}={file}"));
             }
         }
         Self { dependencies }
@@ -68,4 +69,13 @@ fn run(command: &mut Command) -> String {
     let output = command.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
     assert!(output.status.success(), "{command:?}:\n{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// Returns the name under which the code knows a package, if the manifest renames this version of it.
+fn new_name(package_id: &str) -> Option<String> {
+    let manifest: toml::Table = std::fs::read_to_string(super::MANIFEST).unwrap().parse().unwrap();
+    manifest["dependencies"].as_table().unwrap().iter().find_map(|(name, dependency)| {
+        let (package, version) = (dependency.get("package")?.as_str()?, dependency.get("version")?.as_str()?);
+        package_id.contains(&format!("#{package}@{version}.")).then(|| name.replace('-', "_"))
+    })
 }
