@@ -56,9 +56,9 @@ impl Database {
 fn acks(count: usize) -> (impl Fn(&ConsumerEvent) + Send + Sync, impl Future<Output = ()>) {
     let (acked, mut watched) = watch::channel(0);
     let observe = move |event: &ConsumerEvent| {
-        assert!(event.is_final() && event.message.attempt() == 1, "{event}");
+        assert!(event.call.is_none() || event.is_final() && event.message.attempt() == 1, "{event}");
         acked.send_if_modified(|acked| {
-            *acked += usize::from(event.message.body() != "large");
+            *acked += usize::from(event.is_final() && event.message.body() != "large");
             *acked == count
         });
     };

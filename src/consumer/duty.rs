@@ -18,6 +18,14 @@ pub(super) enum Duty {
     Settling(Batch<Ticket>),
 }
 
+/// The start of a call.
+#[derive(Clone, Copy)]
+pub(super) struct Start {
+    pub(super) at: Instant,
+    /// True if the scheduler needs a confirmation of the start.
+    pub(super) is_rate_limited: bool,
+}
+
 impl Duty {
     /// Ends the duty. A message that is still here is requeued when it is dropped.
     pub(super) fn end(&mut self, state: &mut State, now: Instant) {
@@ -43,7 +51,7 @@ impl Duty {
     }
 
     /// Ends the duty, and asks for the next one. Returns the messages if a call starts.
-    pub(super) fn next(&mut self, state: &mut State, now: Instant) -> Option<Batch<InFlight>> {
+    pub(super) fn next(&mut self, state: &mut State, now: Instant) -> Option<(Batch<InFlight>, Start)> {
         self.end(state, now);
         let started;
         (*self, started) = match state.scheduler.next(now) {
@@ -53,7 +61,7 @@ impl Duty {
             Step::Stop => (Self::None, None),
         };
         state.idle += usize::from(matches!(self, Self::Idle));
-        started
+        Some((started?, Start { at: now, is_rate_limited: state.scheduler.has_rate_limit() }))
     }
 
     /// Returns the tickets of the call that runs.

@@ -188,6 +188,10 @@ impl<T> Scheduler<T> {
         if self.backlog.bytes() > max_waiting_bytes { 0 } else { room }
     }
 
+    pub(super) fn has_rate_limit(&self) -> bool {
+        self.rate.is_some()
+    }
+
     pub(super) fn concurrency(&self) -> usize {
         self.rules.concurrency
     }
@@ -328,9 +332,13 @@ impl<T> Scheduler<T> {
         self.gate.finish(tickets.first()?.number, verdict, now)
     }
 
-    /// Takes a start back from the rate limit, because the handler was not called.
-    pub(super) fn refund(&mut self, started_at: Instant) {
-        self.rate.iter_mut().for_each(|rate| rate.refund(started_at));
+    /// Records that a call has begun. If it has not reached the handler, it does not count toward the rate limit.
+    pub(super) fn confirm_start(&mut self, start: Instant, is_called: bool, now: Instant) {
+        match &mut self.rate {
+            Some(rate) if is_called => rate.confirm(start, now),
+            Some(rate) => rate.refund(start),
+            None => {}
+        }
     }
 
     /// Frees the key of a message whose settlement has ended.

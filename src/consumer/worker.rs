@@ -1,9 +1,10 @@
 //! The loop of a worker, which takes the steps of the scheduler: receive messages, or handle and settle them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::poll;
 use smallvec::smallvec;
@@ -13,7 +14,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::call::{Caller, Decision, is_suspect};
 use super::callee::Callee;
 use super::control::Control;
-use super::duty::Duty;
+use super::duty::{Duty, Start};
 use super::in_flight::InFlight;
 use super::reporter::{Report, Reporter};
 use super::scheduler::{Batch, Comeback, Order, Profile, Ticket, Verdict};
@@ -59,15 +60,14 @@ impl<H: Callee<T>, T: Send + 'static> Workers<H, T> {
         let (control, mut worker) = (&*self.control, Worker { shared: &self, duty: Duty::None, requeued: 0 });
         loop {
             let interrupted = control.receivers.notified();
-            let (started, now) = control.update(|state, now| (worker.duty.next(state, now), now));
-            match (started, &worker.duty) {
-                (Some(mut waited), _) => {
-                    waited.iter_mut().for_each(|in_flight| in_flight.loss = in_flight.lease.resume(now));
-                    worker.process(waited, now).await;
+            match (control.update(|state, now| worker.duty.next(state, now)), &worker.duty) {
+                (Some((mut waited, start)), _) => {
+                    waited.iter_mut().for_each(|in_flight| in_flight.loss = in_flight.lease.resume(start.at));
+                    worker.process(waited, start).await;
                 }
                 (None, &Duty::Receiving(wanted)) => {
-                    if let Some((received, now)) = worker.receive(wanted, interrupted).await? {
-                        worker.process(received, now).await;
+                    if let Some((received, start)) = worker.receive(wanted, interrupted).await? {
+                        worker.process(received, start).await;
                     }
                 }
                 (None, Duty::Idle) => control.idle.notified().await,
@@ -103,12 +103,12 @@ impl<H: Callee<T>, T: Send + 'static> Workers<H, T> {
 }
 
 impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
-    /// Waits for messages, and passes them to the scheduler. Returns a single one if it starts at once, and the time.
+    /// Waits for messages, and passes them to the scheduler. Returns a single one if it starts at once.
     async fn receive(
         &mut self,
         wanted: usize,
         interrupted: Notified<'_>,
-    ) -> Result<Option<(Batch<InFlight>, Instant)>> {
+    ) -> Result<Option<(Batch<InFlight>, Start)>> {
         let Workers { control, key_of, receiving, .. } = self.shared;
         let receive = async {
             let _in_order = if key_of.is_some() { Some(receiving.lock().await) } else { None };
@@ -128,7 +128,7 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
                     state.scheduler.arrive(profile, in_flight, now);
                 }
                 self.duty.end(state, now);
-                if starts { Some((self.duty.next(state, now)?, now)) } else { None }
+                if starts { self.duty.next(state, now) } else { None }
             }))
         };
         let received: Result<_> = tokio::select! {
@@ -150,26 +150,21 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
     }
 
     /// Handles the messages of a call. Then settles each, or keeps it for a retry in place.
-    async fn process(&mut self, batch: Batch<InFlight>, began: Instant) {
+    async fn process(&mut self, batch: Batch<InFlight>, start: Start) {
         let Workers { control, caller, .. } = self.shared;
         let comebacks: Batch<_> = batch
             .iter()
             .zip(self.duty.running())
             .map(|(in_flight, ticket)| self.comeback(in_flight, ticket))
             .collect();
-        let decisions = caller.handle(&batch, began).await;
+        let decisions = self.handle(&batch, start).await;
         let verdict =
             Verdict::of_batch(decisions.iter().zip(&comebacks).map(|(decision, to)| decision.verdict(*to)));
-        let (delay, ended) = control.update(|state, now| {
-            if !decisions.iter().any(Decision::is_called) {
-                state.scheduler.refund(began);
-            }
-            (self.duty.finish(verdict, state, now), now)
-        });
+        let (delay, ended) = control.update(|state, now| (self.duty.finish(verdict, state, now), now));
         let mut all_return_at_once = true;
         for ((in_flight, decision), comeback) in batch.into_iter().zip(decisions).zip(comebacks) {
             let postponed = delay.filter(|_| matches!(decision.verdict(comeback), Verdict::Failure(_)));
-            let report = caller.conclude(decision, postponed, &in_flight, (began, ended));
+            let report = caller.conclude(decision, postponed, &in_flight, (start.at, ended));
             all_return_at_once &= match &report.settlement {
                 // Dead letters of a dead-letter queue stay in it.
                 Settlement::Nack(Nack::DeadLetter { .. }) => is_dead_letter_queue(&control.queue),
@@ -188,6 +183,17 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
         if all_return_at_once {
             self.shared.pause(REQUEUE_PAUSES.delay(self.requeued, 0)).await;
         }
+    }
+
+    async fn handle(&self, batch: &[InFlight], start: Start) -> Batch<Decision> {
+        let mut handling = pin!(self.shared.caller.handle(batch, start.at));
+        let first = poll!(handling.as_mut());
+        if start.is_rate_limited {
+            let is_called =
+                !matches!(&first, Poll::Ready(decisions) if !decisions.iter().any(Decision::is_called));
+            self.shared.control.update(|state, now| state.scheduler.confirm_start(start.at, is_called, now));
+        }
+        if let Poll::Ready(decisions) = first { decisions } else { handling.await }
     }
 
     /// Returns the place of a message after a failure. Recalls the others if they could overtake a lost message.

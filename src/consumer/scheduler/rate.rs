@@ -75,15 +75,28 @@ impl Rate {
         }
         self.started += 1;
         match self.recent.back_mut().filter(|starts| now - starts.first <= self.limit.period / RESOLUTION) {
-            Some(starts) => (starts.last, starts.count) = (now, starts.count + 1),
+            Some(starts) => (starts.last, starts.count) = (now.max(starts.last), starts.count + 1),
             None => self.recent.push_back(Starts { first: now, last: now, count: 1 }),
         }
     }
 
+    fn place_of(&self, start: Instant) -> Option<usize> {
+        self.recent.iter().rposition(|starts| (starts.first..=starts.last).contains(&start))
+    }
+
+    /// Counts a start from `now`, when its handler has begun for certain. Its thread may have been held up in between.
+    ///
+    /// A handler may also compute before it first waits. So this moves a start by at most 1 % of the period.
+    pub(super) fn confirm(&mut self, start: Instant, now: Instant) {
+        if let Some(place) = self.place_of(start) {
+            let last = &mut self.recent[place].last;
+            *last = now.min(after(start, self.limit.period / 100)).max(*last);
+        }
+    }
+
     /// Takes back a start that has not called the handler.
-    pub(super) fn refund(&mut self, at: Instant) {
-        let has_it = |starts: &Starts| (starts.first..=starts.last).contains(&at);
-        let Some(place) = self.recent.iter().rposition(has_it) else { return };
+    pub(super) fn refund(&mut self, start: Instant) {
+        let Some(place) = self.place_of(start) else { return };
         self.recent[place].count -= 1;
         if self.recent[place].count == 0 {
             self.recent.remove(place);
@@ -126,6 +139,16 @@ mod tests {
             assert!((calls * 98 / 10..=calls * 10).contains(&starts.len()), "{} of {calls}", starts.len());
             assert!(starts.windows(calls + 1).all(|run| run[calls] - run[0] >= SECOND));
             assert!(rate.recent.len() <= 1_026);
+        }
+    }
+
+    #[test]
+    fn a_handler_that_begins_late_delays_the_next_period_a_little() {
+        for (late, next) in [(3, 1_003), (300, 1_010)] {
+            let (mut rate, now) = (Rate::new(RateLimit { calls: 1, period: SECOND }), SystemClock.now());
+            rate.start(now);
+            rate.confirm(now, now + Duration::from_millis(late));
+            assert_eq!(rate.next_start(now), Some(now + Duration::from_millis(next)));
         }
     }
 
