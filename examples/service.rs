@@ -35,19 +35,15 @@ pub(crate) async fn serve(broker: &Broker) -> windlass::Result<[ConsumerHandle; 
             async move { stock.change(item, count).await }
         }
     };
-    let orders = broker.source(ORDERS.name()).await?;
-    let returns = broker.source(RETURNS.name()).await?;
-    Ok([
-        QueueConsumer::with_codec(orders, ORDERS, change_by(-1)).max_concurrent(16).start()?,
-        QueueConsumer::with_codec(returns, RETURNS, change_by(1)).start()?,
-    ])
+    let orders = QueueConsumer::open(broker, &ORDERS, change_by(-1)).await?;
+    let returns = QueueConsumer::open(broker, &RETURNS, change_by(1)).await?;
+    Ok([orders.max_concurrent(16).start()?, returns.start()?])
 }
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
     let broker = windlass::open("memory:").await?;
-    broker.create_queue(ORDERS.name()).await?;
-    broker.create_queue(RETURNS.name()).await?;
+    broker.create_queues([ORDERS, RETURNS]).await?;
     let consumers = serve(&broker).await?;
     broker.send(&ORDERS, &"lamp".to_owned()).await?;
 

@@ -139,13 +139,13 @@ impl Broker {
             .map_err(name_queue(queue))
     }
 
-    /// Publishes a payload to a typed queue.
+    /// Publishes a payload to a typed queue. For headers or a delay, use [`Queue::message`].
     ///
     /// # Errors
     ///
     /// `Invalid` if the payload cannot be encoded, and those of [`publish`](Self::publish).
     pub async fn send<T: 'static, C: Codec<T>>(&self, queue: &Queue<T, C>, payload: &T) -> Result<()> {
-        self.publish(queue.name(), encode(queue, queue.name(), payload)?).await
+        self.publish(queue.name(), queue.message(payload)?).await
     }
 
     /// Publishes a received message again, for the sources with these options.
@@ -244,7 +244,7 @@ impl Broker {
     ///
     /// The errors of [`send`](Self::send) and [`broadcast`](Self::broadcast).
     pub async fn send_to_all<T: 'static, C: Codec<T>>(&self, topic: &Topic<T, C>, payload: &T) -> Result<()> {
-        self.broadcast(topic.name(), encode(topic, topic.name(), payload)?).await
+        self.broadcast(topic.name(), topic.message(payload)?).await
     }
 
     /// Opens a source that receives every message that is broadcast to a topic from now on.
@@ -410,12 +410,6 @@ fn name_queue(queue: &str) -> impl Fn(Error) -> Error {
             .with_message(missing("publish", queue).message().unwrap_or_default()),
         _ => error,
     }
-}
-
-pub(crate) fn encode<T>(codec: &impl Codec<T>, name: &str, payload: &T) -> Result<Message> {
-    codec.encode(payload).map_err(|error| {
-        Error::new(ErrorKind::Invalid, "encode").with_context("queue", name).with_source(error)
-    })
 }
 
 impl fmt::Debug for Broker {

@@ -4,15 +4,21 @@
 //! |---|---|
 //! | [`first_consumer`] | a handler, a queue, and the lines between them |
 //! | [`failures`] | retries, outages and dead letters |
+//! | [`limits`] | calls per second, calls for each tenant, and the time for each call |
+//! | [`batches`] | one call for many messages |
+//! | [`http`] | one handler behind a queue and behind HTTP |
 //! | [`testing`] | the whole service in a test, without a broker |
 //! | [`brokers`] | choosing a broker, and what differs |
 //! | [`connecting`] | settings, certificates and changing passwords |
 //! | [`existing_queues`] | queues that other programs have set up, and few permissions |
 //! | [`shutdown`] | stopping without loss, and Kubernetes |
 //! | [`prefetch`] | `max_concurrent`, and how much a consumer holds |
+//! | [`performance`] | figures, and how they were measured |
 //! | [`writing_a_driver`] | another broker |
 //! | [`from_a_client_loop`] | replacing a loop over a client |
 
+#[doc = include_str!("guide/batches.md")]
+pub mod batches {}
 #[doc = include_str!("guide/brokers.md")]
 pub mod brokers {}
 #[doc = include_str!("guide/connecting.md")]
@@ -25,6 +31,10 @@ pub mod failures {}
 pub mod first_consumer {}
 #[doc = include_str!("guide/from_a_client_loop.md")]
 pub mod from_a_client_loop {}
+#[doc = include_str!("guide/http.md")]
+pub mod http {}
+#[doc = include_str!("guide/limits.md")]
+pub mod limits {}
 #[doc = include_str!("guide/performance.md")]
 pub mod performance {}
 #[doc = include_str!("guide/prefetch.md")]

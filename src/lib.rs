@@ -42,6 +42,7 @@
 //!
 //! Each is one page:
 //! [your first consumer](guide::first_consumer), [failures, retries and dead letters](guide::failures),
+//! [limits](guide::limits), [batches](guide::batches), [one handler behind HTTP, too](guide::http),
 //! [testing without a broker](guide::testing), [running on each broker](guide::brokers),
 //! [connecting](guide::connecting), [existing queues](guide::existing_queues),
 //! [shutdown and Kubernetes](guide::shutdown), [prefetch, keys and `max_concurrent`](guide::prefetch),
@@ -52,7 +53,7 @@
 //!
 //! | module | for |
 //! |---|---|
-//! | [`consumer`] | running handlers: concurrency, retries, pauses, shutdown, events |
+//! | [`consumer`] | running handlers: limits, batches, retries, pauses, shutdown, events |
 //! | [`handler`] | writing handlers, and policies around them |
 //! | [`deliveries`] | a plain loop instead of a handler |
 //! | [`dead_letters`] | listing, redriving and purging dead letters |

@@ -144,6 +144,13 @@ impl<T: 'static, C: Codec<T>> Codec<T> for Queue<T, C> {
     }
 }
 
+/// Returns the name, for [`Broker::create_queues`](crate::Broker::create_queues).
+impl<T, C> AsRef<str> for Queue<T, C> {
+    fn as_ref(&self) -> &str {
+        self.name()
+    }
+}
+
 impl<T, C: Clone> Clone for Queue<T, C> {
     fn clone(&self) -> Self {
         Self { name: self.name.clone(), codec: self.codec.clone(), ..*self }

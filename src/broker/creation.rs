@@ -4,7 +4,7 @@ use futures::future::BoxFuture;
 
 use super::Broker;
 use crate::error::{Error, Result};
-use crate::queue::{Queue, check_name};
+use crate::queue::check_name;
 
 const CREATE: &str = "create queue";
 
@@ -30,7 +30,7 @@ impl Broker {
 
     /// Creates several queues like [`create_queue`](Self::create_queue), after checking all their names.
     ///
-    /// Takes names or typed [`Queue`]s. For queues with different payloads, pass their [names](Queue::name).
+    /// Takes names or typed [`Queue`](crate::Queue)s. For queues with different payloads, pass their [names](crate::Queue::name).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -92,12 +92,5 @@ fn with_queue(queue: &str) -> impl Fn(Error) -> Error {
         let text = error.to_string();
         let is_named = [',', ')'].iter().any(|end| text.contains(&format!("queue {queue}{end}")));
         if is_named { error } else { error.with_context("queue", queue) }
-    }
-}
-
-/// Returns the name, for [`Broker::create_queues`].
-impl<T, C> AsRef<str> for Queue<T, C> {
-    fn as_ref(&self) -> &str {
-        self.name()
     }
 }
