@@ -1,6 +1,7 @@
 //! Calls the handler for a message or a batch, and turns each result into a settlement.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -104,10 +105,12 @@ impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
     }
 
     /// Calls the handler once, and keeps the leases in the meantime. Returns a decision for each message.
-    pub(super) async fn handle(&self, batch: &[InFlight], began: Instant) -> Batch<Decision> {
+    pub(super) async fn handle(&self, batch: &[Box<InFlight>], began: Instant) -> Batch<Decision> {
         let (token, mut payloads) = (self.cancellation.child_token(), Batch::new());
-        let mut decisions: Batch<_> =
-            batch.iter().map(|in_flight| self.prepare(in_flight, &token, began, &mut payloads)).collect();
+        let mut decisions = Batch::new();
+        for in_flight in batch {
+            decisions.push(self.prepare(in_flight, &token, began, &mut payloads));
+        }
         let called = || batch.iter().zip(&decisions).filter(|(_, decision)| decision.is_called());
         let span = match called().next() {
             None => return decisions,
@@ -115,14 +118,17 @@ impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
             Some(_) => span::of_batch(&self.control, called().map(|(_, decision)| &decision.span)),
         };
         let leases = async { join_all(called().map(|(in_flight, _)| in_flight.lease.keep(&token))).await };
-        let results = tokio::select! {
-            biased;
-            results = self.call(payloads, &token).instrument(span) => results,
-            () = self.interrupt.cancelled() => Batch::new(),
-            _ = leases => Batch::new(),
+        let mut results = {
+            let call = pin!(self.call(&mut payloads, &token));
+            tokio::select! {
+                biased;
+                results = call.instrument(span) => results,
+                () = self.interrupt.cancelled() => Batch::new(),
+                _ = leases => Batch::new(),
+            }
         };
         let called = batch.iter().zip(&mut decisions).filter(|(_, decision)| decision.is_called());
-        for ((in_flight, decision), result) in called.zip(results) {
+        for ((in_flight, decision), result) in called.zip(results.drain(..)) {
             self.decide(decision, result, &in_flight.message);
         }
         decisions
@@ -176,14 +182,18 @@ impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
     }
 
     /// Calls the handler within the circuit breaker and the time limit.
-    async fn call(&self, payloads: Batch<(T, Context)>, token: &CancellationToken) -> Results<H::Output> {
+    async fn call(
+        &self,
+        payloads: &mut Batch<(T, Context)>,
+        token: &CancellationToken,
+    ) -> Results<H::Output> {
         let (clock, count) = (&*self.control.clock, payloads.len());
         let for_all = |error: HandlerError| (0..count).map(|_| Err(error.clone())).collect();
         let admitted = match self.circuit_breaker.as_ref().map(|breaker| breaker.admit(clock)).transpose() {
             Ok(admitted) => admitted,
             Err(open) => return for_all(open),
         };
-        let results = guarded(self.handler.call(payloads, token), self.timeout, clock, token).await;
+        let results = guarded(pin!(self.handler.call(payloads, token)), self.timeout, clock, token).await;
         let results = results.unwrap_or_else(for_all);
         if let Some(admitted) = admitted
             && let Some(telling) =

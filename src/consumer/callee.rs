@@ -11,10 +11,10 @@ pub(super) type Results<O> = Batch<Result<O, HandlerError>>;
 pub(super) trait Callee<T>: Send + Sync + 'static {
     type Output: Send + 'static;
 
-    /// Returns one result for each payload, or one error for all.
+    /// Takes the payloads. Returns one result for each, or one error for all.
     fn call(
         &self,
-        payloads: Batch<(T, Context)>,
+        payloads: &mut Batch<(T, Context)>,
         cancellation: &CancellationToken,
     ) -> impl Future<Output = Result<Results<Self::Output>, HandlerError>> + Send;
 }
@@ -26,11 +26,11 @@ impl<H: Handler<T>, T: Send + 'static> Callee<T> for OneByOne<H> {
 
     async fn call(
         &self,
-        payloads: Batch<(T, Context)>,
+        payloads: &mut Batch<(T, Context)>,
         _: &CancellationToken,
     ) -> Result<Results<H::Output>, HandlerError> {
         let mut results = Batch::new();
-        for (payload, context) in payloads {
+        for (payload, context) in payloads.drain(..) {
             results.push(self.0.handle_owned(payload, context).await);
         }
         Ok(results)
@@ -44,10 +44,10 @@ impl<H: BatchHandler<T>, T: Send + 'static> Callee<T> for Together<H> {
 
     async fn call(
         &self,
-        payloads: Batch<(T, Context)>,
+        payloads: &mut Batch<(T, Context)>,
         cancellation: &CancellationToken,
     ) -> Result<Results<()>, HandlerError> {
-        let (count, (payloads, contexts)) = (payloads.len(), payloads.into_iter().unzip());
+        let (count, (payloads, contexts)) = (payloads.len(), payloads.drain(..).unzip());
         match self.0.handle_batch(payloads, BatchContext::for_queue(contexts, cancellation.clone())).await {
             BatchResult::All(result) => Ok(smallvec![result; count]),
             BatchResult::Each(results) if results.len() == count => Ok(results.into()),

@@ -30,7 +30,7 @@ pub(super) struct Control {
 }
 
 pub(super) struct State {
-    pub(super) scheduler: Scheduler<InFlight>,
+    pub(super) scheduler: Scheduler<Box<InFlight>>,
     /// The number of workers that have nothing to do.
     pub(super) idle: usize,
     pub(super) stats: Stats,

@@ -51,7 +51,7 @@ impl Duty {
     }
 
     /// Ends the duty, and asks for the next one. Returns the messages if a call starts.
-    pub(super) fn next(&mut self, state: &mut State, now: Instant) -> Option<(Batch<InFlight>, Start)> {
+    pub(super) fn next(&mut self, state: &mut State, now: Instant) -> Option<(Batch<Box<InFlight>>, Start)> {
         self.end(state, now);
         let started;
         (*self, started) = match state.scheduler.next(now) {

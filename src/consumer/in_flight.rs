@@ -29,16 +29,11 @@ pub(super) struct Call {
 }
 
 impl InFlight {
-    pub(super) fn new(delivery: Delivery, source: Arc<dyn MessageSource>, now: Instant) -> Self {
+    /// Returns a box, because a message moves many times on its way.
+    pub(super) fn new(delivery: Delivery, source: Arc<dyn MessageSource>, now: Instant) -> Box<Self> {
         let Delivery { message, receipt } = delivery;
-        Self {
-            message,
-            lease: Lease::new(receipt, source, now),
-            since: now,
-            requeues: 0,
-            loss: None,
-            unreported: None,
-        }
+        let lease = Lease::new(receipt, source, now);
+        Box::new(Self { message, lease, since: now, requeues: 0, loss: None, unreported: None })
     }
 
     /// Begins the next attempt within the same delivery.

@@ -65,7 +65,7 @@ impl Reporter {
         &self,
         report: Report,
         result: Result<()>,
-        change: impl FnOnce(&mut Scheduler<InFlight>),
+        change: impl FnOnce(&mut Scheduler<Box<InFlight>>),
     ) {
         let Report { message, outcome, call, settlement, handling, finished } = report;
         self.control.update(|state, _| {

@@ -15,7 +15,6 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-use std::iter::from_fn;
 use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
@@ -240,12 +239,17 @@ impl<T> Scheduler<T> {
         let review = self.review.map(|review| review.at);
         let start = self.next_start(now);
         let receive = start.and_then(|start| start.checked_sub(self.lookahead())).filter(|at| *at > now);
-        let limits = [start.filter(|_| self.backlog.ready() > 0), receive, self.batch_due(now)];
-        [self.gate.deadline(now), self.backlog.next_due(), isolation, review]
-            .into_iter()
-            .chain(limits)
-            .flatten()
-            .min()
+        let start = start.filter(|_| self.backlog.ready() > 0);
+        let times = [
+            self.gate.deadline(now),
+            self.backlog.next_due(),
+            isolation,
+            review,
+            start,
+            receive,
+            self.batch_due(now),
+        ];
+        times.iter().flatten().min().copied()
     }
 }
 
@@ -292,8 +296,13 @@ impl<T> Scheduler<T> {
 
     pub(super) fn next(&mut self, now: Instant) -> Step<T> {
         self.isolate(now);
-        let size = self.startable(now);
-        let (tickets, items): (Batch<_>, Batch<_>) = from_fn(|| self.backlog.pop()).take(size).unzip();
+        let (size, mut tickets, mut items) = (self.startable(now), Batch::new(), Batch::new());
+        while tickets.len() < size
+            && let Some((ticket, item)) = self.backlog.pop()
+        {
+            tickets.push(ticket);
+            items.push(item);
+        }
         if let Some(&Ticket { number, .. }) = tickets.first() {
             self.running += 1;
             self.started += tickets.len();

@@ -108,7 +108,7 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
         &mut self,
         wanted: usize,
         interrupted: Notified<'_>,
-    ) -> Result<Option<(Batch<InFlight>, Start)>> {
+    ) -> Result<Option<(Batch<Box<InFlight>>, Start)>> {
         let Workers { control, key_of, receiving, .. } = self.shared;
         let receive = async {
             let _in_order = if key_of.is_some() { Some(receiving.lock().await) } else { None };
@@ -150,19 +150,19 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
     }
 
     /// Handles the messages of a call. Then settles each, or keeps it for a retry in place.
-    async fn process(&mut self, batch: Batch<InFlight>, start: Start) {
+    async fn process(&mut self, mut batch: Batch<Box<InFlight>>, start: Start) {
         let Workers { control, caller, .. } = self.shared;
         let comebacks: Batch<_> = batch
             .iter()
             .zip(self.duty.running())
             .map(|(in_flight, ticket)| self.comeback(in_flight, ticket))
             .collect();
-        let decisions = self.handle(&batch, start).await;
+        let mut decisions = self.handle(&batch, start).await;
         let verdict =
             Verdict::of_batch(decisions.iter().zip(&comebacks).map(|(decision, to)| decision.verdict(*to)));
         let (delay, ended) = control.update(|state, now| (self.duty.finish(verdict, state, now), now));
         let mut all_return_at_once = true;
-        for ((in_flight, decision), comeback) in batch.into_iter().zip(decisions).zip(comebacks) {
+        for ((in_flight, decision), comeback) in batch.drain(..).zip(decisions.drain(..)).zip(comebacks) {
             let postponed = delay.filter(|_| matches!(decision.verdict(comeback), Verdict::Failure(_)));
             let report = caller.conclude(decision, postponed, &in_flight, (start.at, ended));
             all_return_at_once &= match &report.settlement {
@@ -185,7 +185,7 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
         }
     }
 
-    async fn handle(&self, batch: &[InFlight], start: Start) -> Batch<Decision> {
+    async fn handle(&self, batch: &[Box<InFlight>], start: Start) -> Batch<Decision> {
         let mut handling = pin!(self.shared.caller.handle(batch, start.at));
         let first = poll!(handling.as_mut());
         if start.is_rate_limited {
@@ -211,7 +211,7 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
         if capabilities.retries_overtake { Comeback::FrontOfQueue } else { Comeback::EndOfQueue }
     }
 
-    async fn settle(&mut self, in_flight: InFlight, report: Report) {
+    async fn settle(&mut self, in_flight: Box<InFlight>, report: Report) {
         let mut settled = in_flight.lease.settle(&report.settlement);
         let result = poll!(&mut settled);
         let Some(ticket) = self.duty.take_ticket() else { return };
@@ -223,7 +223,7 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
     }
 
     /// Keeps a message in the scheduler for the delay of its retry or requeue.
-    fn rest(&mut self, mut in_flight: InFlight, report: Report) {
+    fn rest(&mut self, mut in_flight: Box<InFlight>, report: Report) {
         let Workers { control, caller, reporter, .. } = self.shared;
         let delay = match report.settlement {
             Settlement::Nack(Nack::Retry { delay, .. }) => delay.unwrap_or_default(),

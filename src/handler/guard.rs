@@ -1,6 +1,7 @@
 //! Turns the panics of users' code, and calls that take too long, into errors.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -9,9 +10,11 @@ use tokio_util::sync::CancellationToken;
 use super::error::HandlerError;
 use crate::clock::{Clock, within};
 
-/// Runs a call of a handler. After `limit`, drops it and cancels its `token`.
+/// Runs a call of a handler. After `limit`, gives it up and cancels its `token`.
+///
+/// The call is pinned, because each layer of a future would otherwise copy it.
 pub(crate) async fn guarded<R>(
-    call: impl Future<Output = Result<R, HandlerError>>,
+    call: Pin<&mut impl Future<Output = Result<R, HandlerError>>>,
     limit: Option<Duration>,
     clock: &dyn Clock,
     token: &CancellationToken,

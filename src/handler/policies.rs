@@ -1,4 +1,5 @@
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -230,8 +231,10 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
     async fn attempt(&self, payload: T, context: &Context) -> Result<H::Output, HandlerError> {
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(&**context.clock())).transpose()?;
         let context = if self.timeout.is_some() { &context.child() } else { context };
-        let call = async { self.handler.handle_owned(payload, context.clone()).await };
-        let result = guarded(call, self.timeout, &**context.clock(), context.cancellation()).await;
+        let result = {
+            let call = pin!(async { self.handler.handle_owned(payload, context.clone()).await });
+            guarded(call, self.timeout, &**context.clock(), context.cancellation()).await
+        };
         if let Some(admitted) = admitted {
             admitted.finish(&result);
         }
