@@ -42,7 +42,8 @@
 //! ```
 //!
 //! A program that runs on several brokers passes both to [`Connector::admin`](crate::Connector::admin), and calls
-//! [`create_queues`](crate::Broker::create_queues). The command `windlass create --admin-url` does the same.
+//! [`create_queues`](crate::Broker::create_queues). The command `windlass create --admin-url` does the same. Both only
+//! create what is missing.
 //!
 //! # What is created
 //!
@@ -75,6 +76,8 @@ use serde::Deserialize;
 
 pub use deployment::Deployment;
 pub use plan::Plan;
+
+pub(crate) use plan::Scope;
 
 use self::api::Api;
 use self::plan::Survey;
@@ -159,7 +162,7 @@ impl Admin {
         let operation = "plan deployment";
         deployment.check(operation)?;
         let api = Api::new(self, deployment, operation)?;
-        Ok(Survey::new(&api, deployment).await?.plan())
+        Ok(Survey::new(&api, deployment, Scope::All).await?.plan())
     }
 
     /// Creates what is missing and updates what differs. Returns the changes and the remaining conflicts.
@@ -171,10 +174,14 @@ impl Admin {
     /// The errors of [`plan`](Self::plan), and `Refused` if the broker refuses a change. The error names the change.
     /// Earlier changes stay, and the next `apply` continues after them.
     pub async fn apply(&self, deployment: &Deployment) -> Result<Plan> {
+        self.apply_within(Scope::All, deployment).await
+    }
+
+    pub(crate) async fn apply_within(&self, scope: Scope, deployment: &Deployment) -> Result<Plan> {
         let operation = "apply deployment";
         deployment.check(operation)?;
         let api = Api::new(self, deployment, operation)?;
-        let mut survey = Survey::new(&api, deployment).await?;
+        let mut survey = Survey::new(&api, deployment, scope).await?;
         for step in survey.steps.clone() {
             if let Err(error) = api.change(&step.request).await {
                 let error = error.with_context("trying to", &step.text);
@@ -182,7 +189,7 @@ impl Admin {
                     return Err(error);
                 }
                 // The broker also refuses to create what another program has just created.
-                match Survey::new(&api, deployment).await {
+                match Survey::new(&api, deployment, scope).await {
                     Ok(now) if now.steps.iter().all(|other| other.text != step.text) => {
                         survey.conflicts = now.conflicts
                     }

@@ -158,6 +158,10 @@ impl Error {
         self
     }
 
+    pub(crate) fn has_context(&self, key: &str, value: &str) -> bool {
+        self.0.context.iter().any(|entry| (entry.0, &*entry.1) == (key, value))
+    }
+
     /// Sets the error that caused this one.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<BoxError>) -> Self {

@@ -51,12 +51,21 @@ pub(super) struct Step {
     pub(super) request: Request,
 }
 
+/// The parts of a deployment that may change.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Scope {
+    All,
+    /// Queues and users that exist stay as they are. A new policy could delete messages, or replace another one.
+    Missing,
+}
+
 /// A [`Plan`] that can be carried out.
 pub(super) struct Survey<'a> {
     pub(super) steps: Vec<Step>,
     pub(super) conflicts: Vec<String>,
     api: &'a Api,
     vhost: &'a str,
+    scope: Scope,
 }
 
 impl<'a> Survey<'a> {
@@ -64,9 +73,9 @@ impl<'a> Survey<'a> {
     ///
     /// A policy comes before its queue, and a dead-letter queue before the queue that needs it. So no message can
     /// arrive in an unfinished queue.
-    pub(super) async fn new(api: &'a Api, deployment: &'a Deployment) -> Result<Self> {
+    pub(super) async fn new(api: &'a Api, deployment: &'a Deployment, scope: Scope) -> Result<Self> {
         let vhost = deployment.vhost.as_str();
-        let mut survey = Self { steps: Vec::new(), conflicts: Vec::new(), api, vhost };
+        let mut survey = Self { steps: Vec::new(), conflicts: Vec::new(), api, vhost, scope };
         if api.get(&["vhosts", vhost]).await?.is_none() {
             survey.step(format!("create virtual host {vhost:?}"), Request::put(["vhosts", vhost], json!({})));
         }
@@ -79,7 +88,9 @@ impl<'a> Survey<'a> {
             survey.exchange(&deployment.dead_letter_exchange, "direct").await?;
         }
         for (queue, policy) in &deployment.queues {
+            let first = survey.steps.len();
             survey.queue_with_dead_letters(deployment, queue, policy).await?;
+            survey.spare(first, &format!("queue {queue:?}"), &["queues", vhost, queue]).await?;
         }
         Ok(survey)
     }
@@ -90,6 +101,15 @@ impl<'a> Survey<'a> {
 
     fn step(&mut self, text: String, request: Request) {
         self.steps.push(Step { text, request });
+    }
+
+    /// Turns the steps from `first` on into a conflict, if `path` exists and is outside of the scope.
+    async fn spare(&mut self, first: usize, name: &str, path: &[&str]) -> Result<()> {
+        if self.scope == Scope::Missing && self.steps.len() > first && self.api.get(path).await?.is_some() {
+            let steps = Vec::from_iter(self.steps.drain(first..).map(|step| step.text)).join(", ");
+            self.conflicts.push(format!("{name} exists, and stays as it is; `Admin::apply` would {steps}"));
+        }
+        Ok(())
     }
 
     /// An administrator can create queues only with permissions in the virtual host.
@@ -124,6 +144,7 @@ impl<'a> Survey<'a> {
             (Some(found), Some(password)) if !has_password(found, &password.0) => {
                 let body = json!({"password": password.0, "tags": found["tags"]});
                 self.step("change the password of the user".to_owned(), Request::put(["users", user], body));
+                self.spare(self.steps.len() - 1, "the user", &["users", user]).await?;
             }
             (Some(_), _) => {}
         }
@@ -133,7 +154,9 @@ impl<'a> Survey<'a> {
             "write": permissions.write,
             "read": permissions.read,
         });
-        self.set("permissions of the user", ["permissions", self.vhost, user], wanted).await
+        let (first, path) = (self.steps.len(), ["permissions", self.vhost, user]);
+        self.set("permissions of the user", path, wanted).await?;
+        self.spare(first, "the user", &path).await
     }
 
     /// Adds a step if something that can be replaced is missing or differs.
@@ -183,7 +206,9 @@ impl<'a> Survey<'a> {
             "overflow": "drop-head",
             "delivery-limit": DELIVERY_LIMIT,
         });
+        let first = self.steps.len();
         self.queue(&dead_letters, retention).await?;
+        self.spare(first, &format!("queue {dead_letters:?}"), &["queues", self.vhost, &dead_letters]).await?;
         self.binding(exchange, &dead_letters, queue).await?;
 
         let mut policy = json!({
@@ -219,6 +244,9 @@ impl<'a> Survey<'a> {
             self.step(format!("create queue {name:?}"), Request::put(path, body));
             return Ok(());
         };
+        if self.scope == Scope::Missing {
+            return Ok(());
+        }
         let wanted = json!({"type": "quorum", "durable": true, "auto_delete": false, "exclusive": false});
         let mut different = differences(&found, &wanted);
         let arguments = &found["arguments"];

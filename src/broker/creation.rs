@@ -88,9 +88,5 @@ impl Broker {
 
 /// Returns a function that adds the queue to an error, unless its context has it.
 fn with_queue(queue: &str) -> impl Fn(Error) -> Error {
-    move |error| {
-        let text = error.to_string();
-        let is_named = [',', ')'].iter().any(|end| text.contains(&format!("queue {queue}{end}")));
-        if is_named { error } else { error.with_context("queue", queue) }
-    }
+    move |error| if error.has_context("queue", queue) { error } else { error.with_context("queue", queue) }
 }

@@ -89,7 +89,7 @@ impl Settings {
     /// Overrides settings with the environment variables that start with `prefix`, such as `QUEUE_HOST` for `QUEUE`.
     ///
     /// Ignores empty variables, and those that Kubernetes adds for a service, such as `QUEUE_PORT=tcp://10.0.0.1:6379`.
-    /// Logs a warning for an unknown name, unless it starts with `<PREFIX>_ADMIN_`.
+    /// Logs a warning for an unknown name.
     ///
     /// ```
     /// let settings = windlass::connection::Settings::new("redis://localhost").with_env("QUEUE")?;
@@ -105,7 +105,8 @@ impl Settings {
 
     fn with_variables(mut self, prefix: &str, all: impl Iterator<Item = (String, String)>) -> Result<Self> {
         // The program `windlass` has its login for the management API of RabbitMQ in `WINDLASS_ADMIN_*`.
-        let is_setting = |(name, value): &(String, String)| !value.is_empty() && !name.starts_with("ADMIN_");
+        let is_for_admin = |name: &str| prefix == "WINDLASS" && name.starts_with("ADMIN_");
+        let is_setting = |(name, value): &(String, String)| !value.is_empty() && !is_for_admin(name);
         for (name, value) in with_prefix(prefix, all).into_iter().filter(is_setting) {
             let variable = format!("{prefix}_{name}");
             let known = self.set(&name.to_lowercase(), &value);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Connector, invalid, schemes};
-use crate::admin::{Admin, Deployment};
+use crate::admin::{Admin, Deployment, Scope};
 use crate::broker::Deploy;
 use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::endpoint::Endpoint;
@@ -16,8 +16,9 @@ impl Connector {
     /// of `deployment`. Other brokers log a warning, and create their queues as usual.
     ///
     /// [`connect`](Self::connect) first creates the virtual host and the user of the deployment.
-    /// [`create_queues`](crate::Broker::create_queues) and `create_queue` add their queues to the deployment, and
-    /// [apply](Admin::apply) it. Its [conflicts](crate::admin::Plan::conflicts) are logged as warnings.
+    /// [`create_queues`](crate::Broker::create_queues) and `create_queue` add their queues to the deployment, and create
+    /// the missing ones. Queues and users that exist stay as they are. Their differences are logged as warnings, and
+    /// [`Admin::apply`] updates them.
     ///
     /// ```no_run
     /// # async fn deploy(url: String, admin_password: String) -> windlass::Result<()> {
@@ -56,12 +57,12 @@ async fn prepare(admin: Admin, deployment: Deployment, endpoint: Endpoint) -> Re
     })?;
     deployment.check("open")?;
     let access = deployment.access();
-    Dialer::for_startup(&endpoint).start(|| admin.apply(&access)).await?;
+    Dialer::for_startup(&endpoint).start(|| admin.apply_within(Scope::Missing, &access)).await?;
     Ok(Some(Box::new(move |queues| {
         // A deployment has a dead-letter queue only as a part of its queue.
         let queues = queues.iter().filter(|queue| !is_dead_letter_queue(queue));
         let (admin, deployment) = (admin.clone(), queues.fold(deployment.clone(), Deployment::queue));
-        Box::pin(async move { admin.apply(&deployment).await.map(drop) })
+        Box::pin(async move { admin.apply_within(Scope::Missing, &deployment).await.map(drop) })
     })))
 }
 

@@ -88,6 +88,7 @@ async fn a_wrong_name_creates_no_queue_and_a_refused_queue_is_named() {
     node.management().request("PUT", &format!("/api/queues/{vhost}/events"), Some(&stream)).await;
     let error = broker.create_queues(["orders", "events"]).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("events"), "{error}");
+    assert!(!exists(node, &format!("queues/{vhost}/events.dlq")).await);
 
     let deployment = Deployment::default().queue_policy("bills", "max-length", "many");
     let broker = connect(node, url(node, "guest:guest", vhost), deployment).await.unwrap();
@@ -128,4 +129,28 @@ async fn the_program_creates_a_pipeline_in_a_new_virtual_host() {
     }
     assert_eq!(policy(node, vhost, "parcels.dlq").await["message-ttl"], 86_400_000);
     assert!(exists(node, &format!("queues/{vhost}/parcels")).await);
+}
+
+#[tokio::test]
+async fn existing_queues_users_and_policies_stay_as_they_are() {
+    let (node, vhost) = (Node::shared().await, "pipeline-guest");
+    let first =
+        Deployment::new(vhost).user("lodger").password("old").permissions("^(plain|mails)", ".*", ".*");
+    admin(node).apply(&first.clone().dead_letter_max_messages(5_000_000).queue("orders")).await.unwrap();
+    let url = url(node, "lodger:old", vhost);
+    windlass::open(&url).await.unwrap().create_queue("plain").await.unwrap();
+
+    let output = create(node, &url, &["orders", "plain", "mails", "mails.dlq"], "user = 'lodger'").await;
+    let warnings = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{warnings}");
+    for part in ["the user", "orders", "plain"] {
+        assert!(warnings.lines().any(|line| line.contains(part) && line.contains("stays")), "{warnings}");
+    }
+    let unchanged =
+        admin(node).plan(&first.dead_letter_max_messages(5_000_000).queue("orders")).await.unwrap();
+    assert_eq!(unchanged.to_string(), "nothing to change\n");
+    for queue in ["plain", "plain.dlq"] {
+        assert!(!exists(node, &format!("policies/{vhost}/windlass.{queue}")).await);
+    }
+    assert_eq!(policy(node, vhost, "mails.dlq").await["max-length"], 100_000);
 }

@@ -20,7 +20,10 @@ pub(crate) fn add_to(connector: Connector, create: &Create) -> Result<Connector>
         deployment = deployment.password(password);
     }
     // As a part of the deployment, the names are checked before the virtual host is created.
-    Ok(connector.admin(admin, create.queues.iter().fold(deployment, Deployment::queue)))
+    Ok(connector.admin(
+        admin,
+        create.queues.iter().filter(|queue| !queue.ends_with(".dlq")).fold(deployment, Deployment::queue),
+    ))
 }
 
 fn variable(name: &str) -> Option<String> {
