@@ -9,14 +9,14 @@ use crate::error::{Chain, Error};
 
 pub(super) const HIDDEN: &str = "[hidden]";
 
-/// Passwords, also as `Debug` prints them. The longest is first, because it can contain another one.
+/// Passwords, also percent-decoded and as `Debug` prints them. The longest is first, because it can contain another one.
 pub(super) struct Passwords(Vec<String>);
 
 impl Passwords {
     pub(super) fn new<'a>(passwords: impl Iterator<Item = &'a String>) -> Self {
         let spellings = passwords.filter(|password| !password.is_empty()).flat_map(|password| {
             let quoted = format!("{password:?}");
-            [password.clone(), quoted[1..quoted.len() - 1].to_owned()]
+            [password.clone(), decode(password), quoted[1..quoted.len() - 1].to_owned()]
         });
         let mut all = Vec::from_iter(spellings.collect::<BTreeSet<_>>());
         all.sort_by_key(|password| Reverse(password.len()));
@@ -27,10 +27,9 @@ impl Passwords {
     pub(super) fn hide(&self, text: &str) -> String {
         let replace =
             |text: &str| self.0.iter().fold(text.to_owned(), |text, found| text.replace(found, HIDDEN));
-        let hidden = replace(text);
-        let decoded = percent_decode_str(&hidden).decode_utf8_lossy();
-        let again = replace(&decoded);
-        if decoded == hidden || again == decoded { hidden } else { again }
+        let decoded = decode(text);
+        let hidden = replace(&decoded);
+        if hidden == decoded { replace(text) } else { hidden }
     }
 
     /// Returns the error itself, unless it or one of its causes has a password.
@@ -40,4 +39,8 @@ impl Passwords {
         let hidden = self.hide(details);
         if hidden == details { error } else { bare.with_transient(error.is_transient()).with_message(hidden) }
     }
+}
+
+fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }

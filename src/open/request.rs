@@ -1,5 +1,6 @@
 //! The input from which a registered driver connects.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,6 +12,12 @@ use crate::drivers::common::url::{Clarity, Dialect, Url};
 use crate::error::Result;
 
 const LOG: &str = "windlass::broker::connect";
+
+/// The number of passwords to hide. An older connection may still report the one that it has used.
+const REMEMBERED: usize = 16;
+
+/// The endings of parameters whose values are hidden.
+const SECRETS: [&str; 5] = ["password", "pwd", "secret", "token", "key"];
 
 /// The address, the login and the settings for a [registered](crate::register_scheme) driver.
 ///
@@ -37,13 +44,13 @@ pub struct ConnectRequest(Arc<Shared>);
 struct Shared {
     url: String,
     endpoint: Endpoint,
-    /// The password of the last login, which may come from a file or a function.
-    last_password: Mutex<Option<String>>,
+    /// The passwords of the latest logins, which may come from a file or a function.
+    logins: Mutex<VecDeque<String>>,
 }
 
 impl ConnectRequest {
     pub(super) fn new(url: String, endpoint: Endpoint) -> Self {
-        Self(Arc::new(Shared { url, endpoint, last_password: Mutex::default() }))
+        Self(Arc::new(Shared { url, endpoint, logins: Mutex::default() }))
     }
 
     /// Returns the URL as it was written, without the other settings. It can contain a password, so never log it.
@@ -98,7 +105,12 @@ impl ConnectRequest {
     /// The error of the credentials function, `Timeout` if it takes over 10 s, and `Invalid` if the file cannot be read.
     pub async fn login(&self) -> Result<Credentials> {
         let login = self.0.endpoint.login().await?;
-        self.0.last_password.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&login.password);
+        if let Some(password) = &login.password {
+            let mut logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner);
+            logins.retain(|earlier| earlier != password);
+            logins.push_front(password.clone());
+            logins.truncate(REMEMBERED);
+        }
         Ok(login)
     }
 
@@ -128,16 +140,21 @@ impl ConnectRequest {
         }
     }
 
-    /// Returns the passwords of the URL, of the settings and of the last login.
+    /// Returns the passwords of the URL, of the settings and of the latest logins.
     pub(super) fn passwords(&self) -> Passwords {
-        let last = self.0.last_password.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner).clone();
         // The URL as it was written has the passwords that the settings override.
         let written = Url::parse(&self.0.url, Dialect::STANDARD).ok();
         let of_urls = written.iter().chain([&self.0.endpoint.url]).flat_map(|url| {
-            let parameters = url.parameters.iter().filter(|(name, _)| name.ends_with("password"));
+            let parameters = url
+                .parameters
+                .iter()
+                .filter(|(name, _)| SECRETS.iter().any(|end| name.to_lowercase().ends_with(end)));
             parameters.map(|(_, value)| value).chain(&url.password)
         });
-        Passwords::new(of_urls.chain(&last))
+        // A token can also stand in the place of the user.
+        let whole = Some(&self.0.url).filter(|url| url.contains('@'));
+        Passwords::new(of_urls.chain(&logins).chain(whole))
     }
 }
 

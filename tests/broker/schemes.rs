@@ -136,14 +136,32 @@ async fn an_error_of_the_driver_loses_its_passwords() {
         ("leaky://host?password=s3cr3t", Some("other-s3cr3t")),
         ("leaky://me:s3cr3t@host", Some("s3cr3t-s3c")),
         ("leaky://me:a@s3cr3t/b@host", None),
+        ("leaky://host?Token=s3cr3t", None),
+        ("leaky://s3cr3t@host", None),
+        ("leaky://me:s3c@host?password=s3cr3t%23", None),
     ] {
         let mut settings = Settings::new(url);
         settings.password = password.map(Into::into);
         let error = Connector::new(settings).connect().await.unwrap_err();
         let text = format!("{error:?}");
         assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Unauthorized, false));
-        assert!(text.contains("hidden") && !text.contains("s3c"), "{text}");
+        assert!(text.contains("hidden") && !text.contains("s3c") && !text.contains("r3t"), "{text}");
     }
+}
+
+#[tokio::test]
+async fn an_error_of_the_driver_loses_an_earlier_password() {
+    register_scheme("rotating", |request: ConnectRequest| async move {
+        let (first, _second) = (request.login().await?, request.login().await?);
+        Err(Error::new(ErrorKind::Unauthorized, "connect")
+            .with_message(format!("bad {:?}", first.password())))
+    })
+    .unwrap();
+    let logins = AtomicU32::new(0);
+    let login = move || ready(Ok(Credentials::new(format!("token-{}", logins.fetch_add(1, SeqCst)))));
+    let error =
+        Connector::new(Settings::new("rotating://host")).credentials(login).connect().await.unwrap_err();
+    assert_eq!(error.message(), Some(r#"bad Some("[hidden]")"#));
 }
 
 #[tokio::test]
