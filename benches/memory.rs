@@ -11,7 +11,7 @@ use windlass::codec::Raw;
 use windlass::memory::MemoryBroker;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
-async fn time(workers: usize, messages: usize) -> Duration {
+async fn time(workers: usize, messages: usize, is_keyed: bool) -> Duration {
     static HANDLED: AtomicUsize = AtomicUsize::new(0);
     async fn count(_: Bytes, _: Context) -> Result<(), HandlerError> {
         HANDLED.fetch_add(1, Ordering::Relaxed);
@@ -19,10 +19,12 @@ async fn time(workers: usize, messages: usize) -> Duration {
     }
     HANDLED.store(0, Ordering::Relaxed);
     let queue = MemoryBroker::new().queue("bench");
-    let message = Message::new(vec![0_u8; 200]);
-    (0..messages).for_each(|_| queue.publish(message.clone()));
+    let distinct = Vec::from_iter((0..1_000).map(|_| Message::new(vec![0_u8; 200])));
+    distinct.iter().cycle().take(messages).for_each(|message| queue.publish(message.clone()));
     let started = SystemClock.now();
     let consumer = QueueConsumer::with_codec(queue.source(), Raw, count).max_concurrent(workers);
+    let consumer =
+        if is_keyed { consumer.ordered_by(|message| Some(message.id().to_owned())) } else { consumer };
     let consumer = consumer.start().unwrap();
     while queue.acked() < messages as u64 {
         SystemClock.sleep(Duration::from_micros(200)).await;
@@ -36,14 +38,14 @@ async fn time(workers: usize, messages: usize) -> Duration {
 #[tokio::main]
 async fn main() {
     for messages in [10_000, 1_000_000] {
-        for workers in [1, 16] {
+        for (workers, keys) in [(1, "no"), (16, "no"), (16, "1,000")] {
             let mut runs = Vec::new();
             for _ in 0..5 {
-                runs.push(time(workers, messages).await.as_nanos() / messages as u128);
+                runs.push(time(workers, messages, keys != "no").await.as_nanos() / messages as u128);
             }
             runs.sort();
             println!(
-                "{messages:>9} messages, {workers:>2} workers: {} ns per message, {} to {}",
+                "{messages:>9} messages, {workers:>2} workers, {keys} keys: {} ns per message, {} to {}",
                 runs[2], runs[0], runs[4]
             );
         }

@@ -47,6 +47,7 @@ pub(crate) async fn serve(
     let handler = move |webhook, context| deliver(Arc::clone(&client), webhook, context);
     let consumer = QueueConsumer::open(broker, &WEBHOOKS, handler)
         .await?
+        .named("deliver")
         .max_concurrent(32)
         .rate_limit(100, Duration::from_secs(1))
         .max_per_key(3, |message| Some(message.headers().get("tenant")?.as_str()?.to_owned()))

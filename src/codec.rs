@@ -52,8 +52,8 @@ use crate::message::Message;
 
 /// Converts between payloads of type `T` and messages.
 pub trait Codec<T>: Send + Sync + 'static {
-    /// Creates a message with this payload as its body. To publish, use [`Queue::message`](crate::Queue::message), whose error
-    /// works with `?`.
+    /// Creates a message with this payload as its body. To publish, use [`Queue::message`](crate::Queue::message), whose error,
+    /// unlike this one, works with `?` in `windlass::Result` and `anyhow::Result`.
     ///
     /// # Errors
     ///

@@ -138,7 +138,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Starts at most `calls` calls of the handler in each `period`, evenly spaced. Default: no limit.
     ///
-    /// Retries count, too. The limit [holds per process](crate::guide::limits), and messages wait for it in the broker.
+    /// Retries count, too. The limit [holds per process](crate::guide::limits).
     pub fn rate_limit(mut self, calls: u32, period: Duration) -> Self {
         self.settings.rate_limit = Some(RateLimit { calls, period });
         self
@@ -161,6 +161,9 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     ///
     /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
     /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
+    ///
+    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries. Their own
+    /// event then has the outcome `Interrupted`. To limit only its attempts, use `WithPolicies::timeout` instead.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.settings.timeout = Some(limit);
         self

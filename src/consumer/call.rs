@@ -30,9 +30,6 @@ const HOPELESS: u32 = 20;
 /// crashes all count.
 const MOST_DELIVERIES: u32 = 1_000;
 
-/// The last attempt in which a message shares a batch. A bad message fails its whole batch, and must not do so for long.
-const LAST_SHARED_ATTEMPT: u32 = 2;
-
 pub(super) type Decode<T> = Arc<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
 pub(super) type OnResult<O> = Arc<dyn Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync>;
 
@@ -85,7 +82,9 @@ impl Decision {
         );
         match &self.outcome {
             Outcome::Done => Verdict::Success,
-            Outcome::Failed(error) if error.is_transient() && costs_attempt => Verdict::Failure(comeback),
+            Outcome::Failed(error) if error.is_transient() && costs_attempt => {
+                Verdict::Failure { comeback, weight: 1 }
+            }
             Outcome::NotCalled
             | Outcome::Failed(HandlerError::Validation { direction: Direction::Input, .. }) => {
                 Verdict::Skipped
@@ -96,12 +95,18 @@ impl Decision {
 }
 
 impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
-    /// Returns true if a message must not share its batch. So the failure of another message never dead-letters it, unless
-    /// the retry policy has no retries.
-    pub(super) fn is_alone(&self, message: &Message) -> bool {
-        let is_last_retry = || message.attempt() > 1 && self.retry_policy.is_last_attempt(message);
-        self.control.rules.batch_size > 1
-            && (is_suspect(message) || message.attempt() > LAST_SHARED_ATTEMPT || is_last_retry())
+    /// Returns the size of the batch for a message, if it must be smaller than usual.
+    ///
+    /// A bad message fails its whole batch. Retries in small batches, and then alone, find it with few calls. So it
+    /// dead-letters no other message, unless that one has no retries.
+    pub(super) fn small_batch(&self, message: &Message) -> Option<usize> {
+        match (self.control.rules.batch_size, message.attempt()) {
+            (1, _) => None,
+            _ if is_suspect(message) => Some(1),
+            (_, ..=1) => None,
+            (size, 2) if !self.retry_policy.is_last_attempt(message) => Some(size.isqrt()),
+            _ => Some(1),
+        }
     }
 
     /// Calls the handler once, and keeps the leases in the meantime. Returns a decision for each message.
@@ -193,7 +198,7 @@ impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
             Ok(admitted) => admitted,
             Err(open) => return for_all(open),
         };
-        let results = guarded(pin!(self.handler.call(payloads, token)), self.timeout, clock, token).await;
+        let results = guarded(|| self.handler.call(payloads, token), self.timeout, clock, token).await;
         let results = results.unwrap_or_else(for_all);
         if let Some(admitted) = admitted
             && let Some(telling) =

@@ -115,11 +115,11 @@ impl Control {
 
     /// Wakes one worker if there is work. Its next step is an update, too, and wakes another one.
     fn wake_workers(&self, State { scheduler, idle, .. }: &State, now: Instant) {
-        let (receiving, allowed) = (scheduler.receiving(), scheduler.max_receiving(now));
-        if receiving > allowed {
+        let receiving = scheduler.receiving();
+        if receiving > 0 && receiving > scheduler.max_receiving(now) {
             self.receivers.notify_waiters();
         }
-        if *idle > 0 && (scheduler.may_start(now) || receiving < allowed || scheduler.is_stopping()) {
+        if *idle > 0 && (scheduler.may_start(now) || scheduler.wanted(now) > 0 || scheduler.is_stopping()) {
             self.idle.notify_one();
         } else if receiving > 0 && scheduler.may_start(now) {
             self.receivers.notify_one();

@@ -88,7 +88,7 @@ struct Review {
 /// The messages of a consumer, each as a `T`.
 ///
 /// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a key
-/// run or settle. A message is received only while a worker is free and no waiting message may start. Call
+/// run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and no waiting message may start. Call
 /// [`advance`](Self::advance) after each change, and at the [`deadline`](Self::deadline).
 pub(super) struct Scheduler<T> {
     rules: Rules,
@@ -104,8 +104,10 @@ pub(super) struct Scheduler<T> {
     receiving: usize,
     /// The number of calls.
     running: usize,
-    /// The number of messages that run or settle.
+    /// The number and the size of the messages that run or settle.
     started: usize,
+    started_bytes: usize,
+    settling: usize,
 }
 
 /// Answers questions.
@@ -126,15 +128,19 @@ impl<T> Scheduler<T> {
 
     /// Returns the number of messages in the call that may start now.
     fn startable(&self, now: Instant) -> usize {
-        let Some(first) = self.backlog.peek().filter(|_| self.next_start(now).is_none()) else { return 0 };
         let (ready, size) = (self.backlog.ready(), self.rules.batch_size);
-        match self.admission(now) {
-            Admission::None => 0,
-            Admission::One => 1,
-            Admission::All if first.profile.is_alone => 1,
-            Admission::All if ready >= size => size,
-            Admission::All if self.room() == 0 || self.batch_due(now).is_none() => ready,
-            Admission::All => 0,
+        if ready == 0 || self.next_start(now).is_some() {
+            return 0;
+        }
+        // Each settlement frees a key, whose next message can join the batch.
+        let is_settled = || self.rules.order == Order::None || self.settling == 0;
+        match (self.admission(now), self.backlog.small_batch()) {
+            (Admission::None, _) => 0,
+            (Admission::One, _) => 1,
+            (Admission::All, Some(small)) => small,
+            _ if ready >= size => size,
+            _ if is_settled() && (self.room() == 0 || self.batch_due(now).is_none()) => ready,
+            _ => 0,
         }
     }
 
@@ -161,19 +167,29 @@ impl<T> Scheduler<T> {
     /// Returns the number of messages that workers may wait for.
     pub(super) fn max_receiving(&self, now: Instant) -> usize {
         let (calls, size) = match self.admission(now) {
+            Admission::None => return 0,
+            // A suspect that waits for its start must stay the only message.
+            _ if self.isolation != Isolation::None => return 0,
             Admission::All => (self.free(), self.rules.batch_size),
             Admission::One => (1, 1),
-            Admission::None => return 0,
         };
-        let calls =
-            self.rate.as_ref().map_or(calls, |rate| rate.starts_within(self.lookahead(), now).min(calls));
+        // Keys can take turns only if the consumer reads past a busy one. A batch needs time to fill.
+        let rate = self.rate.as_ref().filter(|_| self.rules.order == Order::None);
+        let calls = rate
+            .map_or(calls, |rate| rate.starts_within(LOOKAHEAD, now).max(usize::from(size > 1)).min(calls));
         // If these messages can start, a worker is about to take them.
         let gathered = if self.may_start(now) { 0 } else { self.backlog.ready() };
         (calls * size).saturating_sub(gathered).min(self.room())
     }
 
-    fn lookahead(&self) -> Duration {
-        LOOKAHEAD + self.rules.batch_wait
+    /// Returns the number of messages that a free worker may ask for now.
+    pub(super) fn wanted(&self, now: Instant) -> usize {
+        match self.rules.order {
+            Order::None => self.max_receiving(now).saturating_sub(self.receiving).min(self.rules.batch_size),
+            // One worker receives for all, which keeps the order of the queue.
+            _ if self.receiving > 0 => 0,
+            _ => self.max_receiving(now),
+        }
     }
 
     fn free(&self) -> usize {
@@ -184,7 +200,14 @@ impl<T> Scheduler<T> {
     fn room(&self) -> usize {
         let Rules { max_waiting, max_waiting_bytes, batch_size, .. } = self.rules;
         let room = max_waiting.saturating_add(self.free() * batch_size).saturating_sub(self.backlog.len());
-        if self.backlog.bytes() > max_waiting_bytes { 0 } else { room }
+        match self.backlog.bytes() {
+            bytes if bytes > max_waiting_bytes => 0,
+            // Each worker can get one message above the limit, but not one batch.
+            bytes if batch_size > 1 && bytes + self.started_bytes > max_waiting_bytes => {
+                room.min(usize::from(self.backlog.ready() == 0))
+            }
+            _ => room,
+        }
     }
 
     pub(super) fn has_rate_limit(&self) -> bool {
@@ -238,7 +261,7 @@ impl<T> Scheduler<T> {
         };
         let review = self.review.map(|review| review.at);
         let start = self.next_start(now);
-        let receive = start.and_then(|start| start.checked_sub(self.lookahead())).filter(|at| *at > now);
+        let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
         let start = start.filter(|_| self.backlog.ready() > 0);
         let times = [
             self.gate.deadline(now),
@@ -270,6 +293,8 @@ impl<T> Scheduler<T> {
             receiving: 0,
             running: 0,
             started: 0,
+            started_bytes: 0,
+            settling: 0,
         }
     }
 
@@ -300,6 +325,7 @@ impl<T> Scheduler<T> {
         while tickets.len() < size
             && let Some((ticket, item)) = self.backlog.pop()
         {
+            self.started_bytes += ticket.profile.size;
             tickets.push(ticket);
             items.push(item);
         }
@@ -313,7 +339,7 @@ impl<T> Scheduler<T> {
             }
             return Step::Start(tickets, items);
         }
-        let wanted = self.max_receiving(now).saturating_sub(self.receiving).min(self.rules.batch_size);
+        let wanted = self.wanted(now);
         if wanted > 0 {
             self.receiving += wanted;
             Step::Receive(wanted)
@@ -338,6 +364,7 @@ impl<T> Scheduler<T> {
     /// Frees the worker of a call. Returns a delay if its failed messages are postponed because of an outage.
     pub(super) fn finish(&mut self, tickets: &[Ticket], verdict: Verdict, now: Instant) -> Option<Duration> {
         self.running -= 1;
+        self.settling += tickets.len();
         self.gate.finish(tickets.first()?.number, verdict, now)
     }
 
@@ -357,13 +384,15 @@ impl<T> Scheduler<T> {
     }
 
     /// Keeps a finished message for a retry in place.
-    pub(super) fn rest(&mut self, ticket: Ticket, item: T, is_alone: bool, until: Instant) {
+    pub(super) fn rest(&mut self, ticket: Ticket, item: T, small_batch: Option<usize>, until: Instant) {
         self.end_turn(&ticket);
-        self.backlog.rest(ticket, item, is_alone, until);
+        self.backlog.rest(ticket, item, small_batch, until);
     }
 
     fn end_turn(&mut self, ticket: &Ticket) {
         self.started -= 1;
+        self.started_bytes -= ticket.profile.size;
+        self.settling -= 1;
         // Another message may run alone by now.
         if matches!(self.isolation, Isolation::Alone { number, .. } if number == ticket.number) {
             self.isolation = Isolation::None;

@@ -5,7 +5,7 @@ use std::mem::replace;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::announcer::Announcer;
@@ -38,8 +38,7 @@ pub(super) async fn run<H: Callee<T>, T: Send + 'static>(
         cancellation: caller.cancellation.clone(),
         interrupt: caller.interrupt.clone(),
     };
-    let receiving = Mutex::default();
-    let workers = Workers { control: Arc::clone(&control), caller, key_of, receiving, reporter, settling };
+    let workers = Workers { control: Arc::clone(&control), caller, key_of, reporter, settling };
     let error = supervise(Arc::new(workers), &mut tasks.workers).await;
     drain(&control, tasks, drain_timeout, error).await;
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::poll;
 use smallvec::smallvec;
 use tokio::sync::futures::Notified;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 
 use super::call::{Caller, Decision, is_suspect};
 use super::callee::Callee;
@@ -25,7 +25,7 @@ use crate::error::{Chain, Result};
 use crate::handler::panic_text;
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
-use crate::source::{Nack, Settled, Settlement};
+use crate::source::{Delivery, Nack, Settled, Settlement};
 
 /// The pauses after messages that were requeued in a row. Without them, a requeued message could keep a worker busy.
 const REQUEUE_PAUSES: Backoff = Backoff::new(Duration::from_millis(10)).with_max(Duration::from_secs(1));
@@ -39,8 +39,6 @@ pub(super) struct Workers<H: Callee<T>, T> {
     pub(super) control: Arc<Control>,
     pub(super) caller: Caller<H, T>,
     pub(super) key_of: Option<KeyOf>,
-    /// With keys, held from before a `receive` until the scheduler has the message, to keep the order of the queue.
-    pub(super) receiving: Mutex<()>,
     pub(super) reporter: Arc<Reporter>,
     /// Passes settlements that do not end at once to the reporter.
     pub(super) settling: mpsc::Sender<(Ticket, Report, Settled)>,
@@ -76,6 +74,20 @@ impl<H: Callee<T>, T: Send + 'static> Workers<H, T> {
         }
     }
 
+    async fn deliveries(&self, wanted: usize) -> Result<Batch<Delivery>> {
+        let Control { source, rules, .. } = &*self.control;
+        if wanted == 1 {
+            return Ok(smallvec![source.receive().await?]);
+        }
+        // A single message can start on this worker, which costs less than a wait for another one.
+        if rules.batch_size == 1
+            && let Poll::Ready(delivery) = poll!(source.receive())
+        {
+            return Ok(smallvec![delivery?]);
+        }
+        Ok(source.receive_batch(wanted).await?.into())
+    }
+
     fn profile(&self, message: &Message) -> Profile {
         let key = catch_unwind(AssertUnwindSafe(|| self.key_of.as_ref()?(message))).unwrap_or_else(|panic| {
             let (id, panic) = (message.id(), panic_text(panic));
@@ -90,8 +102,8 @@ impl<H: Callee<T>, T: Send + 'static> Workers<H, T> {
         let fetched_at = Some(message.received_at()).filter(|at| self.key_of.is_some() && *at > UNIX_EPOCH);
         let age =
             fetched_at.and_then(|at| self.control.clock.wall().duration_since(at).ok()).unwrap_or_default();
-        let (is_suspect, is_alone) = (is_suspect(message), self.caller.is_alone(message));
-        Profile { age, key: key.map(Arc::from), size: message.size(), is_suspect, is_alone }
+        let (is_suspect, small_batch) = (is_suspect(message), self.caller.small_batch(message));
+        Profile { age, key: key.map(Arc::from), size: message.size(), is_suspect, small_batch }
     }
 
     async fn pause(&self, duration: Duration) {
@@ -109,13 +121,9 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
         wanted: usize,
         interrupted: Notified<'_>,
     ) -> Result<Option<(Batch<Box<InFlight>>, Start)>> {
-        let Workers { control, key_of, receiving, .. } = self.shared;
+        let control = &self.shared.control;
         let receive = async {
-            let _in_order = if key_of.is_some() { Some(receiving.lock().await) } else { None };
-            let deliveries: Batch<_> = match wanted {
-                1 => smallvec![control.source.receive().await?],
-                _ => control.source.receive_batch(wanted).await?.into(),
-            };
+            let deliveries = self.shared.deliveries(wanted).await?;
             let profiles: Batch<_> =
                 deliveries.iter().map(|delivery| self.shared.profile(&delivery.message)).collect();
             Ok(control.update(|state, now| {
@@ -158,12 +166,18 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
             .map(|(in_flight, ticket)| self.comeback(in_flight, ticket))
             .collect();
         let mut decisions = self.handle(&batch, start).await;
-        let verdict =
-            Verdict::of_batch(decisions.iter().zip(&comebacks).map(|(decision, to)| decision.verdict(*to)));
+        let verdicts = || decisions.iter().zip(&comebacks).map(|(decision, to)| decision.verdict(*to));
+        let verdict = Verdict::of_batch(verdicts(), || {
+            let failed = batch
+                .iter()
+                .zip(verdicts())
+                .filter(|(_, verdict)| matches!(verdict, Verdict::Failure { .. }));
+            failed.filter(|(in_flight, _)| caller.retry_policy.is_last_attempt(&in_flight.message)).count()
+        });
         let (delay, ended) = control.update(|state, now| (self.duty.finish(verdict, state, now), now));
         let mut all_return_at_once = true;
         for ((in_flight, decision), comeback) in batch.drain(..).zip(decisions.drain(..)).zip(comebacks) {
-            let postponed = delay.filter(|_| matches!(decision.verdict(comeback), Verdict::Failure(_)));
+            let postponed = delay.filter(|_| matches!(decision.verdict(comeback), Verdict::Failure { .. }));
             let report = caller.conclude(decision, postponed, &in_flight, (start.at, ended));
             all_return_at_once &= match &report.settlement {
                 // Dead letters of a dead-letter queue stay in it.
@@ -245,8 +259,8 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
         }
         in_flight.lease.park();
         if let Some(ticket) = self.duty.take_ticket() {
-            let is_alone = caller.is_alone(&in_flight.message);
-            control.update(|state, _| state.scheduler.rest(ticket, in_flight, is_alone, due));
+            let small_batch = caller.small_batch(&in_flight.message);
+            control.update(|state, _| state.scheduler.rest(ticket, in_flight, small_batch, due));
         }
     }
 }

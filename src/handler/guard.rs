@@ -1,7 +1,7 @@
 //! Turns the panics of users' code, and calls that take too long, into errors.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -10,22 +10,23 @@ use tokio_util::sync::CancellationToken;
 use super::error::HandlerError;
 use crate::clock::{Clock, within};
 
-/// Runs a call of a handler. After `limit`, gives it up and cancels its `token`.
+/// Runs a call of a handler. After `limit`, drops it and cancels its `token`.
 ///
-/// The call is pinned, because each layer of a future would otherwise copy it.
-pub(crate) async fn guarded<R>(
-    call: Pin<&mut impl Future<Output = Result<R, HandlerError>>>,
+/// `start` creates the future in its final place, because each layer around it would otherwise copy it.
+pub(crate) async fn guarded<R, F: Future<Output = Result<R, HandlerError>>>(
+    start: impl FnOnce() -> F,
     limit: Option<Duration>,
     clock: &dyn Clock,
     token: &CancellationToken,
 ) -> Result<R, HandlerError> {
-    let limited = async {
+    let limited = pin!(async {
+        let call = pin!(start());
         let Some(limit) = limit else { return call.await };
         within(clock, limit, call).await.unwrap_or_else(|| {
             token.cancel();
             Err(HandlerError::Timeout { after: limit })
         })
-    };
+    });
     AssertUnwindSafe(limited)
         .catch_unwind()
         .await

@@ -1,5 +1,4 @@
 use std::fmt;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -231,10 +230,8 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
     async fn attempt(&self, payload: T, context: &Context) -> Result<H::Output, HandlerError> {
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(&**context.clock())).transpose()?;
         let context = if self.timeout.is_some() { &context.child() } else { context };
-        let result = {
-            let call = pin!(async { self.handler.handle_owned(payload, context.clone()).await });
-            guarded(call, self.timeout, &**context.clock(), context.cancellation()).await
-        };
+        let call = || self.handler.handle_owned(payload, context.clone());
+        let result = guarded(call, self.timeout, &**context.clock(), context.cancellation()).await;
         if let Some(admitted) = admitted {
             admitted.finish(&result);
         }

@@ -232,7 +232,6 @@ async fn a_rate_limit_counts_batches_and_a_key_limits_its_messages() {
 #[tokio::test]
 async fn large_messages_start_a_batch_early() {
     let batches = Batches::new(0..0);
-    let padded = |number: u32| Message::new(format!("{number:1000}")).with_id(number.to_string());
     (0..50).for_each(|number| batches.bench.queue.publish(padded(number)));
     let consumer = batches.consumer(secs(1), succeed).max_batch_wait(secs(60)).max_prefetch_bytes(10_000);
     let _consumer = consumer.start().unwrap();
@@ -252,4 +251,36 @@ async fn invalid_sizes_and_times_are_refused() {
         let error = consumer.start().unwrap_err();
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(text), "{error}");
     }
+}
+
+#[tokio::test]
+async fn the_workers_share_the_limit_in_bytes() {
+    let batches = Batches::new(0..0);
+    (0..500).for_each(|number| batches.bench.queue.publish(padded(number)));
+    let consumer =
+        batches.consumer(secs(60), succeed).max_concurrent(8).max_prefetch_bytes(50_000).start().unwrap();
+    assert_eq!(batches.sizes_after(secs(5)).await.len(), 8);
+    assert!(consumer.in_flight() <= 58, "{}", consumer.in_flight());
+}
+
+#[tokio::test]
+async fn a_bad_message_uses_few_calls_of_a_rate_limit() {
+    let batches = Batches::new(0..1_000);
+    let insert =
+        |numbers: &[u32]| if numbers.contains(&50) { Err("a constraint is violated") } else { Ok(()) };
+    let _consumer = batches.consumer(MILLI, insert).rate_limit(1, secs(1)).start().unwrap();
+    assert_eq!((batches.sizes_after(secs(40)).await.len(), batches.ended()), (31, (999, 1)));
+}
+
+#[tokio::test]
+async fn without_retries_an_outage_dead_letters_only_one_batch() {
+    let batches = Batches::new(0..3_000);
+    let consumer = batches.consumer(MILLI, |_| Err::<(), _>("down")).retry_policy(RetryPolicy::delays([]));
+    let _consumer = consumer.start().unwrap();
+    batches.sizes_after(secs(5)).await;
+    assert_eq!(batches.ended(), (0, 100));
+}
+
+fn padded(number: u32) -> Message {
+    Message::new(format!("{number:1000}")).with_id(number.to_string())
 }

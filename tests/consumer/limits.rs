@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use windlass::clock::Clock;
-use windlass::consumer::{RetryPolicy, Status};
+use windlass::consumer::{RetryPolicy, Status, ThrottleReason};
 use windlass::handler::Handler;
 use windlass::{Consumers, Context, ErrorKind, HandlerError, Message};
 
@@ -222,4 +222,42 @@ async fn several_consumers_pause_resume_and_stop_with_one_call() {
         Vec::from_iter(reports.iter().map(|report| (report.finished, report.took))),
         [(1, secs(4)); 3]
     );
+}
+
+#[tokio::test]
+async fn keys_take_turns_under_a_low_rate_limit() {
+    let bench = bench(300);
+    bench.queue.publish(Message::new("").with_id("other"));
+    let consumer = bench.consumer(nothing).max_concurrent(32).rate_limit(2, secs(1));
+    let _consumer = consumer.max_per_key(3, |message| Some(message.id()[..1].to_owned())).start().unwrap();
+    bench.clock.advance(secs(3)).await;
+    assert!(bench.journal.events().iter().any(|event| event.message.id() == "other"), "{}", bench.journal);
+}
+
+#[tokio::test]
+async fn frequent_changes_of_the_rate_limit_allow_no_further_calls() {
+    let bench = bench(100);
+    let consumer = bench.consumer(nothing).rate_limit(5, secs(60)).start().unwrap();
+    for second in 0..59 {
+        consumer.set_rate_limit(5 + second % 2, secs(60)).unwrap();
+        bench.clock.advance(secs(1)).await;
+    }
+    assert_eq!(bench.queue.acked(), 6);
+}
+
+#[tokio::test]
+async fn a_suspect_that_waits_for_the_rate_limit_is_still_held_alone() {
+    let (bench, starts) = (bench(2), Starts::default());
+    for _ in 0..10 {
+        let source = bench.queue.source();
+        let _unsettled = [source.receive().await.unwrap(), source.receive().await.unwrap()];
+        bench.queue.cut_connections();
+    }
+    bench.publish(2, 50);
+    let consumer =
+        bench.consumer(starts.handler(&bench, secs(1) / 100)).max_concurrent(32).rate_limit(20, secs(1));
+    let consumer = consumer.start().unwrap();
+    bench.clock.advance(Duration::from_millis(55)).await;
+    assert_eq!((starts.take(), bench.queue.stats().in_flight), (vec![0, 50], Some(1)));
+    assert_eq!(consumer.status(), Status::Throttled(ThrottleReason::SuspectMessage));
 }

@@ -5,6 +5,7 @@
 mod conformance;
 mod crashes;
 #[allow(clippy::disallowed_methods)] // some faults need real time
+mod distance;
 mod faults;
 mod hooked;
 mod prefetch;

@@ -80,7 +80,9 @@ async fn the_limits_of_the_user_cover_prefetched_and_waiting_messages() {
             let traffic = Traffic::new(2_000, 200);
             let consumer = traffic.consumer(traffic.queue.source()).ordered_by(move |_| key);
             let peak = traffic.run(consumer.max_prefetch(messages).max_prefetch_bytes(bytes)).await;
-            assert!((most / 2..=most).contains(&peak), "{peak} with {messages}, {bytes}, {key:?}");
+            // One waiting message of a busy key already exceeds a limit of 0 bytes.
+            let least = if bytes == 0 && key.is_some() { 1 } else { most / 2 };
+            assert!((least..=most).contains(&peak), "{peak} with {messages}, {bytes}, {key:?}");
         }
     }
 }

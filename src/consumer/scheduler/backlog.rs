@@ -13,8 +13,8 @@ pub(in crate::consumer) struct Profile {
     pub(in crate::consumer) age: Duration,
     /// True if the message may be killing the process.
     pub(in crate::consumer) is_suspect: bool,
-    /// True if the message must not share a batch.
-    pub(in crate::consumer) is_alone: bool,
+    /// The size of its batch, if that must be smaller than usual.
+    pub(in crate::consumer) small_batch: Option<usize>,
 }
 
 /// The place of a message in the scheduler. From its start until it is returned, it takes a turn of its key.
@@ -39,8 +39,8 @@ impl Ticket {
 /// turns is taken. Messages wait in a line only while all turns are. `len` and `bytes` cover all collections.
 pub(super) struct Backlog<T> {
     ready: VecDeque<(Ticket, T)>,
-    /// Ready messages that share no batch. They start first, so that they do not split the batches of the others.
-    ready_alone: VecDeque<(Ticket, T)>,
+    /// Ready messages that need a small batch. They start first, so that they do not split the batches of the others.
+    ready_small: VecDeque<(Ticket, T)>,
     /// Messages that wait for a retry in place, by the end of their delay.
     resting: BTreeMap<(Instant, u64), (Ticket, T)>,
     lines: HashMap<Arc<str>, Line<T>>,
@@ -59,7 +59,7 @@ impl<T> Backlog<T> {
     pub(super) fn new(turns_per_key: usize) -> Self {
         Self {
             ready: VecDeque::new(),
-            ready_alone: VecDeque::new(),
+            ready_small: VecDeque::new(),
             resting: BTreeMap::new(),
             lines: HashMap::new(),
             turns_per_key,
@@ -79,7 +79,7 @@ impl<T> Backlog<T> {
 
     /// Returns the number of messages that wait neither for their key nor for a retry.
     pub(super) fn ready(&self) -> usize {
-        self.ready.len() + self.ready_alone.len()
+        self.ready.len() + self.ready_small.len()
     }
 
     /// Returns true if a message with this profile would be the next one.
@@ -105,22 +105,29 @@ impl<T> Backlog<T> {
     }
 
     fn push_ready(&mut self, (ticket, item): (Ticket, T)) {
-        if ticket.profile.is_alone { &mut self.ready_alone } else { &mut self.ready }
+        if ticket.profile.small_batch.is_some() { &mut self.ready_small } else { &mut self.ready }
             .push_back((ticket, item));
     }
 
     pub(super) fn peek(&self) -> Option<&Ticket> {
-        self.ready_alone.front().or(self.ready.front()).map(|(ticket, _)| ticket)
+        self.ready_small.front().or(self.ready.front()).map(|(ticket, _)| ticket)
+    }
+
+    /// Returns the number of messages for the next batch, if it must be a small one.
+    pub(super) fn small_batch(&self) -> Option<usize> {
+        let sizes = || self.ready_small.iter().map(|(ticket, _)| ticket.profile.small_batch);
+        let size = sizes().next()??;
+        Some(sizes().take(size).take_while(|other| *other == Some(size)).count())
     }
 
     pub(super) fn pin_next(&mut self) {
-        if let Some((ticket, _)) = self.ready_alone.front_mut().or(self.ready.front_mut()) {
+        if let Some((ticket, _)) = self.ready_small.front_mut().or(self.ready.front_mut()) {
             ticket.is_pinned = true;
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<(Ticket, T)> {
-        let (ticket, item) = self.ready_alone.pop_front().or_else(|| self.ready.pop_front())?;
+        let (ticket, item) = self.ready_small.pop_front().or_else(|| self.ready.pop_front())?;
         self.len -= 1;
         self.bytes -= ticket.profile.size;
         Some((ticket, item))
@@ -138,8 +145,9 @@ impl<T> Backlog<T> {
     }
 
     /// Lets a message that has started wait again, with its key.
-    pub(super) fn rest(&mut self, mut ticket: Ticket, item: T, is_alone: bool, until: Instant) {
-        (ticket.is_pinned, ticket.profile.is_suspect, ticket.profile.is_alone) = (true, false, is_alone);
+    pub(super) fn rest(&mut self, mut ticket: Ticket, item: T, small_batch: Option<usize>, until: Instant) {
+        (ticket.is_pinned, ticket.profile.is_suspect, ticket.profile.small_batch) =
+            (true, false, small_batch);
         self.len += 1;
         self.bytes += ticket.profile.size;
         self.resting.insert((until, ticket.number), (ticket, item));
@@ -161,7 +169,7 @@ impl<T> Backlog<T> {
         let firsts = self.lines.values().filter_map(|line| line.waiting.front());
         let unpinned = firsts
             .chain(&self.ready)
-            .chain(&self.ready_alone)
+            .chain(&self.ready_small)
             .map(|(ticket, _)| ticket)
             .filter(|ticket| !ticket.is_pinned);
         unpinned.map(|ticket| now - ticket.arrived_at + ticket.profile.age).max().unwrap_or_default()
@@ -170,13 +178,13 @@ impl<T> Backlog<T> {
     /// Removes the messages in the order of their arrival. Keeps a message that has a turn if it `stays`.
     pub(super) fn drain(&mut self, stays: impl Fn(&Ticket) -> bool) -> Vec<T> {
         let mut taken: Vec<_> = self.lines.values_mut().flat_map(|line| take(&mut line.waiting)).collect();
-        let (ready, alone, resting);
-        (self.ready_alone, alone) =
-            take(&mut self.ready_alone).into_iter().partition(|(ticket, _)| stays(ticket));
+        let (ready, small, resting);
+        (self.ready_small, small) =
+            take(&mut self.ready_small).into_iter().partition(|(ticket, _)| stays(ticket));
         (self.ready, ready) = take(&mut self.ready).into_iter().partition(|(ticket, _)| stays(ticket));
         (self.resting, resting) =
             take(&mut self.resting).into_iter().partition(|(_, (ticket, _))| stays(ticket));
-        for (ticket, item) in ready.into_iter().chain(alone).chain(resting.into_values()) {
+        for (ticket, item) in ready.into_iter().chain(small).chain(resting.into_values()) {
             self.pass_key(&ticket);
             taken.push((ticket, item));
         }

@@ -22,7 +22,11 @@ pub(in crate::consumer) enum Mode {
 pub(in crate::consumer) enum Verdict {
     Success,
     /// A failure that an outage can cause, and that would cost the message an attempt.
-    Failure(Comeback),
+    Failure {
+        comeback: Comeback,
+        /// The number of failures that it counts as, toward the suspicion of an outage.
+        weight: u32,
+    },
     Inconclusive,
     /// The message did not reach the service.
     Skipped,
@@ -30,14 +34,25 @@ pub(in crate::consumer) enum Verdict {
 
 impl Verdict {
     /// Returns the verdict on a batch, which is the one that says most about the service.
-    pub(in crate::consumer) fn of_batch(verdicts: impl Iterator<Item = Self>) -> Self {
+    ///
+    /// A batch is one failure, because one bad message can cause it. But each of its `last_attempts` counts, or else an
+    /// outage would dead-letter 20 batches.
+    pub(in crate::consumer) fn of_batch(
+        verdicts: impl Iterator<Item = Self>,
+        last_attempts: impl FnOnce() -> usize,
+    ) -> Self {
         let rank = |verdict: &Self| match verdict {
             Self::Success => 0,
-            Self::Failure(_) => 1,
+            Self::Failure { .. } => 1,
             Self::Inconclusive => 2,
             Self::Skipped => 3,
         };
-        verdicts.min_by_key(rank).unwrap_or(Self::Skipped)
+        match verdicts.min_by_key(rank).unwrap_or(Self::Skipped) {
+            Self::Failure { comeback, .. } => {
+                Self::Failure { comeback, weight: u32::try_from(last_attempts()).unwrap_or(u32::MAX).max(1) }
+            }
+            other => other,
+        }
     }
 }
 
@@ -151,7 +166,10 @@ impl Gate {
                     self.readiness = Readiness::Proven;
                 }
             }
-            Verdict::Failure(comeback) => return self.outage.fail(number, comeback, now),
+            Verdict::Failure { comeback, weight } => {
+                self.outage.add_failures(weight.saturating_sub(1));
+                return self.outage.fail(number, comeback, now);
+            }
             Verdict::Inconclusive => {}
             Verdict::Skipped => self.outage.skip(now),
         }

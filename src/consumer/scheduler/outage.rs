@@ -77,6 +77,13 @@ impl Outage {
         }
     }
 
+    /// Adds to the failures in a row, ahead of a call of [`fail`](Self::fail).
+    pub(super) fn add_failures(&mut self, count: u32) {
+        if let Self::Unsuspected { failures } = self {
+            *failures += count.min(FAILURES);
+        }
+    }
+
     /// Records a failure. Returns a delay if the message is postponed, and keeps its attempt.
     pub(super) fn fail(&mut self, number: u64, comeback: Comeback, now: Instant) -> Option<Duration> {
         match self {

@@ -41,7 +41,10 @@ impl Rate {
     /// Changes the limit. The next start is spaced from the last one, and earlier ones no longer count.
     pub(super) fn set_limit(&mut self, limit: RateLimit) {
         if limit != self.limit {
-            *self = Self { last_due: self.recent.back().map(|starts| starts.last), ..Self::new(limit) };
+            *self = Self {
+                last_due: self.recent.back().map(|starts| starts.last).or(self.last_due),
+                ..Self::new(limit)
+            };
         }
     }
 

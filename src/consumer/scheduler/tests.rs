@@ -50,7 +50,7 @@ impl Run {
                         size: 10,
                         age: Duration::ZERO,
                         is_suspect: name.ends_with('!'),
-                        is_alone: name.ends_with('?'),
+                        small_batch: name.ends_with('?').then_some(1),
                     };
                     self.scheduler.arrive(profile, name, self.now);
                 }
@@ -120,7 +120,7 @@ fn a_resting_message_keeps_its_key_and_frees_its_worker() {
     let mut run = Run::new(Rules { concurrency: 1, ..RULES }, "a1 a2 b1");
     run.work();
     let (ticket, due) = (run.finish("a1"), run.now + Duration::from_secs(2));
-    run.scheduler.rest(ticket, "a1", false, due);
+    run.scheduler.rest(ticket, "a1", None, due);
     assert_eq!([run.work(), run.settle("b1"), run.wait(1)], ["b1", "", ""]);
     assert_eq!(run.scheduler.deadline(run.now), Some(due));
     assert_eq!([run.wait(1), run.settle("a1")], ["a1", "a2"]);
@@ -179,5 +179,28 @@ fn a_batch_starts_when_it_is_complete_or_due_or_cannot_grow() {
     let rules = Rules { concurrency: 4, batch_size: 3, batch_wait: Duration::from_secs(2), ..RULES };
     let mut run = Run::new(rules, "a1 b1? a2 c1 d1 e1");
     assert_eq!([run.work(), run.wait(1), run.wait(1)], ["b1? a1+c1+d1", "", "e1"]);
-    assert_eq!(Run::new(Rules { max_waiting_bytes: 15, ..rules }, "a1 b1 c1").work(), "a1+b1");
+    assert_eq!(Run::new(Rules { max_waiting_bytes: 15, ..rules }, "a1 b1 c1").work(), "a1+b1 c1");
+}
+
+#[test]
+fn an_incomplete_batch_waits_for_keys_that_are_about_to_be_free() {
+    let mut run = Run::new(Rules { batch_size: 3, ..RULES }, "a1 b1 a2 b2");
+    for name in run.queue.split_off(0) {
+        let profile = Profile {
+            key: Some(name[..1].into()),
+            size: 0,
+            age: Duration::ZERO,
+            is_suspect: false,
+            small_batch: None,
+        };
+        run.scheduler.arrive(profile, name, run.now);
+    }
+    assert_eq!(run.work(), "a1+b1");
+    let tickets = ["a1", "b1"].map(|name| run.started.remove(name).unwrap());
+    run.scheduler.finish(&tickets, Verdict::Success, run.now);
+    let started = tickets.map(|ticket| {
+        run.scheduler.leave(ticket);
+        run.work()
+    });
+    assert_eq!(started, ["", "a2+b2"]);
 }

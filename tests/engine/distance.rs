@@ -1,0 +1,64 @@
+//! Limits and batches on a broker that is 20 ms away, and from which nothing is prefetched.
+
+use std::future::ready;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use windlass::clock::{Clock, ControlledClock};
+use windlass::codec::Raw;
+use windlass::engine::Engine;
+use windlass::memory::MemoryBroker;
+use windlass::{BatchConsumer, BatchContext, Context, HandlerError, Message, MessageSource, QueueConsumer};
+
+use crate::hooked::{Hook, hooked};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a source of 3,000 numbered messages, and its clock.
+fn far() -> (Arc<dyn MessageSource>, ControlledClock) {
+    fn round_trip<A>(clock: ControlledClock) -> Hook<A> {
+        Box::new(move |_| clock.sleep(SECOND / 50))
+    }
+    let clock = ControlledClock::new();
+    let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+    (0..3_000).for_each(|number| queue.publish(Message::new("").with_id(format!("{number:04}"))));
+    let mut driver = hooked(&queue);
+    (driver.fetch, driver.settle) = (round_trip(clock.clone()), round_trip(clock.clone()));
+    driver.prefetch_time = Duration::ZERO;
+    (Arc::new(Engine::new(driver, Arc::new(clock.clone()))), clock)
+}
+
+/// Returns one of 100 keys.
+fn key(message: &Message) -> Option<String> {
+    Some(message.id()[2..].to_owned())
+}
+
+#[tokio::test]
+async fn a_consumer_reaches_its_rate_limit_with_and_without_keys() {
+    for has_keys in [false, true] {
+        let (source, clock) = far();
+        let handler = |_: Bytes, _: Context| ready(Ok::<_, HandlerError>(()));
+        let consumer =
+            QueueConsumer::with_codec(source, Raw, handler).max_concurrent(32).rate_limit(100, SECOND);
+        let consumer = if has_keys { consumer.max_per_key(3, key) } else { consumer }.start().unwrap();
+        clock.advance(SECOND * 10).await;
+        assert!((980..=1_000).contains(&consumer.stats().acked), "{:?}", consumer.stats());
+    }
+}
+
+#[tokio::test]
+async fn batches_are_full_with_and_without_keys() {
+    for has_keys in [false, true] {
+        let ((source, clock), sizes) = (far(), Arc::new(Mutex::new(Vec::new())));
+        let seen = Arc::clone(&sizes);
+        let handler = move |bodies: Vec<Bytes>, _: BatchContext| {
+            seen.lock().unwrap().push(bodies.len());
+            ready(Ok::<_, HandlerError>(()))
+        };
+        let consumer = BatchConsumer::with_codec(source, Raw, handler).max_concurrent(4);
+        let _consumer = if has_keys { consumer.ordered_by(key) } else { consumer }.start().unwrap();
+        clock.advance(SECOND * 10).await;
+        assert_eq!(*sizes.lock().unwrap(), [100; 30]);
+    }
+}
