@@ -68,7 +68,7 @@ use crate::source::{MessageSource, Settlement};
 ///
 /// By default, it handles one message at a time, retries failed messages after 1 s, 2 s and 4 s, and then dead-letters
 /// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::failures#outages), and slows down.
-/// By itself, it ends only after a broker error that is not [transient](Error::is_transient).
+/// By itself, it ends only after a broker error that is not [transient](crate::Error::is_transient).
 ///
 /// A message can arrive more than once, for example after a crash. After 20 crashes or lost connections, it is
 /// dead-lettered with the cause `too_many_deliveries`. Some [brokers](crate::guide::brokers) have another limit.
@@ -111,7 +111,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         Self::with_decoder(source, Arc::new(crate::codec::decode_json::<T>), handler)
     }
 
-    /// Creates a consumer with another codec, such as [`Raw`](crate::codec::Raw). A typed [`Queue`](crate::Queue) is a
+    /// Creates a consumer with another codec, such as [`Raw`](crate::codec::Raw). A typed [`Queue`] is a
     /// codec, too.
     pub fn with_codec(source: Arc<dyn MessageSource>, codec: impl Codec<T>, handler: H) -> Self {
         Self::with_decoder(source, Arc::new(move |message: &Message| codec.decode(message)), handler)

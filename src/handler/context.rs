@@ -61,7 +61,7 @@ impl Context {
         Self { message, queue, cancellation, clock, record }
     }
 
-    /// Returns the context for another call, which has an event of its own.
+    /// Returns the context for another call, which has a separate event.
     pub(super) fn fork(self) -> Self {
         Self { record: self.record.fork(), ..self }
     }

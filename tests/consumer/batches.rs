@@ -33,14 +33,11 @@ impl Batches {
     }
 
     /// Returns a consumer whose handler takes `time`, and then returns the result of `decide`.
-    fn consumer<R: Into<BatchResult> + Send, F: Fn(&[u32]) -> R + Send + Sync + 'static>(
+    fn consumer<R: Into<BatchResult> + Send + 'static, F: Fn(&[u32]) -> R + Send + Sync + 'static>(
         &self,
         time: Duration,
         decide: F,
-    ) -> BatchConsumer<impl BatchHandler<u32> + use<R, F>, u32>
-    where
-        R: 'static,
-    {
+    ) -> BatchConsumer<impl BatchHandler<u32> + use<R, F>, u32> {
         let seen = Arc::clone(&self.seen);
         let handler = move |numbers: Vec<u32>, batch: BatchContext| {
             let ids = batch.contexts().iter().map(|context| context.message().id().parse::<u32>().unwrap());

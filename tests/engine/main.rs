@@ -4,8 +4,8 @@
 
 mod conformance;
 mod crashes;
-#[allow(clippy::disallowed_methods)] // some faults need real time
 mod distance;
+#[allow(clippy::disallowed_methods)] // some faults need real time
 mod faults;
 mod hooked;
 mod prefetch;

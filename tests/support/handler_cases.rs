@@ -105,7 +105,7 @@ pub(crate) async fn a_message_for_later_returns_as_the_same_attempt(broker: &Bro
 
     let calls = calls.borrow();
     assert_eq!(Vec::from_iter(calls.iter().map(|(attempt, _)| *attempt)), [1, 1, 1]);
-    // Brokers count in milliseconds of their own clock.
+    // The clock of the broker measures the delay, in whole milliseconds.
     assert!(calls.windows(2).all(|pair| pair[1].1 - pair[0].1 > SECOND.mul_f64(0.95)), "{calls:?}");
 }
 
