@@ -163,7 +163,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
     ///
     /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries. Their own
-    /// event then has the outcome `Interrupted`. To limit only its attempts, use `WithPolicies::timeout` instead.
+    /// event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout` instead.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.settings.timeout = Some(limit);
         self

@@ -90,7 +90,7 @@ impl<D: Driver> Shared<D> {
         if delivery.is_none() {
             state.receivers.count += 1;
             state.receivers.wanted += wanted;
-            // A consumer that keeps an order receives one message at a time, so all its free workers wait for this one.
+            // A consumer that keeps an order has one receiver, so all its free workers wait for this call.
             if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
                 state.pace.starve(self.clock.now());
             }
