@@ -66,6 +66,7 @@
 
 mod api;
 mod deployment;
+mod listing;
 mod plan;
 
 use std::fmt;
@@ -110,7 +111,8 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Creates a client for the API at `url`, such as `https://rabbit-1:15671`. The user needs the tag `administrator`.
+    /// Creates a client for the API at `url`, such as `https://rabbit-1:15671`. For deployments, the user needs the tag
+    /// `administrator`.
     pub fn new(url: impl Into<String>, user: impl Into<String>, password: impl Into<String>) -> Self {
         Self {
             url: url.into(),

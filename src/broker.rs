@@ -3,6 +3,8 @@
 mod backend;
 mod bulk;
 mod creation;
+mod listing;
+mod scan;
 mod sources;
 
 use std::fmt;
@@ -14,6 +16,10 @@ use tracing::field::Empty;
 
 pub use backend::{Backend, QueueStats};
 pub(crate) use creation::Deploy;
+pub(crate) use listing::Catalog;
+pub use listing::ListedQueue;
+pub use scan::Visitor;
+pub(crate) use scan::browse_by_scan;
 
 use self::sources::OpenSources;
 use crate::clock::Clock;
@@ -47,13 +53,15 @@ pub struct Broker(Arc<Open<dyn Backend>>);
 struct Open<B: ?Sized> {
     sources: OpenSources,
     deploy: OnceLock<Deploy>,
+    catalog: OnceLock<Catalog>,
     backend: B,
 }
 
 impl Broker {
     /// Creates a broker from its implementation. For authors of a [`Backend`].
     pub fn new(backend: impl Backend) -> Self {
-        Self(Arc::new(Open { sources: OpenSources::default(), deploy: OnceLock::new(), backend }))
+        let (deploy, catalog) = (OnceLock::new(), OnceLock::new());
+        Self(Arc::new(Open { sources: OpenSources::default(), deploy, catalog, backend }))
     }
 
     /// Returns the backend, unless this connection is closed.
@@ -332,33 +340,6 @@ impl Broker {
     /// The errors of [`stats`](Self::stats), and `Unsupported` for an option that the broker does not have.
     pub async fn stats_with(&self, queue: &str, options: &SourceOptions) -> Result<QueueStats> {
         self.backend("stats")?.stats_with(queue, options).await
-    }
-
-    /// Returns up to `limit` messages that wait in a queue, oldest first, and leaves them there.
-    ///
-    /// On RabbitMQ and SQS, consumers do not get these messages during the call. On SQS, each call adds one to
-    /// [`Message::attempt`], and the order is not defined.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
-    /// with a redrive policy.
-    pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
-        self.browse_with(queue, &SourceOptions::default(), limit).await
-    }
-
-    /// Returns waiting messages as a source with these options would receive them, and leaves them in the queue.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`browse`](Self::browse), and `Unsupported` for an option that the broker does not have.
-    pub async fn browse_with(
-        &self,
-        queue: &str,
-        options: &SourceOptions,
-        limit: usize,
-    ) -> Result<Vec<Message>> {
-        self.backend("browse")?.browse_with(queue, options, limit).await
     }
 
     /// Closes all sources of this connection, and the connection.

@@ -188,6 +188,11 @@ impl Error {
         self.0.kind == ErrorKind::Refused && !self.0.transient && !self.0.lacks_permission
     }
 
+    /// Returns true if a publish has failed because of its message, so that others can still succeed.
+    pub(crate) fn is_about_message(&self) -> bool {
+        self.0.kind == ErrorKind::Invalid || self.refuses_message()
+    }
+
     /// Returns the kind.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind

@@ -59,6 +59,9 @@ impl Message {
     /// The header of a message whose body is null, not empty.
     pub(crate) const TOMBSTONE: &str = "windlass-tombstone";
 
+    /// The start of the id of a dead letter that its publisher gave none.
+    const UNNAMED: &str = "windlass-unnamed-";
+
     /// Creates a message with a random id.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self::identified(Uuid::new_v4().to_string(), body.into())
@@ -83,6 +86,18 @@ impl Message {
             attempt: 1,
             unsettled_deliveries: 0,
         }
+    }
+
+    /// Creates a dead letter that its publisher gave no id. It gets the same one with each delivery, so that it can be
+    /// selected. Equal bodies share it.
+    #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+    pub(crate) fn unnamed(body: Bytes) -> Self {
+        Self::identified(format!("{}{}", Self::UNNAMED, Uuid::new_v5(&Uuid::nil(), &body).simple()), body)
+    }
+
+    /// Replaces the id of an unnamed dead letter, so that no handler takes the message for a duplicate.
+    pub(crate) fn with_own_id(self) -> Self {
+        if self.id().starts_with(Self::UNNAMED) { self.with_id(Uuid::new_v4().to_string()) } else { self }
     }
 
     /// Returns the id.

@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 pub use request::ConnectRequest;
 pub use schemes::register_scheme;
 
-use crate::broker::{Broker, Deploy};
+use crate::broker::{Broker, Catalog, Deploy};
 use crate::connection::{ConnectionEvent, Credentials, Settings};
 use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
@@ -75,15 +75,19 @@ pub struct Connector {
     credentials: Option<GetCredentials>,
     on_event: Option<OnEvent>,
     prepare: Option<Prepare>,
+    find_catalog: Option<FindCatalog>,
 }
 
 /// Prepares the broker for the connection. Can return a function that creates queues.
 type Prepare = Arc<dyn Fn(Endpoint) -> BoxFuture<'static, Result<Option<Deploy>>> + Send + Sync>;
 
+/// Returns a function that lists queues, if the broker needs one.
+type FindCatalog = Arc<dyn Fn(&Endpoint) -> Option<Catalog> + Send + Sync>;
+
 impl Connector {
     /// Uses these settings.
     pub fn new(settings: Settings) -> Self {
-        Self { settings, credentials: None, on_event: None, prepare: None }
+        Self { settings, credentials: None, on_event: None, prepare: None, find_catalog: None }
     }
 
     /// Calls a function for the login of each connection, so that rotated passwords are used. The call may take up to
@@ -160,9 +164,9 @@ impl Connector {
         dialect: Dialect,
         connect: impl FnOnce(Endpoint) -> F,
     ) -> Result<Broker> {
-        let Self { settings, credentials, on_event, prepare } = self;
+        let Self { settings, credentials, on_event, prepare, find_catalog } = self;
         let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings, dialect)? };
-        let clarity = endpoint.url.clarity;
+        let (clarity, catalog) = (endpoint.url.clarity, find_catalog.and_then(|find| find(&endpoint)));
         let deploy = match prepare {
             Some(prepare) => prepare(endpoint.clone()).await.map_err(|error| clarity.conceal(error))?,
             None => None,
@@ -170,6 +174,9 @@ impl Connector {
         let broker = Box::pin(connect(endpoint)).await.map_err(|error| clarity.conceal(error))?;
         if let Some(deploy) = deploy {
             broker.deploy_with(deploy);
+        }
+        if let Some(catalog) = catalog {
+            broker.list_with(catalog);
         }
         Ok(broker)
     }

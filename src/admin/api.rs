@@ -94,7 +94,13 @@ impl Api {
 
     /// Returns the description of a resource, or `None` if it does not exist.
     pub(super) async fn get(&self, path: &[&str]) -> Result<Option<Value>> {
-        let (status, body) = self.send(Method::GET, path, None).await?;
+        self.get_with(path, None).await
+    }
+
+    pub(super) async fn get_with(&self, path: &[&str], query: Option<&str>) -> Result<Option<Value>> {
+        let mut url = self.url_of(path);
+        url.set_query(query);
+        let (status, body) = self.send(Method::GET, url, None).await?;
         let answer = serde_json::from_slice::<Value>(&body).ok();
         match answer {
             Some(answer) if status.is_success() => Ok(Some(answer)),
@@ -106,17 +112,21 @@ impl Api {
 
     pub(super) async fn change(&self, request: &Request) -> Result<()> {
         let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
-        let (status, body) = self.send(request.method.clone(), &path, Some(&request.body)).await?;
+        let (status, body) =
+            self.send(request.method.clone(), self.url_of(&path), Some(&request.body)).await?;
         if status.is_success() { Ok(()) } else { Err(self.refusal(status, &body)) }
     }
 
-    async fn send(
-        &self,
-        method: Method,
-        path: &[&str],
-        body: Option<&Value>,
-    ) -> Result<(StatusCode, Vec<u8>)> {
-        match within(&*self.clock, self.timeout, self.exchange(method, path, body)).await {
+    fn url_of(&self, path: &[&str]) -> Url {
+        let path: String =
+            path.iter().map(|part| format!("/{}", utf8_percent_encode(part, NON_ALPHANUMERIC))).collect();
+        let mut url = self.url.clone();
+        url.set_path(&format!("{}/api{path}", self.url.path().trim_end_matches('/')));
+        url
+    }
+
+    async fn send(&self, method: Method, url: Url, body: Option<&Value>) -> Result<(StatusCode, Vec<u8>)> {
+        match within(&*self.clock, self.timeout, self.exchange(method, url, body)).await {
             Some(answer) => answer,
             None => {
                 let text = format!("no answer within {:?}", self.timeout);
@@ -128,13 +138,9 @@ impl Api {
     async fn exchange(
         &self,
         method: Method,
-        path: &[&str],
+        url: Url,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Vec<u8>)> {
-        let path: String =
-            path.iter().map(|part| format!("/{}", utf8_percent_encode(part, NON_ALPHANUMERIC))).collect();
-        let mut url = self.url.clone();
-        url.set_path(&format!("{}/api{path}", self.url.path().trim_end_matches('/')));
         let mut request = self.client.request(method, url).basic_auth(&self.user.0, Some(&self.password.0));
         if let Some(body) = body {
             request = request.json(body);

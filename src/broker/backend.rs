@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 
+use super::{ListedQueue, Visitor};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -24,7 +25,7 @@ pub struct QueueStats {
 
 /// The implementation of a [`Broker`](super::Broker). The methods of `Broker` with the same names describe these methods.
 ///
-/// `close` is called after all sources are closed. By default, the methods that end with `_with` refuse all options.
+/// `close` is called after all sources are closed. By default, the methods with options refuse all of them.
 /// [`DeadLetters`](crate::dead_letters::DeadLetters) reads a dead-letter queue with options that name the queue itself
 /// as its dead-letter queue.
 #[allow(missing_docs)]
@@ -124,16 +125,40 @@ pub trait Backend: Send + Sync + 'static {
         })
     }
 
-    fn browse_with<'a>(
+    /// Passes the waiting messages to `visitor`, page by page, until it wants no more. Leaves them in the queue.
+    ///
+    /// Default: calls `browse` once, which needs memory for all messages.
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        mut visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             refuse_options(queue, options)?;
-            self.browse(queue, limit).await
+            let limit = match visitor.left() {
+                usize::MAX => self.stats(queue).await?.ready.try_into().unwrap_or(usize::MAX),
+                limit => limit,
+            };
+            self.browse(queue, limit).await?.into_iter().for_each(|message| visitor.visit(message));
+            Ok(())
         })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        let error = Error::new(ErrorKind::Unsupported, "list queues")
+            .with_message("name the queues; on RabbitMQ, you can instead set `Connector::management_api`");
+        Box::pin(ready(Err(error)))
+    }
+
+    /// Returns the time for which the oldest ready message has waited. Must not deliver a message. Default: `None`.
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        let _ = (queue, options);
+        Box::pin(ready(Ok(None)))
     }
 
     /// Returns the name of the queue that has the dead letters of a source with these options.

@@ -49,26 +49,43 @@ impl Broker {
     where
         I: IntoIterator<Item: Into<Message>>,
     {
-        let (mut messages, max_count) = (messages.into_iter().fuse(), self.0.backend.max_unconfirmed(queue));
-        let (mut unconfirmed, mut bytes) = (FuturesOrdered::new(), 0);
+        let messages = stream::iter(messages).map(|message| (message.into(), ()));
+        self.publish_stream(queue, messages, usize::MAX).map(|((), result)| result)
+    }
+
+    /// Like [`publish_all`](Self::publish_all), with a tag for each message, and at most `max_count` unconfirmed ones.
+    pub(crate) fn publish_stream<'a, T, S>(
+        &'a self,
+        queue: &'a str,
+        messages: S,
+        max_count: usize,
+    ) -> impl Stream<Item = (T, Result<()>)> + Unpin
+    where
+        S: Stream<Item = (Message, T)> + Unpin,
+    {
+        let max_count = max_count.min(self.0.backend.max_unconfirmed(queue)).max(1);
+        let (mut messages, mut unconfirmed, mut bytes) = (messages.fuse(), FuturesOrdered::new(), 0);
         // The first message goes alone, because those that wait for a connection can lose their order.
         let mut allowed = 1;
         stream::poll_fn(move |context: &mut Context<'_>| {
             while unconfirmed.len() < allowed
                 && bytes < MAX_BYTES
-                && let Some(message) = messages.next()
+                && let Poll::Ready(Some((message, tag))) = messages.poll_next_unpin(context)
             {
-                let message: Message = message.into();
                 let size = message.size();
                 bytes += size;
                 // A forced yield of tokio would let later messages overtake this one.
                 let published = unconstrained(self.publish(queue, message));
-                unconfirmed.push_back(published.map(move |result| (result, size)));
+                unconfirmed.push_back(published.map(move |result| (tag, result, size)));
             }
-            Poll::Ready(ready!(unconfirmed.poll_next_unpin(context)).map(|(result, size)| {
-                (allowed, bytes) = (max_count.max(1), bytes - size);
-                result
-            }))
+            match ready!(unconfirmed.poll_next_unpin(context)) {
+                Some((tag, result, size)) => {
+                    (allowed, bytes) = (max_count, bytes - size);
+                    Poll::Ready(Some((tag, result)))
+                }
+                None if messages.is_done() => Poll::Ready(None),
+                None => Poll::Pending,
+            }
         })
     }
 }

@@ -176,6 +176,7 @@ mod driver;
 mod failed;
 mod failure;
 mod idle;
+mod inspection;
 mod job;
 mod new_job;
 mod options;

@@ -151,7 +151,8 @@ impl MemoryQueue {
 
     /// Adds a message, even if [`fail_next`](Self::fail_next) makes publishing fail.
     pub fn publish(&self, message: impl Into<Message>) {
-        self.change(|queue| queue.publish(message.into().as_sent()));
+        let now = self.shared.clock.now();
+        self.change(|queue| queue.publish(message.into().as_sent(), now));
     }
 
     /// Sets the time after which unsettled messages are delivered again. By default, only a lost connection does that.
@@ -173,7 +174,7 @@ impl MemoryQueue {
 
     /// Returns the messages that wait for a consumer, oldest first.
     pub fn messages(&self) -> Vec<Message> {
-        self.with(|queue| queue.messages(usize::MAX))
+        self.with(|queue| queue.page(&mut 0, usize::MAX))
     }
 
     /// Returns the messages that were received and are not settled, in the order of their fetch.
@@ -237,7 +238,7 @@ impl MemoryQueue {
     pub fn dead_letters(&self) -> Vec<Message> {
         let (now, mut store) = (self.shared.clock.now(), self.shared.lock());
         let letters = store.queue_at(now, &dead_letter_queue(&self.name));
-        letters.map_or(Vec::new(), |queue| queue.messages(usize::MAX))
+        letters.map_or(Vec::new(), |queue| queue.page(&mut 0, usize::MAX))
     }
 
     /// Makes the next operation of this kind fail. Several errors for the same operation are returned one by one.

@@ -164,6 +164,7 @@ mod cancel;
 mod connection;
 mod driver;
 mod error;
+mod inspection;
 mod member;
 mod message;
 mod notifier;

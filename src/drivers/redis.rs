@@ -186,6 +186,7 @@ mod backend;
 mod driver;
 mod idle;
 mod keys;
+mod listing;
 mod message;
 mod publisher;
 mod queue;

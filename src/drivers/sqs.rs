@@ -162,6 +162,7 @@ mod deliveries;
 mod driver;
 mod errors;
 mod http;
+mod inspection;
 mod long_poll;
 mod message;
 mod name;

@@ -122,8 +122,7 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
 
 fn classify(error: Error) -> HandlerError {
     match error.kind() {
-        ErrorKind::Invalid => HandlerError::invalid_output(error),
-        _ if error.refuses_message() => HandlerError::invalid_output(error),
+        _ if error.is_about_message() => HandlerError::invalid_output(error),
         ErrorKind::Unsupported => HandlerError::terminal(error),
         ErrorKind::Closed => HandlerError::NotRunning,
         _ => HandlerError::failed(error),

@@ -1,4 +1,4 @@
-//! Lets a connection to RabbitMQ create its queues over the management API.
+//! Lets a connection to RabbitMQ create and list its queues over the management API.
 
 use std::sync::Arc;
 
@@ -39,6 +39,22 @@ impl Connector {
     pub fn admin(mut self, admin: Admin, deployment: Deployment) -> Self {
         self.prepare =
             Some(Arc::new(move |endpoint| Box::pin(prepare(admin.clone(), deployment.clone(), endpoint))));
+        self
+    }
+
+    /// Lets [`list_queues`](crate::Broker::list_queues) use the management API of RabbitMQ, because AMQP cannot list
+    /// queues. An [overview](crate::overview) then also has the delayed messages and those in flight.
+    ///
+    /// This changes nothing on the broker. The user needs the tag `management`, and access to the virtual host. Other
+    /// brokers ignore it.
+    pub fn management_api(mut self, admin: Admin) -> Self {
+        self.find_catalog = Some(Arc::new(move |endpoint| {
+            let api = Arc::new((admin.clone(), virtual_host(&endpoint.url)?.to_owned()));
+            Some(Box::new(move || {
+                let api = Arc::clone(&api);
+                Box::pin(async move { api.0.list_queues(&api.1).await })
+            }))
+        }));
         self
     }
 }

@@ -15,7 +15,7 @@ use super::inspection::inspect_dead_letters;
 use super::management::{Access, Management};
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
-use crate::broker::{Backend, QueueStats};
+use crate::broker::{Backend, QueueStats, Visitor, browse_by_scan};
 use crate::clock::{SystemClock, within};
 use crate::drivers::common::amqp::{Count, InOrder, refuse_reserved_name};
 use crate::engine::{Driver, Engine};
@@ -113,34 +113,44 @@ impl Amqp10Backend {
     }
 
     /// Takes messages, and returns them by closing the link. This does not count against a delivery limit.
-    async fn look(&self, queue: &str, options: &SourceOptions, limit: usize) -> Result<Vec<Message>> {
+    async fn look(&self, queue: &str, options: &SourceOptions, mut visitor: Visitor<'_>) -> Result<()> {
         refuse_unsupported(options)?;
         let mut node = self.manage("browse");
         let described = node.describe(queue).await?;
         described.check_type(options)?;
         let Count { messages, has_consumers } = node.count(queue).await?;
         drop(node);
-        let count = usize::try_from(messages).unwrap_or(usize::MAX).min(limit);
+        let count = usize::try_from(messages).unwrap_or(usize::MAX).min(visitor.left());
         let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);
-        let (driver, mut found) = (self.driver(queue, options, Purpose::Browse), Vec::new());
-        while found.len() < count {
-            driver.prefetch_within(count, Prefetch::default().with_ordered(true)).await?;
+        let (driver, mut first) = (self.driver(queue, options, Purpose::Browse), None);
+        let (mut seen, mut asked) = (0, 0);
+        while seen < count && visitor.wanted() > 0 {
+            if seen == asked {
+                asked = count.min(seen + visitor.wanted());
+            }
+            driver
+                .prefetch_within(asked, Prefetch::default().with_bytes(usize::MAX).with_ordered(true))
+                .await?;
             // After a lost connection, the broker delivers the same messages again.
-            if found.first().is_some_and(|(_, token)| driver.is_lost(token)) {
+            if first.as_ref().is_some_and(|token| driver.is_lost(token)) {
                 return Err(fail(ErrorKind::Disconnected));
             }
-            let fetched = driver.fetch(count - found.len()).await?;
+            let fetched = driver.fetch(asked - seen).await?;
             if fetched.is_empty() && within(&SystemClock, BROWSE_LIMIT, driver.wait()).await.is_none() {
                 break;
             }
-            found.extend(fetched);
+            seen += fetched.len();
+            for (message, token) in fetched {
+                first.get_or_insert(token);
+                visitor.visit(message);
+            }
         }
         driver.close().await?;
-        if found.is_empty() && count > 0 && described.has_single_consumer() && has_consumers {
+        if seen == 0 && count > 0 && described.has_single_consumer() && has_consumers {
             let text = "only the single active consumer gets messages; pause all consumers first";
             return Err(fail(ErrorKind::Refused).with_message(text));
         }
-        Ok(found.into_iter().map(|(message, _)| message).collect())
+        Ok(())
     }
 
     async fn find_dead_letters(&self, queue: &str, options: &SourceOptions) -> Result<String> {
@@ -240,16 +250,16 @@ impl Backend for Amqp10Backend {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(self.look(queue, options, limit))
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.look(queue, options, visitor))
     }
 
     fn dead_letter_queue<'a>(

@@ -38,7 +38,7 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
         }
     }
     let (attempt, unsettled) = take_counts(&mut headers, returned.into());
-    let message = with_properties(read_body(body), properties.unwrap_or_default());
+    let message = with_properties(read_body(body), properties.unwrap_or_default(), is_dead_letter);
     let mut message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
     if let Some(route) = take_route(&mut headers, &exchange, &key, &deaths) {
         message = message.with_route(route);
@@ -49,9 +49,10 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
     (if is_dead_letter { record_death(message, &deaths) } else { message }, returned)
 }
 
-fn with_properties(body: Vec<u8>, mut properties: Properties) -> Message {
+fn with_properties(body: Vec<u8>, mut properties: Properties, is_dead_letter: bool) -> Message {
     let mut message = match properties.message_id.take() {
         Some(id) => Message::identified(read_id(id), body.into()),
+        None if is_dead_letter => Message::unnamed(body.into()),
         None => Message::new(body),
     };
     if let Some(id) = properties.correlation_id.take() {

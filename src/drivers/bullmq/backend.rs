@@ -10,9 +10,8 @@ use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
-use super::stored::{Failure, Stored};
-use super::{LOG, new_job, scripts};
-use crate::broker::{Backend, Broker, QueueStats};
+use super::{LOG, inspection, new_job, scripts};
+use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::dialer::log_events;
 use crate::drivers::common::redis::connection::Connection;
@@ -26,9 +25,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 use crate::source::{MessageSource, SourceOptions};
-
-/// The number of jobs that one script reads for `browse`.
-const PAGE: usize = 100;
 
 pub(super) async fn connect(options: Options, server: server::Options) -> Result<Broker> {
     let servers = Servers::new(server, log_events!(LOG, "BullMQ"));
@@ -90,22 +86,6 @@ impl BullBackend {
             _ => Ok(queue),
         }
     }
-}
-
-async fn browse(queue: Arc<Queue>, limit: usize) -> Result<Vec<Message>> {
-    let mut list = queue.script(&scripts::LIST);
-    list.arg(limit.clamp(1, u32::MAX as usize));
-    let ids: Vec<Vec<u8>> = queue.ask("browse", &list).await?;
-    let mut messages = Vec::new();
-    for page in ids[..limit.min(ids.len())].chunks(PAGE) {
-        let jobs: Vec<(Stored, Failure)> =
-            queue.run("browse", queue.script(&scripts::BROWSE).arg(page)).await?;
-        messages.extend(jobs.into_iter().filter_map(|(job, failure)| match queue.part {
-            Part::Failed => Some(job.into_letter(&failure, &queue, "".into()).0),
-            Part::All => job.exists().then(|| job.into_message(&queue, "".into()).0),
-        }));
-    }
-    Ok(messages)
 }
 
 fn source_of(driver: impl Driver) -> Arc<dyn MessageSource> {
@@ -210,20 +190,31 @@ impl Backend for BullBackend {
         })
     }
 
-    fn browse<'a>(&'a self, name: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move { self.browse_with(name, &SourceOptions::default(), limit).await })
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
-        name: &'a str,
+        queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let queue = self.find("browse", name, options).await?;
-            browse(Arc::new(queue), limit).await
+            inspection::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await
         })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(inspection::list(&self.connection, &self.options.prefix, self.in_cluster))
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move { inspection::age_of_oldest(&self.find("stats", queue, options).await?).await })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -117,9 +117,8 @@ impl FailedDriver {
     /// Takes up to `max` ids. Returns none at the end of a round.
     async fn next_ids(&self, max: usize) -> Result<Vec<Bytes>> {
         if self.walk().ahead.is_empty() {
-            let mut page = self.queue.script(&scripts::FAILED_PAGE);
-            page.arg(self.walk().score.as_deref().unwrap_or("-inf"));
-            let (ids, score): (Vec<Bytes>, _) = self.queue.ask("receive", &page).await?;
+            let score = self.walk().score.clone();
+            let (ids, score) = self.queue.failed_after("receive", score).await?;
             let mut walk = self.walk();
             walk.ahead.extend(ids);
             walk.score = score;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use redis::{Cmd, FromRedisValue, cmd};
 
 use super::scripts;
@@ -121,6 +122,15 @@ impl Queue {
             Part::All => QueueStats { ready, delayed: Some(delayed), in_flight: Some(active) },
             Part::Failed => QueueStats { ready: failed, ..QueueStats::default() },
         })
+    }
+
+    /// Returns the ids of the next failed jobs, and the score after which to go on. Returns neither at the end.
+    pub(super) async fn failed_after(
+        &self,
+        operation: &'static str,
+        score: Option<String>,
+    ) -> Result<(Vec<Bytes>, Option<String>)> {
+        self.ask(operation, self.script(&scripts::FAILED_PAGE).arg(score.as_deref().unwrap_or("-inf"))).await
     }
 
     /// Returns true if the queue exists, and the user may know that.

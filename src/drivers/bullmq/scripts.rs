@@ -22,6 +22,7 @@ scripts! {
     HOLD = "base" "read" "hold";
     LIST = "base" "list";
     NOTE = "base" "queue" "note";
+    OLDEST = "base" "oldest";
     PLAN = "base" "queue" "plan";
     PROBE = "probe";
     PUBLISH = "base" "queue" "publish";

@@ -6,6 +6,7 @@ pub(crate) mod errors;
 pub(crate) mod listener;
 pub(crate) mod lua;
 pub(crate) mod options;
+mod search;
 pub(crate) mod sender;
 pub(crate) mod servers;
 pub(crate) mod session;

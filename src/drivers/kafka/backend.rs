@@ -15,9 +15,9 @@ use super::message::Outgoing;
 use super::names::{Role, Topics, check_topic};
 use super::options::REQUEST_LIMIT;
 use super::producer::Producer;
-use super::reader::with_reader;
+use super::reader::{scan, with_reader};
 use super::threads::TICK;
-use crate::broker::{Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::engine::Engine;
@@ -214,27 +214,40 @@ impl Backend for Kafka {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        self.browse_with(queue, &self.defaults, limit)
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        mut visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         self.run(async move {
-            let mut messages = Vec::new();
             for topic in self.topics(queue, options)?.consumed() {
-                let room = limit - messages.len();
-                let found =
-                    with_reader(&self.cluster, "browse", topic, move |reader| reader.browse(room)).await;
-                messages.extend(match topic.role {
-                    Role::Retries => unless_missing(found)?.unwrap_or_default(),
-                    Role::Main | Role::DeadLetters => found?,
-                });
+                let scanned = scan(&self.cluster, topic, &mut visitor).await;
+                if topic.role == Role::Retries { unless_missing(scanned).map(drop)? } else { scanned? }
             }
-            Ok(messages)
+            Ok(())
+        })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        self.run(async move {
+            let queues = self.cluster.options.names.queues_among(&self.publisher.list_topics().await?);
+            Ok(queues.into_iter().map(|queue| ListedQueue::new(queue, None)).collect())
+        })
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        self.run(async move {
+            let Topics::Queue { main, .. } = self.topics(queue, options)? else { return Ok(None) };
+            let oldest = with_reader(&self.cluster, "stats", &main, |reader| reader.oldest()).await?;
+            Ok(oldest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
         })
     }
 

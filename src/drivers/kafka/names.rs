@@ -1,5 +1,7 @@
 //! Maps the name of a queue to topics and groups. Does no I/O.
 
+use std::collections::BTreeSet;
+
 use uuid::Uuid;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -106,6 +108,17 @@ impl Names {
             ));
         }
         Ok(Topics::Queue { main, retries, dead_letters: dead_letters(name, group)? })
+    }
+
+    /// Leaves out the topics of Kafka itself, and those for the copies of any group.
+    pub(super) fn queues_among(&self, topics: &BTreeSet<String>) -> Vec<String> {
+        let is_queue = |name: &&String| {
+            let is_derived = || name.match_indices('.').any(|(dot, _)| topics.contains(&name[..dot]));
+            let has_retries =
+                self.retry_topic.as_ref() == Some(name) || name.ends_with(".retry") && is_derived();
+            !(name.starts_with("__") || has_retries || origin_of(name).is_some())
+        };
+        topics.iter().filter(is_queue).cloned().collect()
     }
 
     /// Returns a name for the dead letters of a queue that [`topics`](Self::topics) understands without the options.

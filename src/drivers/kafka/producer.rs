@@ -1,6 +1,6 @@
 //! Sends records, and waits until all replicas have them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -134,6 +134,19 @@ impl Producer {
     pub(super) async fn look_up(&self, topic: &str, role: Role) -> Result<i32> {
         self.forget(topic);
         self.connection.get().await?.look_up(topic, role, "Describe").await
+    }
+
+    /// Returns the topics that the user may describe.
+    pub(super) async fn list_topics(&self) -> Result<BTreeSet<String>> {
+        let connection = self.connection.get().await?;
+        let (client, request) =
+            (connection.client()?, Request::new("list queues", "Describe", "*", Role::Main));
+        let listed = connection.context.cluster.threads.call(move |stop| {
+            let ask =
+                |limit| client.client().fetch_metadata(None, limit).map_err(|error| request.failed(error));
+            Ok(persist(stop, ask)?.topics().iter().map(|topic| topic.name().to_owned()).collect())
+        });
+        listed.await
     }
 
     pub(super) fn forget(&self, topic: &str) {

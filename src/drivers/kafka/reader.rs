@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Checkpoint;
@@ -18,7 +19,9 @@ use super::names::{Role, Topic};
 use super::offsets::{ByPartition, bounds, committed, list, progress};
 use super::options::{REQUEST_LIMIT, Start};
 use super::packed::Packed;
+use super::record::Record;
 use super::threads::TICK;
+use crate::broker::Visitor;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
@@ -51,6 +54,23 @@ pub(super) async fn with_reader<T: Send + 'static>(
             Err(error) => reply.send(Err(error)),
         });
     Ok(started.await?.0)
+}
+
+/// Passes the unfinished messages of a topic to `visitor`.
+pub(super) async fn scan(cluster: &Arc<Cluster>, topic: &Topic, visitor: &mut Visitor<'_>) -> Result<()> {
+    let (sender, mut messages) = mpsc::channel(32);
+    let read = with_reader(cluster, "browse", topic, move |reader| {
+        reader.browse(|message| sender.blocking_send(message).is_ok())
+    });
+    let visit = async move {
+        while visitor.wanted() > 0
+            && let Some(message) = messages.recv().await
+        {
+            visitor.visit(message);
+        }
+        drop(messages); // ends the reader
+    };
+    tokio::join!(read, visit).0
 }
 
 impl<'a> Reader<'a> {
@@ -87,22 +107,41 @@ impl<'a> Reader<'a> {
         Ok((times.count() as u64 - delayed, delayed))
     }
 
-    /// Returns unfinished messages that are due.
-    pub(super) fn browse(&self, limit: usize) -> Result<Vec<Message>> {
-        let (progress, now, mut messages) = (self.progress()?, SystemClock.wall(), Vec::new());
-        let ranges =
-            progress.iter().map(|(id, (checkpoint, all))| (*id, checkpoint.offset().max(all.start)..all.end));
-        self.read(ranges.collect(), |partition, offset, incoming| {
-            if let Incoming::Message(stored) = incoming
-                && stored.due.is_none_or(|due| due <= now)
-                && progress.get(&partition).is_some_and(|(checkpoint, _)| !checkpoint.is_finished(offset))
+    /// Passes on the unfinished messages that are due, until `visit` returns false.
+    fn browse(&self, visit: impl Fn(Message) -> bool) -> Result<()> {
+        let (progress, now) = (self.progress()?, SystemClock.wall());
+        self.read(unfinished(&progress), |partition, offset, incoming| match incoming {
+            Incoming::Message(stored)
+                if stored.due.is_none_or(|due| due <= now)
+                    && progress
+                        .get(&partition)
+                        .is_some_and(|(checkpoint, _)| !checkpoint.is_finished(offset))
+                    && !visit(stored.message(self.topic)) =>
             {
-                messages.push(stored.message(self.topic));
+                ControlFlow::Break(())
             }
-            if messages.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        messages.truncate(limit);
-        Ok(messages)
+            _ => ControlFlow::Continue(()),
+        })
+    }
+
+    /// Returns the earliest timestamp among the first unfinished records of all partitions.
+    pub(super) fn oldest(&self) -> Result<Option<SystemTime>> {
+        let (mut ranges, mut times) = (unfinished(&self.progress()?), Vec::new());
+        self.assign(&mut ranges)?;
+        while !ranges.is_empty() {
+            let (id, first) = self.next(|id| ranges.contains_key(&id))?;
+            if let Some((_, Incoming::Message(stored))) = first {
+                times.extend(
+                    stored.message(self.topic).metadata::<Record>().and_then(|record| record.timestamp),
+                );
+            }
+            ranges.remove(&id);
+            self.consumer
+                .pause(&list(self.topic, [(id, Offset::Invalid)]))
+                .map_err(|error| self.request.failed(error))?;
+        }
+        self.consumer.unassign().map_err(|error| self.request.failed(error))?;
+        Ok(times.into_iter().min())
     }
 
     /// Returns the finished and the stored offsets of each partition.
@@ -161,9 +200,7 @@ impl<'a> Reader<'a> {
         mut ranges: ByPartition<Range<i64>>,
         mut visit: impl FnMut(i32, i64, Incoming) -> ControlFlow<()>,
     ) -> Result<()> {
-        ranges.retain(|_, range| !range.is_empty());
-        let starts = ranges.iter().map(|(partition, range)| (*partition, Offset::Offset(range.start)));
-        self.consumer.assign(&list(self.topic, starts)).map_err(|error| self.request.failed(error))?;
+        self.assign(&mut ranges)?;
         while !ranges.is_empty() {
             match self.next(|id| ranges.contains_key(&id))? {
                 (id, Some((offset, incoming))) if ranges.get(&id).is_some_and(|range| offset < range.end) => {
@@ -175,6 +212,13 @@ impl<'a> Reader<'a> {
             }
         }
         self.consumer.unassign().map_err(|error| self.request.failed(error))
+    }
+
+    /// Starts to read the ranges, and removes the empty ones.
+    fn assign(&self, ranges: &mut ByPartition<Range<i64>>) -> Result<()> {
+        ranges.retain(|_, range| !range.is_empty());
+        let starts = ranges.iter().map(|(partition, range)| (*partition, Offset::Offset(range.start)));
+        self.consumer.assign(&list(self.topic, starts)).map_err(|error| self.request.failed(error))
     }
 
     /// Returns a partition with its next record, or with `None` at its end. Other partitions do not extend the wait.
@@ -216,6 +260,14 @@ impl<'a> Reader<'a> {
             request(limit)
         })
     }
+}
+
+/// Returns the offsets from the first unfinished one on.
+fn unfinished(progress: &ByPartition<(Checkpoint, Range<i64>)>) -> ByPartition<Range<i64>> {
+    progress
+        .iter()
+        .map(|(id, (checkpoint, all))| (*id, checkpoint.offset().max(all.start)..all.end))
+        .collect()
 }
 
 fn finished_except(all: &Range<i64>, remaining: &Remaining) -> Checkpoint {

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
+use tokio::task::consume_budget;
 
 use super::MemoryBroker;
 use super::driver::MemoryDriver;
 use super::store::{Operation, Store};
-use crate::broker::{Backend, QueueStats};
+use crate::broker::{Backend, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::Clock;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -122,22 +123,45 @@ impl Backend for Connection {
         self.with(move |store| Ok(store.queue_at(now, queue)?.stats()))
     }
 
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.messages(limit)))
-    }
-
     fn stats_with<'a>(&'a self, queue: &'a str, _: &'a SourceOptions) -> BoxFuture<'a, Result<QueueStats>> {
         self.stats(queue)
     }
 
-    fn browse_with<'a>(
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        browse_by_scan(self, queue, limit)
+    }
+
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         _: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
-        self.browse(queue, limit)
+        mut visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut start = 0;
+            loop {
+                let now = self.clock().now();
+                let page = self.memory.0.lock().queue_at(now, queue)?.page(&mut start, visitor.wanted());
+                if page.is_empty() {
+                    return Ok(());
+                }
+                page.into_iter().for_each(|message| visitor.visit(message));
+                consume_budget().await;
+            }
+        })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        self.with(|store| Ok(store.names().into_iter().map(|name| ListedQueue::new(name, None)).collect()))
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        _: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        let now = self.clock().now();
+        self.with(move |store| Ok(store.queue_at(now, queue)?.age_of_oldest(now)))
     }
 
     fn publish_to<'a>(
@@ -146,6 +170,7 @@ impl Backend for Connection {
         key: &'a str,
         message: Message,
     ) -> BoxFuture<'a, Result<()>> {
+        let now = self.clock().now();
         self.with(move |store| {
             let found = store.exchanges.get(exchange).ok_or_else(|| missing_exchange("publish", exchange))?;
             let queues = found.queues(key);
@@ -155,7 +180,7 @@ impl Backend for Connection {
             queues.iter().try_for_each(|queue| store.queue(queue)?.fail(Operation::Publish))?;
             queues
                 .iter()
-                .try_for_each(|queue| store.queue(queue).map(|queue| queue.publish(message.as_sent())))
+                .try_for_each(|queue| store.queue(queue).map(|queue| queue.publish(message.as_sent(), now)))
         })
     }
 
@@ -187,9 +212,10 @@ impl Backend for Connection {
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        let now = self.clock().now();
         self.with(move |store| {
             for queue in store.exchanges.get(topic).map(|exchange| exchange.queues("")).unwrap_or_default() {
-                store.queue(&queue)?.publish(message.as_sent());
+                store.queue(&queue)?.publish(message.as_sent(), now);
             }
             Ok(())
         })

@@ -58,6 +58,7 @@ pub(super) struct Queue {
 
 struct Stored {
     position: u64,
+    ready_at: Instant,
     message: Message,
 }
 
@@ -145,7 +146,7 @@ impl Store {
             Action::Extend => Operation::Extend,
         });
         if let (Ok(()), Action::DeadLetter(letter)) = (&result, action) {
-            result = self.queue(dead_letters).map(|letters| letters.publish(letter.as_sent()));
+            result = self.queue(dead_letters).map(|letters| letters.publish(letter.as_sent(), now));
         }
         let queue = self.queue(name)?;
         queue.record(delivery, action, result.as_ref().err().map(Error::kind), now);
@@ -171,8 +172,8 @@ impl Store {
 }
 
 impl Queue {
-    pub(super) fn publish(&mut self, message: Message) {
-        self.ready.push_back(Stored { position: next_number(), message });
+    pub(super) fn publish(&mut self, message: Message, ready_at: Instant) {
+        self.ready.push_back(Stored { position: next_number(), ready_at, message });
     }
 
     pub(super) fn publish_after(&mut self, message: Message, delay: Duration, now: Instant) {
@@ -247,8 +248,8 @@ impl Queue {
     /// Makes messages available whose delay or lease is over.
     pub(super) fn advance(&mut self, now: Instant) {
         while let Some(entry) = self.delayed.first_entry().filter(|entry| entry.key().0 <= now) {
-            let message = entry.remove();
-            self.publish(message);
+            let ((due, _), message) = entry.remove_entry();
+            self.publish(message, due);
         }
         if self.lease.is_some() {
             self.take_back(&Ending::LeaseExpired, |entry| entry.leased_until.filter(|until| *until <= now));
@@ -275,13 +276,17 @@ impl Queue {
         for (at, delivery) in lost {
             let Some(entry) = self.in_flight.remove(&delivery) else { continue };
             let is_received = self.is_received(delivery, &entry);
-            let Stored { position, message } = entry.stored;
+            let Stored { position, ready_at, message } = entry.stored;
             if is_received {
                 self.history.add(message.id(), message.attempt(), ending.clone(), at);
             }
             self.notes.remove(&delivery);
             let unsettled = message.unsettled_deliveries().saturating_add(1);
-            self.put_back(Stored { position, message: message.with_unsettled_deliveries(unsettled) });
+            self.put_back(Stored {
+                position,
+                ready_at,
+                message: message.with_unsettled_deliveries(unsettled),
+            });
         }
     }
 
@@ -300,8 +305,15 @@ impl Queue {
         self.delayed.keys().map(|(due, _)| *due).take(1).chain(lease_ends).min()
     }
 
-    pub(super) fn messages(&self, limit: usize) -> Vec<Message> {
-        self.ready.iter().take(limit).map(|stored| stored.message.clone()).collect()
+    /// Returns ready messages from the position `start` on, and moves `start` past them.
+    pub(super) fn page(&self, start: &mut u64, limit: usize) -> Vec<Message> {
+        let first = self.ready.partition_point(|stored| stored.position < *start);
+        let page = self.ready.range(first..).take(limit).inspect(|stored| *start = stored.position + 1);
+        page.map(|stored| stored.message.clone()).collect()
+    }
+
+    pub(super) fn age_of_oldest(&self, now: Instant) -> Option<Duration> {
+        self.ready.front().map(|stored| now.saturating_duration_since(stored.ready_at))
     }
 
     pub(super) fn stats(&self) -> QueueStats {

@@ -100,6 +100,9 @@ impl ConsumerConfig {
 pub(super) struct Stored {
     pub(super) seq: u64,
     pub(super) subject: String,
+    /// The time of its arrival, in the format of RFC 3339.
+    #[serde(default)]
+    pub(super) time: String,
     #[serde(default, deserialize_with = "from_base64")]
     hdrs: Bytes,
     #[serde(default, deserialize_with = "from_base64")]
@@ -189,6 +192,35 @@ impl Api<'_> {
         let info =
             self.call::<Info>(format!("STREAM.INFO.{name}"), Value::Null, &[Refusal::NO_STREAM]).await?;
         Ok(info.map(|info| info.config))
+    }
+
+    pub(super) async fn stream_names(self) -> Result<Vec<String>> {
+        self.list("STREAM.NAMES".into()).await
+    }
+
+    pub(super) async fn consumers(self, stream: &str) -> Result<Vec<Consumer>> {
+        self.list(format!("CONSUMER.LIST.{stream}")).await
+    }
+
+    /// Returns the items of all pages. A missing stream has none.
+    async fn list<T: DeserializeOwned>(self, endpoint: String) -> Result<Vec<T>> {
+        #[derive(Deserialize)]
+        struct Page<T> {
+            total: usize,
+            #[serde(alias = "streams", alias = "consumers")]
+            items: Option<Vec<T>>,
+        }
+        let mut all = Vec::new();
+        loop {
+            let page =
+                self.call(endpoint.clone(), json!({ "offset": all.len() }), &[Refusal::NO_STREAM]).await?;
+            let Some(Page { total, items: Some(items) }) = page else { return Ok(all) };
+            let is_empty = items.is_empty();
+            all.extend(items);
+            if is_empty || all.len() >= total {
+                return Ok(all);
+            }
+        }
     }
 
     /// Returns the number of subjects that have messages and match the filter.

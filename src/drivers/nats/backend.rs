@@ -13,7 +13,7 @@ use super::options::Options;
 use super::publisher::Publisher;
 use super::session::{self, Session};
 use super::{inspection, queues};
-use crate::broker::{Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::dialer::{Dialer, log_events};
 use crate::drivers::common::reconnect::Reconnecting;
@@ -132,18 +132,36 @@ impl Backend for Nats {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        self.browse_with(queue, &DEFAULT, limit)
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let (names, session) = (Names::new("browse", queue, options)?, self.connection.get().await?);
-            inspection::browse(Api { session: &session, operation: "browse" }, &names, limit).await
+            inspection::scan(Api { session: &session, operation: "browse" }, &names, visitor).await
+        })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(async move {
+            let session = self.connection.get().await?;
+            inspection::list(Api { session: &session, operation: "list queues" }).await
+        })
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move {
+            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+            inspection::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
         })
     }
 

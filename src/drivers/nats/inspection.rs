@@ -1,21 +1,43 @@
-//! Counts and reads the waiting messages of a queue, without a delivery.
+//! Lists queues, and counts and reads their waiting messages without a delivery.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Stored};
 use super::message::Place;
-use super::names::{self, Names};
+use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
 use super::parts;
 use super::queues::Queue;
-use crate::broker::QueueStats;
-use crate::error::Result;
-use crate::message::Message;
+use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Error, Result};
 
 /// The limits for the requests that run at once while browsing: their number, and the expected size of their replies.
 const MAX_REQUESTS: usize = 128;
 const MAX_BYTES: usize = 4 << 20;
+
+/// Returns an entry for each durable pull consumer.
+pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
+    let entries = |stream: String| async move {
+        let Some(queue) = names::queue_of(&stream) else { return Ok(Vec::new()) };
+        let configs = api.consumers(&stream).await?.into_iter().map(|consumer| consumer.config);
+        let durable =
+            configs.filter(|config| !config.durable_name.is_empty() && config.deliver_subject.is_empty());
+        let groups = durable.map(|config| Some(config.durable_name).filter(|group| group != DEFAULT_GROUP));
+        Ok::<_, Error>(groups.map(|group| ListedQueue::new(&queue, group)).collect())
+    };
+    let mut queues: Vec<_> =
+        stream::iter(api.stream_names().await?).map(entries).buffered(16).try_concat().await?;
+    // These messages are counted with their queue.
+    let redriven =
+        |queue: &ListedQueue| redrive_queue(&queue.name, queue.group.as_deref().unwrap_or(DEFAULT_GROUP));
+    let redriven: BTreeSet<_> = queues.iter().map(redriven).collect();
+    queues.retain(|queue| !redriven.contains(&queue.name));
+    Ok(queues)
+}
 
 pub(super) async fn stats(api: Api<'_>, names: &Names) -> Result<QueueStats> {
     let (main, redriven) = Queue::inspect(api, names).await?;
@@ -34,23 +56,40 @@ pub(super) async fn stats(api: Api<'_>, names: &Names) -> Result<QueueStats> {
     Ok(QueueStats { ready, delayed, in_flight: Some(unacked) })
 }
 
-pub(super) async fn browse(api: Api<'_>, names: &Names, limit: usize) -> Result<Vec<Message>> {
-    let (main, redriven) = Queue::inspect(api, names).await?;
-    let mut messages = Vec::new();
+pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<Duration>> {
+    let ((main, redriven), mut times) = (Queue::inspect(api, names).await?, Vec::new());
     for queue in redriven.iter().chain([&main]) {
-        for stored in waiting(api, queue, limit - messages.len()).await? {
-            let place = Place { queue: &names.queue, stream: &queue.stream.name, sequence: stored.seq };
-            messages.push(parts::read(api, stored.into_frame(), &place, 1).await?.0);
-        }
+        let next = page(api, queue, queue.consumer.delivered.stream_seq + 1, 1).await?;
+        times.extend(next.first().and_then(|stored| humantime::parse_rfc3339(&stored.time).ok()));
     }
-    Ok(messages)
+    Ok(times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
 }
 
-/// Returns the first messages that the filters of the consumer select.
-async fn waiting(api: Api<'_>, queue: &Queue, limit: usize) -> Result<Vec<Stored>> {
+pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) -> Result<()> {
+    let (main, redriven) = Queue::inspect(api, names).await?;
+    for queue in redriven.iter().chain([&main]) {
+        // Other streams keep acked messages, and the server does not name those that are still unacked.
+        let mut start =
+            if queue.stream.is_work_queue() { 1 } else { queue.consumer.delivered.stream_seq + 1 };
+        while let wanted @ 1.. = visitor.wanted() {
+            let page = page(api, queue, start, wanted).await?;
+            let is_last = page.len() < wanted;
+            for stored in page {
+                let place = Place { queue: &names.queue, stream: &queue.stream.name, sequence: stored.seq };
+                start = stored.seq + 1;
+                visitor.visit(parts::read(api, stored.into_frame(), &place, 1).await?.0);
+            }
+            if is_last {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the first messages from the sequence `start` on that the filters of the consumer select.
+async fn page(api: Api<'_>, queue: &Queue, start: u64, limit: usize) -> Result<Vec<Stored>> {
     let Queue { stream, consumer } = queue;
-    // Other streams keep acked messages, and the server does not name those that are still unacked.
-    let start = if stream.is_work_queue() { 1 } else { consumer.delivered.stream_seq + 1 };
     let filters = consumer.config.filter_subjects.iter().chain([&consumer.config.filter_subject]);
     let mut filters: Vec<_> = filters.map(String::as_str).filter(|filter| !filter.is_empty()).collect();
     if filters.is_empty() {
@@ -58,13 +97,13 @@ async fn waiting(api: Api<'_>, queue: &Queue, limit: usize) -> Result<Vec<Stored
     }
     let mut all = BTreeMap::new();
     for filter in filters {
-        all.append(&mut scan(api, &stream.name, filter, start, limit).await?);
+        all.append(&mut read(api, &stream.name, filter, start, limit).await?);
     }
     Ok(all.into_values().take(limit).collect())
 }
 
 /// Reads the messages of one filter. Asks for several sequences at once, as long as they yield different messages.
-async fn scan(
+async fn read(
     api: Api<'_>,
     stream: &str,
     filter: &str,

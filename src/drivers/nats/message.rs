@@ -74,11 +74,15 @@ impl Block {
         self.0
     }
 
+    /// Adds the route of a message that goes directly to a queue.
+    pub(super) fn with_route_of(self, message: &Message) -> Self {
+        let Some(route) = message.route() else { return self };
+        self.with_escaped(STREAM, &route.exchange).with_escaped(SUBJECT, &route.key)
+    }
+
     /// Ends the headers of a copy. It keeps its route, and names the consumer if it is a dead letter.
     pub(super) fn end_copy(mut self, message: &Message, group: Option<&str>) -> Result<Vec<u8>> {
-        if let Some(route) = message.route() {
-            self = self.with_escaped(STREAM, &route.exchange).with_escaped(SUBJECT, &route.key);
-        }
+        self = self.with_route_of(message);
         if let Some(group) = group {
             self = self.with_escaped(GROUP, group);
         }

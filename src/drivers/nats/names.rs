@@ -1,5 +1,7 @@
 //! The streams, consumers and subjects that belong to the name of a queue.
 
+use percent_encoding::percent_decode_str;
+
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{check_name, dead_letter_queue};
 use crate::source::SourceOptions;
@@ -29,6 +31,13 @@ pub(super) fn stream(queue: &str) -> String {
         }
     }
     name
+}
+
+/// Returns the queue that has this [`stream`]. `None` if no name leads to it.
+pub(super) fn queue_of(name: &str) -> Option<String> {
+    let encoded = name.replace('~', ".").replace('=', "%");
+    let queue = percent_decode_str(&encoded).decode_utf8().ok()?;
+    (stream(&queue) == name).then(|| queue.into_owned())
 }
 
 /// Returns an error if the stream of a queue's dead letters would have too long a name.

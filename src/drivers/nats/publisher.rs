@@ -50,7 +50,9 @@ impl Publisher {
 
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
         let stream = names::stream(queue);
-        let stored = self.store(names::subject(&stream), Block::for_stream(&stream), message).await;
+        let stored = self
+            .store(names::subject(&stream), Block::for_stream(&stream).with_route_of(message), message)
+            .await;
         self.explain(queue, stored).await
     }
 

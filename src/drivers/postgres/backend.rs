@@ -1,49 +1,32 @@
-//! Publishes, counts and browses messages, and opens sources.
+//! The methods of a broker on PostgreSQL.
 
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio_postgres::types::Type;
 
 use super::connection::{Connection, LIMIT};
 use super::driver::PostgresDriver;
 use super::member::Watchers;
-use super::message::read;
 use super::notifier::Notifier;
 use super::options::Options;
 use super::publisher::{NewRow, Publisher};
-use super::queues::{self, name_missing};
 use super::server::Server;
 use super::session::Profile;
-use crate::broker::{Backend, Broker, QueueStats};
+use super::{inspection, queues};
+use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::batcher::Batcher;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::missing;
 use crate::source::{MessageSource, SourceOptions};
 
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The time limit for [`STATS`].
+/// The time limit for counting the messages of a queue.
 const COUNT_LIMIT: Duration = Duration::from_secs(60);
-
-const STATS: &str = "
-SELECT
-    count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
-    count(*) FILTER (WHERE due_at > now()) AS delayed,
-    count(*) FILTER (WHERE leased_until > now()) AS in_flight
-FROM windlass.queues LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name";
-
-const BROWSE: &str = "
-SELECT number, delivery, attempt, unsettled, id, body, properties::text
-FROM windlass.queues LEFT JOIN (
-    SELECT * FROM windlass.messages
-    WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT $2
-) AS message ON true WHERE name = $1 ORDER BY due_at, number";
 
 struct PostgresBackend {
     /// For everything but the sources and `counting`.
@@ -147,14 +130,7 @@ impl Backend for PostgresBackend {
     }
 
     fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            let values = [(&queue as _, Type::TEXT)];
-            let rows = self.counting.query("stats", STATS, &values).await.map_err(name_missing(queue))?;
-            let row = rows.first().ok_or_else(|| missing("stats", queue))?;
-            let count = |column| row.get::<_, i64>(column).unsigned_abs();
-            let (delayed, in_flight) = (Some(count("delayed")), Some(count("in_flight")));
-            Ok(QueueStats { ready: count("ready"), delayed, in_flight })
-        })
+        Box::pin(inspection::stats(&self.counting, queue))
     }
 
     fn stats_with<'a>(
@@ -169,24 +145,31 @@ impl Backend for PostgresBackend {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move {
-            let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-            let values = [(&queue as _, Type::TEXT), (&limit as _, Type::INT8)];
-            let rows = self.connection.query("browse", BROWSE, &values).await.map_err(name_missing(queue))?;
-            Ok(read("browse", &rows, queue)?.into_iter().map(|(message, _)| message).collect())
-        })
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check(options)?;
-            self.browse(queue, limit).await
+            inspection::scan(&self.connection, queue, visitor).await
         })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(inspection::list(&self.counting))
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        _: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(inspection::age_of_oldest(&self.counting, queue))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

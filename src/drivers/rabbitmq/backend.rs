@@ -8,7 +8,7 @@ use lapin::{Channel, ExchangeKind};
 use uuid::Uuid;
 
 use super::LOG;
-use super::browse::browse;
+use super::browse::scan;
 use super::client::{Client, lacks_permission};
 use super::connection::Connection;
 use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
@@ -16,7 +16,7 @@ use super::inspect::inspect;
 use super::profile::Profile;
 use super::publisher::{Publisher, Target};
 use super::wait::Wait;
-use crate::broker::{Backend, Broker, QueueStats};
+use crate::broker::{Backend, Broker, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::amqp::{delivery_limit_advice, refuse_reserved_name};
 use crate::engine::Engine;
@@ -197,18 +197,18 @@ impl Backend for RabbitBackend {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check_source("browse", queue, options)?;
-            browse(&self.client, queue, options.dead_letters_of(queue) == queue, limit).await
+            scan(&self.client, queue, options.dead_letters_of(queue) == queue, visitor).await
         })
     }
 

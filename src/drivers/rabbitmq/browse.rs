@@ -1,60 +1,146 @@
 //! Reads the messages of a queue, and returns them before a delivery limit can delete them.
 
-use futures::future::join_all;
-use lapin::Channel;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::{join_all, try_join_all};
+use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
+use lapin::{Channel, Consumer};
 
 use super::LOG;
 use super::acks::SETTLING_TIME;
 use super::client::{Client, count, count_until, lacks_permission};
+use super::connection::classify;
 use super::inspect::inspect;
 use super::message::received;
 use super::profile::{Kind, is_requeued_as_copy};
+use crate::broker::Visitor;
+use crate::clock::{SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 
 /// The number of copies that are published at once.
 const COPIES: usize = 100;
 
-pub(super) async fn browse(
+/// A page ends if no message arrives for this time, because another consumer may have taken the rest.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// The time that a queue gets to requeue one message.
+const REQUEUE_TIME: Duration = Duration::from_micros(200);
+
+/// Visits the messages that the queue has at the start. They stay unsettled until the end, so that none arrives twice.
+pub(super) async fn scan(
     client: &Client,
     queue: &str,
     has_dead_letters: bool,
-    limit: usize,
-) -> Result<Vec<Message>> {
+    mut visitor: Visitor<'_>,
+) -> Result<()> {
     let profile = inspect(client, "browse", queue).await?;
     if profile.counts_requeues && !profile.is_unlimited() {
         check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;
     }
-    let channel = client.consuming.channel().await?;
-    let consumers = client.consuming.answer("browse", count(&channel, queue)).await?.consumer_count();
-    let mut found = Vec::new();
-    while found.len() < limit {
-        let got = client
-            .consuming
-            .answer("browse", channel.basic_get(queue.into(), BasicGetOptions::default()))
-            .await;
-        let Some(got) = got.map_err(|error| explain(error).with_context("queue", queue))? else { break };
-        found.push((got.delivery.delivery_tag, received(got.delivery, has_dead_letters)));
-    }
-
     // A limit that cannot be seen may be as low as 1.
     let is_hidden = profile.counts_requeues && profile.delivery_limit().is_none();
-    let safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
-    let worn: Vec<_> =
-        found.iter().filter(|(_, message)| is_requeued_as_copy(message, safe_requeues)).collect();
-    if let Err(error) = replace(client, &channel, queue, &worn).await {
-        tracing::warn!(target: LOG, queue, error = %Chain(&error), "a copy failed, so browsing counts towards the delivery limit");
+    let mut safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
+    let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
+    let (reader, mut seen) = (Reader { client, channel: client.consuming.channel().await?, queue }, 0);
+    let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
+    while let wanted @ 1.. = visitor.wanted().min(total - seen) {
+        let page =
+            reader.take(wanted, profile.kind).await.map_err(|error| error.with_context("queue", queue))?;
+        let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, has_dead_letters));
+        let page: Vec<_> = page.into_iter().map(read).collect();
+        if page.is_empty() {
+            break;
+        }
+        let worn: Vec<_> =
+            page.iter().filter(|(_, message)| is_requeued_as_copy(message, safe_requeues)).collect();
+        if let Err(error) = reader.replace(&worn).await {
+            tracing::warn!(target: LOG, queue, error = %Chain(&error), "a copy failed, so browsing counts towards the delivery limit");
+            safe_requeues = u32::MAX;
+        }
+        seen += page.len();
+        page.into_iter().for_each(|(_, message)| visitor.visit(message));
     }
+
     // Tag 0 stands for all that are left.
-    let requeue = BasicNackOptions { multiple: true, requeue: true };
-    client.consuming.answer("browse", channel.basic_nack(0, requeue)).await?;
-    if profile.kind != Kind::Classic && !found.is_empty() {
-        // A quorum queue counts each fetched message as a consumer until it is settled.
-        count_until(&channel, queue, SETTLING_TIME * 5, |found| found.consumer_count() <= consumers).await;
+    reader.answer(reader.channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true })).await?;
+    // The next command must find the messages. A quorum queue counts each fetch and each page as a consumer until its
+    // messages are settled. A classic queue answers before it has requeued them.
+    let are_back = |found: &lapin::Queue| match profile.kind {
+        Kind::Classic => found.message_count() as usize >= total || found.consumer_count() > 0,
+        _ => found.consumer_count() <= consumers,
+    };
+    if seen > 0 {
+        let limit = SETTLING_TIME * 5 + REQUEUE_TIME * u32::try_from(seen).unwrap_or(u32::MAX);
+        count_until(&reader.channel, queue, limit, are_back).await;
     }
-    let _ = client.consuming.answer("browse", channel.close(200, "".into())).await;
-    Ok(found.into_iter().map(|(_, message)| message).collect())
+    let _ = reader.answer(reader.channel.close(200, "".into())).await;
+    Ok(())
+}
+
+struct Reader<'a> {
+    client: &'a Client,
+    channel: Channel,
+    queue: &'a str,
+}
+
+impl Reader<'_> {
+    async fn answer<T>(&self, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
+        self.client.consuming.answer("browse", command).await
+    }
+
+    /// Takes up to `count` messages. Returns none only if the queue is empty.
+    async fn take(&self, count: usize, kind: Kind) -> Result<Vec<Delivery>> {
+        let Some(first) = self.get().await? else { return Ok(Vec::new()) };
+        // The end of a consumer can delete a classic queue. A quorum queue writes each fetch to its disk.
+        let others = match kind {
+            Kind::Quorum if count > 1 => self.consume(count - 1).await?,
+            _ => try_join_all((1..count).map(|_| self.get())).await?.into_iter().flatten().collect(),
+        };
+        Ok([first].into_iter().chain(others).collect())
+    }
+
+    async fn get(&self) -> Result<Option<Delivery>> {
+        let got = self.answer(self.channel.basic_get(self.queue.into(), BasicGetOptions::default())).await;
+        Ok(got.map_err(explain)?.map(|got| got.delivery))
+    }
+
+    /// Takes up to `count` messages with a new consumer, because a quorum queue limits the prefetch of each one.
+    async fn consume(&self, count: usize) -> Result<Vec<Delivery>> {
+        let Self { channel, queue, .. } = self;
+        self.answer(channel.basic_qos(count.try_into().unwrap_or(u16::MAX), Default::default())).await?;
+        let consume =
+            channel.basic_consume((*queue).into(), "".into(), Default::default(), Default::default());
+        let (mut consumer, mut page) = (self.answer(consume).await?, Vec::new());
+        fill(&mut page, count, &mut consumer).await?;
+        self.answer(channel.basic_cancel(consumer.tag(), Default::default())).await?;
+        // Messages can arrive during the cancel.
+        fill(&mut page, count, &mut consumer).await?;
+        Ok(page)
+    }
+
+    /// Replaces deliveries with copies at the end of their queue. Stops after a failure.
+    async fn replace(&self, deliveries: &[&(u64, Message)]) -> Result<()> {
+        let replace = async |(tag, message): &(u64, Message)| {
+            self.client.publish(self.queue, message).await?;
+            self.answer(self.channel.basic_ack(*tag, BasicAckOptions::default())).await
+        };
+        for part in deliveries.chunks(COPIES) {
+            join_all(part.iter().copied().map(replace)).await.into_iter().collect::<Result<()>>()?;
+        }
+        Ok(())
+    }
+}
+
+async fn fill(page: &mut Vec<Delivery>, count: usize, consumer: &mut Consumer) -> Result<()> {
+    while page.len() < count
+        && let Some(Some(delivery)) = within(&SystemClock, QUIET, consumer.next()).await
+    {
+        page.push(delivery.map_err(|error| classify("browse", &error))?);
+    }
+    Ok(())
 }
 
 /// Returns an error if the user may not publish copies. No queue has the empty name, so this stores nothing.
@@ -68,23 +154,6 @@ async fn check_copying(client: &Client) -> Result<()> {
         }
         published => published,
     }
-}
-
-/// Replaces deliveries with copies at the end of their queue. Stops after a failure.
-async fn replace(
-    client: &Client,
-    channel: &Channel,
-    queue: &str,
-    deliveries: &[&(u64, Message)],
-) -> Result<()> {
-    let replace = async |(tag, message): &(u64, Message)| {
-        client.publish(queue, message).await?;
-        client.consuming.answer("browse", channel.basic_ack(*tag, BasicAckOptions::default())).await
-    };
-    for part in deliveries.chunks(COPIES) {
-        join_all(part.iter().copied().map(replace)).await.into_iter().collect::<Result<()>>()?;
-    }
-    Ok(())
 }
 
 fn explain(error: Error) -> Error {

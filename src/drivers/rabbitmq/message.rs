@@ -50,6 +50,7 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
     let text = |text: &Option<ShortString>| text.as_ref().map(|text| text.as_str().to_owned());
     let mut message = match text(properties.message_id()) {
         Some(id) => Message::identified(id, data.into()),
+        None if is_dead_letter => Message::unnamed(data.into()),
         None => Message::new(data),
     };
     if !headers.is_empty() {

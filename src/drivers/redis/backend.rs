@@ -11,8 +11,8 @@ use super::keys::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::message::GROUP_HEADER;
 use super::publisher::Publisher;
 use super::queue::Queue;
-use super::{LOG, scripts};
-use crate::broker::{Backend, Broker, QueueStats};
+use super::{LOG, listing, scripts};
+use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::dialer::log_events;
 use crate::drivers::common::redis::connection::Connection;
@@ -194,16 +194,28 @@ impl Backend for RedisBackend {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move { self.find(queue, options).await?.browse(limit).await })
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.find(queue, options).await?.scan(visitor).await })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(listing::list(&self.connection, self.in_cluster))
+    }
+
+    fn age_of_oldest<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Option<Duration>>> {
+        Box::pin(async move { self.find(queue, options).await?.age_of_oldest().await })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

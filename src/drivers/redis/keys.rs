@@ -1,5 +1,7 @@
 //! Names the keys of a queue. They have the same hash tag, because a script can use only one slot of a cluster.
 
+use std::collections::BTreeSet;
+
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
 
 /// The consumer group that `create_queue` creates.
@@ -70,6 +72,22 @@ impl Stream {
 /// Returns the default name of a group's dead-letter queue. For a dead-letter queue, this is the same name.
 pub(super) fn dead_letters_of(queue: &str, group: &str) -> String {
     if origin(queue).is_some() { queue.to_owned() } else { for_group(dead_letter_queue(queue), group) }
+}
+
+/// Returns the name of the queue whose stream has this key. `None` for the other streams of a queue.
+///
+/// In a cluster, `{orders}.dlq` can belong to `orders` or to `{orders}`. So this needs the `keys` of all streams.
+pub(super) fn queue_at(key: &str, keys: &BTreeSet<String>, in_cluster: bool) -> Option<String> {
+    let Some((start, end)) = key.rsplit_once('}') else { return Some(key.to_owned()) };
+    if end.contains(".retries@") || end.ends_with(".delayed.signal") {
+        return None;
+    }
+    let keeps_braces = in_cluster && origin(key).is_some_and(|queue| keys.contains(queue));
+    let name = start.strip_prefix('{').map(|queue| format!("{queue}{end}"));
+    Some(
+        name.filter(|name| !keeps_braces && Stream::of(name, in_cluster).key == key)
+            .unwrap_or(key.to_owned()),
+    )
 }
 
 fn for_group(name: String, group: &str) -> String {

@@ -9,18 +9,20 @@ use redis::{Cmd, FromRedisValue, cmd};
 use super::keys::{DEFAULT_GROUP, Stream};
 use super::message::{self, Entry};
 use super::{LOG, scripts};
-use crate::broker::QueueStats;
+use crate::broker::{QueueStats, Visitor};
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_denial, may_pass};
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
 use crate::queue::missing;
 use crate::source::Body;
 
-/// The number of entries that one script counts or browses, and the limit for the pages of one count.
+/// The number of entries that one script counts, and the limit for the pages of one count.
 const PAGE: usize = 100;
 const MAX_PAGES: usize = 1_000;
+
+/// The limit for the messages of a scan whose delay or lease is over. A killed redrive leaves fewer.
+const MAX_RETURNING: usize = 20_000;
 
 /// The access rules without which the only group of an own queue can still receive and ack.
 const DISPENSABLE: [&str; 10] =
@@ -218,17 +220,28 @@ impl Queue {
         Ok(total)
     }
 
-    pub(super) async fn browse(&self, limit: usize) -> Result<Vec<Message>> {
+    pub(super) async fn age_of_oldest(&self) -> Result<Option<Duration>> {
+        Ok(self.run::<Option<u64>>("stats", &self.script(&scripts::OLDEST)).await?.map(Duration::from_millis))
+    }
+
+    pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
         let (last, last_retry, returning): (String, String, Vec<Entry>) =
-            self.run("browse", self.script(&scripts::BROWSE).arg(limit.min(10 * PAGE))).await?;
-        let mut entries: Vec<Entry> = Vec::new();
-        for (key, last) in [(self.stream.key.clone(), last), (self.stream.retries(&self.group), last_retry)] {
-            let (mut range, count) =
-                (cmd("XRANGE"), limit.saturating_sub(entries.len()).min(u32::MAX as usize));
-            range.arg(key).arg(format!("({last}")).arg("+").arg("COUNT").arg(count);
-            entries.extend(self.run::<Vec<Entry>>("browse", &range).await?);
+            self.run("browse", self.script(&scripts::BROWSE).arg(visitor.left().min(MAX_RETURNING))).await?;
+        let read = |(id, fields): Entry| message::read(&id, fields, &self.body, &self.name);
+        for (key, mut last) in
+            [(self.stream.key.clone(), last), (self.stream.retries(&self.group), last_retry)]
+        {
+            while let wanted @ 1.. = visitor.wanted() {
+                let mut range = cmd("XRANGE");
+                range.arg(&key).arg(format!("({last}")).arg("+").arg("COUNT").arg(wanted);
+                let page: Vec<Entry> = self.run("browse", &range).await?;
+                let next = page.get(wanted - 1).map(|(id, _)| id.clone());
+                page.into_iter().for_each(|entry| visitor.visit(read(entry)));
+                let Some(next) = next else { break };
+                last = next;
+            }
         }
-        let entries = entries.into_iter().chain(returning).take(limit);
-        Ok(entries.map(|(id, fields)| message::read(&id, fields, &self.body, &self.name)).collect())
+        returning.into_iter().for_each(|entry| visitor.visit(read(entry)));
+        Ok(())
     }
 }

@@ -18,6 +18,7 @@ scripts! {
     CREATE = "stream" "create";
     FETCH = "stream" "now" "queue" "signal" "sweep" "read" "outlook" "fetch";
     JOIN = "stream" "queue" "join";
+    OLDEST = "stream" "now" "queue" "oldest";
     OWNER = "stream" "owner";
     PROBE = "probe";
     PUBLISH_AFTER = "now" "signal" "publish_after";
@@ -29,6 +30,6 @@ scripts! {
 }
 
 /// Returns the long scripts that run for each message or batch.
-pub(super) fn frequent() -> [&'static str; 5] {
-    [&ACK, &FETCH, &PUBLISH_AFTER, &QUICK_FETCH, &SETTLE]
+pub(super) fn frequent() -> [&'static str; 6] {
+    [&ACK, &FETCH, &PUBLISH_AFTER, &QUICK_FETCH, &REPUBLISH, &SETTLE]
 }

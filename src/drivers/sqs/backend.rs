@@ -11,12 +11,13 @@ use super::connection::{Connection, Effect};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
 use super::errors::is_denial;
+use super::inspection::{self, SHORTEST_LEASE};
 use super::name::Name;
 use super::publisher::{Features, Publisher};
 use super::queue::{Policy, Queue};
 use super::receiver::Receiver;
 use super::targets::{self, Targets};
-use crate::broker::{Backend, QueueStats};
+use crate::broker::{Backend, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -219,20 +220,26 @@ impl Backend for SqsBackend {
     }
 
     fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        Box::pin(async move { self.browse_with(queue, &SourceOptions::default(), limit).await })
+        browse_by_scan(self, queue, limit)
     }
 
-    fn browse_with<'a>(
+    fn scan<'a>(
         &'a self,
         queue: &'a str,
         options: &'a SourceOptions,
-        limit: usize,
-    ) -> BoxFuture<'a, Result<Vec<Message>>> {
+        visitor: Visitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         for_user(async move {
             let queue = self.find("browse", queue, options).await?;
             check_looking(&queue, &queue.policy().await?)?;
-            self.deliveries(queue, Policy::None, Targets::default(), options).browse(limit).await
+            let mut deliveries = self.deliveries(queue, Policy::None, Targets::default(), options);
+            deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
+            inspection::scan(&deliveries, visitor).await
         })
+    }
+
+    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        for_user(inspection::list(&self.connection))
     }
 
     fn dead_letter_queue<'a>(

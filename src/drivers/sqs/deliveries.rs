@@ -12,14 +12,14 @@ use aws_sdk_sqs::types::{
 use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 
-use super::connection::{Effect, LIMIT};
+use super::connection::Effect;
 use super::errors::{is_denial, of_reply};
 use super::message::{EARLIER_DELIVERIES, incomplete, receives};
 use super::publisher::{Publisher, seconds};
 use super::queue::{Policy, Queue};
-use super::receiver::{Receiver, SHORT_WAIT};
+use super::receiver::Receiver;
 use super::targets::Targets;
-use crate::clock::{Clock, SystemClock, within};
+use crate::clock::{Clock, SystemClock};
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
@@ -71,26 +71,6 @@ impl Deliveries {
             ));
         }
         Ok(messages)
-    }
-
-    /// Receives messages and returns them to the queue. Stops after half of the visibility timeout, so that no message
-    /// is received twice.
-    pub(super) async fn browse(&self, limit: usize) -> Result<Vec<Message>> {
-        let (start, mut found, mut result) = (SystemClock.now(), Vec::new(), Ok(()));
-        while found.len() < limit && SystemClock.now() - start < self.receiver.lease / 2 {
-            let fetched =
-                within(&SystemClock, LIMIT, Box::pin(self.receive(limit - found.len(), SHORT_WAIT))).await;
-            match fetched.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "browse"))) {
-                Ok(messages) if messages.is_empty() => break,
-                Ok(messages) => found.extend(messages),
-                Err(error) => {
-                    result = Err(error);
-                    break;
-                }
-            }
-        }
-        let (messages, tokens): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-        result.and(self.requeue(tokens).await).map(|()| messages)
     }
 
     pub(super) async fn requeue(&self, tokens: impl IntoIterator<Item = Token>) -> Result<()> {

@@ -1,7 +1,6 @@
--- Returns the ids of up to `ARGV[1]` ready jobs in the order of their delivery, or of failed ones.
+-- Returns the ids of up to `ARGV[1]` ready jobs in the order of their delivery.
 if is_missing() then return nil end
 local limit, ids = tonumber(ARGV[1]), {}
-if KEYS[2] then return call('ZRANGE', prefix .. 'failed', 0, limit - 1) end
 for _, list in ipairs({ 'paused', 'wait' }) do
   local found = #ids < limit and call('LRANGE', prefix .. list, #ids - limit, -1) or {}
   for index = #found, 1, -1 do ids[#ids + 1] = found[index] end

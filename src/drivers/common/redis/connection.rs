@@ -169,14 +169,18 @@ impl Connection {
     }
 
     fn redirect(&self, host: Address, key: &str, only_once: bool) -> Node {
+        let target = self.node_at(host);
+        if !only_once {
+            self.routes().by_slot.insert(Slot::for_key(key), Arc::clone(&target));
+        }
+        target
+    }
+
+    pub(super) fn node_at(&self, host: Address) -> Node {
         self.servers.add(host.clone());
         let mut routes = self.routes();
         let known = routes.by_host.entry(host.to_string());
-        let target = Arc::clone(known.or_insert_with(|| node(&self.servers, Some(host), self.purpose)));
-        if !only_once {
-            routes.by_slot.insert(Slot::for_key(key), Arc::clone(&target));
-        }
-        target
+        Arc::clone(known.or_insert_with(|| node(&self.servers, Some(host), self.purpose)))
     }
 
     pub(crate) fn close(&self) {

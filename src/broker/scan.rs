@@ -1,0 +1,126 @@
+//! Reads waiting messages, and leaves them in their queue.
+
+use std::fmt;
+use std::ops::ControlFlow;
+
+use futures::future::BoxFuture;
+
+use super::{Backend, Broker};
+use crate::error::Result;
+use crate::message::Message;
+use crate::source::SourceOptions;
+
+/// The limits for the number of messages in a page, and for its expected size.
+const FIRST_PAGE: usize = 10;
+const LARGEST_PAGE: usize = 500;
+const PAGE_BYTES: usize = 8 << 20;
+
+/// Takes the messages of a [`Backend::scan`], and sets the size of its pages.
+pub struct Visitor<'a> {
+    visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send),
+    left: usize,
+    seen: usize,
+    /// The size of the recent large messages.
+    typical_bytes: usize,
+}
+
+impl<'a> Visitor<'a> {
+    pub(crate) fn new(limit: usize, visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send)) -> Self {
+        Self { visit, left: limit, seen: 0, typical_bytes: 1 }
+    }
+
+    /// Returns the number of messages to read next, or 0 if the scan must end.
+    ///
+    /// Pages start small, and grow as far as the size of the messages allows.
+    pub fn wanted(&self) -> usize {
+        let page = self.seen.saturating_mul(4).clamp(FIRST_PAGE, LARGEST_PAGE);
+        page.min(PAGE_BYTES.div_ceil(self.typical_bytes)).min(self.left)
+    }
+
+    /// Takes a message. Ignores it if no more are [wanted](Self::wanted).
+    pub fn visit(&mut self, message: Message) {
+        if self.left == 0 {
+            return;
+        }
+        self.seen += 1;
+        self.typical_bytes = message.size().max(self.typical_bytes - self.typical_bytes / LARGEST_PAGE);
+        self.left = if (self.visit)(message).is_break() { 0 } else { self.left - 1 };
+    }
+
+    /// Returns the highest number of messages that may still be wanted.
+    pub(crate) fn left(&self) -> usize {
+        self.left
+    }
+}
+
+impl fmt::Debug for Visitor<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Visitor").field("wanted", &self.wanted()).finish_non_exhaustive()
+    }
+}
+
+impl Broker {
+    /// Returns up to `limit` messages that wait in a queue, oldest first, and leaves them there.
+    ///
+    /// On RabbitMQ and SQS, consumers do not get these messages during the call, and their order can change. On SQS,
+    /// each call adds one to [`Message::attempt`].
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
+    /// with a redrive policy.
+    pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
+        self.browse_with(queue, &SourceOptions::default(), limit).await
+    }
+
+    /// Returns waiting messages as a source with these options would receive them, and leaves them in the queue.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`browse`](Self::browse), and `Unsupported` for an option that the broker does not have.
+    pub async fn browse_with(
+        &self,
+        queue: &str,
+        options: &SourceOptions,
+        limit: usize,
+    ) -> Result<Vec<Message>> {
+        collect(self.backend("browse")?, queue, options, limit).await
+    }
+}
+
+/// Implements [`Backend::browse`] for a backend that has its own `scan`.
+pub(crate) fn browse_by_scan<'a>(
+    backend: &'a dyn Backend,
+    queue: &'a str,
+    limit: usize,
+) -> BoxFuture<'a, Result<Vec<Message>>> {
+    Box::pin(async move { collect(backend, queue, &SourceOptions::default(), limit).await })
+}
+
+async fn collect(
+    backend: &dyn Backend,
+    queue: &str,
+    options: &SourceOptions,
+    limit: usize,
+) -> Result<Vec<Message>> {
+    let mut messages = Vec::new();
+    let mut keep = |message| {
+        messages.push(message);
+        ControlFlow::Continue(())
+    };
+    backend.scan(queue, options, Visitor::new(limit, &mut keep)).await?;
+    Ok(messages)
+}
+
+#[test]
+fn pages_grow_and_shrink_with_the_size_of_their_messages() {
+    let mut ignore = |_| ControlFlow::Continue(());
+    let mut visitor = Visitor::new(5_000, &mut ignore);
+    let mut after = |count, bytes| {
+        let message = Message::new(vec![0; bytes]);
+        (0..count).for_each(|_| visitor.visit(message.clone()));
+        visitor.wanted()
+    };
+    let pages = [(0, 0), (10, 100), (500, 100), (1, 1 << 20), (1, 64 << 20), (4_485, 100), (9, 100)];
+    assert_eq!(pages.map(|(count, bytes)| after(count, bytes)), [10, 40, 500, 8, 1, 3, 0]);
+}

@@ -1,0 +1,79 @@
+//! Lists queues, and counts and reads their messages without a lease.
+
+use std::time::Duration;
+
+use tokio_postgres::types::Type;
+
+use super::connection::Connection;
+use super::message::read;
+use super::queues::{is_missing, name_missing};
+use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::error::Result;
+use crate::queue::missing;
+
+const LIST: &str = "SELECT name FROM windlass.queues";
+
+const STATS: &str = "
+SELECT
+    count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
+    count(*) FILTER (WHERE due_at > now()) AS delayed,
+    count(*) FILTER (WHERE leased_until > now()) AS in_flight
+FROM windlass.queues LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name";
+
+const OLDEST: &str = "
+SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FROM windlass.messages
+WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
+
+/// Returns up to `$2` messages that follow the position `$3`, `$4`. As JSON, a time is exact with any `DateStyle`.
+const PAGE: &str = "
+SELECT number, delivery, attempt, unsettled, id, body, properties::text, to_json(due_at) #>> '{}' AS position
+FROM windlass.queues LEFT JOIN (
+    SELECT * FROM windlass.messages
+    WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND due_at <= now() AND leased_until <= now()
+    ORDER BY due_at, number LIMIT $2
+) AS message ON true WHERE name = $1 ORDER BY due_at, number";
+
+pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
+    match connection.query("list queues", LIST, &[]).await {
+        // The first queue creates the schema.
+        Err(error) if is_missing(&error) => Ok(Vec::new()),
+        rows => Ok(rows?.iter().map(|row| ListedQueue::new(row.get::<_, &str>(0), None)).collect()),
+    }
+}
+
+pub(super) async fn stats(connection: &Connection, queue: &str) -> Result<QueueStats> {
+    let rows =
+        connection.query("stats", STATS, &[(&queue, Type::TEXT)]).await.map_err(name_missing(queue))?;
+    let row = rows.first().ok_or_else(|| missing("stats", queue))?;
+    let count = |column| row.get::<_, i64>(column).unsigned_abs();
+    Ok(QueueStats {
+        ready: count("ready"),
+        delayed: Some(count("delayed")),
+        in_flight: Some(count("in_flight")),
+    })
+}
+
+pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Result<Option<Duration>> {
+    let rows =
+        connection.query("stats", OLDEST, &[(&queue, Type::TEXT)]).await.map_err(name_missing(queue))?;
+    Ok(rows.first().and_then(|row| Duration::try_from_secs_f64(row.get(0)).ok()))
+}
+
+pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
+    let (mut due_at, mut number) = ("-infinity".to_owned(), i64::MIN);
+    loop {
+        let wanted = visitor.wanted();
+        let values = [
+            (&queue as _, Type::TEXT),
+            (&(wanted as i64) as _, Type::INT8),
+            (&due_at as _, Type::TEXT),
+            (&number as _, Type::INT8),
+        ];
+        let rows = connection.query("browse", PAGE, &values).await.map_err(name_missing(queue))?;
+        let messages = read("browse", &rows, queue)?;
+        let is_full = messages.len() == wanted;
+        messages.into_iter().for_each(|(message, _)| visitor.visit(message));
+        let Some(last) = rows.last().filter(|_| is_full && visitor.wanted() > 0) else { return Ok(()) };
+        (due_at, number) = (last.get("position"), last.get("number"));
+    }
+}

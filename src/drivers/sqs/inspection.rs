@@ -1,0 +1,97 @@
+//! Lists queues, and reads their messages. SQS shows a message only by delivering it.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::connection::{Connection, Effect, LIMIT};
+use super::deliveries::{BATCH, Deliveries, Token};
+use super::name::Name;
+use super::receiver::SHORT_WAIT;
+use crate::broker::{ListedQueue, Visitor};
+use crate::clock::{Clock, SystemClock, within};
+use crate::engine::Action;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::dead_letter_queue;
+
+/// The shortest visibility timeout for a scan. No message may return while a receive waits.
+pub(super) const SHORTEST_LEASE: Duration = Duration::from_secs(30);
+
+/// The number of receives that a scan runs at once.
+const MAX_RECEIVES: usize = 32;
+
+pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
+    let (mut queues, mut page) = (Vec::new(), None);
+    loop {
+        let listed = connection.call("list queues", "*", Effect::Idempotent, |client| {
+            client.list_queues().max_results(1_000).set_next_token(page.clone()).send()
+        });
+        let listed = listed.await?;
+        queues.extend(listed.queue_urls().iter().map(|url| {
+            let native = Name::new(url).native();
+            let origin = Name::new(&native).native_origin();
+            ListedQueue::new(origin.map_or(native, |origin| dead_letter_queue(&origin)), None)
+        }));
+        page = listed.next_token.filter(|token| !token.is_empty());
+        if page.is_none() {
+            return Ok(queues);
+        }
+    }
+}
+
+/// Receives each message once, and then returns all of them to the queue.
+pub(super) async fn scan(deliveries: &Deliveries, visitor: Visitor<'_>) -> Result<()> {
+    let mut held = Vec::new();
+    let received = receive_all(deliveries, visitor, &mut held).await;
+    received.and(deliveries.requeue(held.into_iter().map(|(token, _)| token)).await)
+}
+
+async fn receive_all(
+    deliveries: &Deliveries,
+    mut visitor: Visitor<'_>,
+    held: &mut Vec<(Token, Action)>,
+) -> Result<()> {
+    let (lease, mut renewed_at, mut width) = (deliveries.receiver.lease, SystemClock.now(), 1);
+    while visitor.wanted() > 0 {
+        if SystemClock.now() - renewed_at > lease / 3 {
+            let now = SystemClock.now();
+            deliveries.settle(held).await?.into_iter().collect::<Result<()>>()?;
+            check_leases(SystemClock.now() - renewed_at, lease)?;
+            renewed_at = now;
+        }
+        let wanted = visitor.wanted().min(width * BATCH);
+        let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));
+        let (before, mut result, mut are_all_busy) = (held.len(), Ok(()), true);
+        for reply in join_all(receives).await {
+            are_all_busy &= reply.as_ref().is_ok_and(|messages| !messages.is_empty());
+            result = result.and(reply.map(|messages| {
+                for (message, token) in messages {
+                    held.push((token, Action::Extend));
+                    visitor.visit(message);
+                }
+            }));
+        }
+        result?;
+        if held.len() == before {
+            break;
+        }
+        // Each receive that finds nothing waits, so a short queue is read by one at a time.
+        width = if are_all_busy { (held.len() / (4 * BATCH)).clamp(1, MAX_RECEIVES) } else { 1 };
+    }
+    Ok(())
+}
+
+async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
+    let received = within(&SystemClock, LIMIT, Box::pin(deliveries.receive(max, SHORT_WAIT))).await;
+    received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "browse")))
+}
+
+/// Returns an error if the held messages may have returned, because a scan would see them twice.
+fn check_leases(elapsed: Duration, lease: Duration) -> Result<()> {
+    if elapsed < lease {
+        return Ok(());
+    }
+    let text = "the messages returned before all were read; read them faster, or raise `lease_ms` in the URL";
+    Err(Error::new(ErrorKind::Timeout, "browse").with_message(text))
+}
