@@ -40,8 +40,17 @@ pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
         HandlerError::Validation { direction: Direction::Output, .. } => {
             Nack::dead_letter(cause("validation:output".into()))
         }
-        HandlerError::RetryExhausted { attempts, .. } => {
-            Nack::dead_letter(cause(format!("retry_exhausted:{attempts}")))
+        HandlerError::RetryExhausted { attempts, last } => {
+            let exhausted = cause(format!("retry_exhausted:{attempts}"));
+            // The detail has the same form as after the retries of a consumer, so that the same filters find it.
+            let last = last
+                .error()
+                .downcast_ref()
+                .map(|last: &HandlerError| default_on_result::<()>(&Err(last.clone())));
+            Nack::dead_letter(match last {
+                Some(Settlement::Nack(last)) => exhausted.with_detail(last.cause().to_string()),
+                _ => exhausted,
+            })
         }
         HandlerError::Later { delay, .. } => Nack::requeue_after(*delay, "later"),
         HandlerError::CircuitOpen { .. } => Nack::requeue_now("circuit_open"),
