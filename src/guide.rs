@@ -11,6 +11,7 @@
 //! | [`brokers`] | choosing a broker, and what differs |
 //! | [`connecting`] | settings, certificates and changing passwords |
 //! | [`existing_queues`] | queues that other programs have set up, and few permissions |
+//! | [`on_call`] | the program `windlass` and its dashboard |
 //! | [`shutdown`] | stopping without loss, and Kubernetes |
 //! | [`prefetch`] | `max_concurrent`, and how much a consumer holds |
 //! | [`performance`] | figures, and how they were measured |
@@ -35,6 +36,8 @@ pub mod from_a_client_loop {}
 pub mod http {}
 #[doc = include_str!("guide/limits.md")]
 pub mod limits {}
+#[doc = include_str!("guide/on_call.md")]
+pub mod on_call {}
 #[doc = include_str!("guide/performance.md")]
 pub mod performance {}
 #[doc = include_str!("guide/prefetch.md")]

@@ -45,7 +45,7 @@
 //! [limits](guide::limits), [batches](guide::batches), [one handler behind HTTP, too](guide::http),
 //! [testing without a broker](guide::testing), [running on each broker](guide::brokers),
 //! [connecting](guide::connecting), [existing queues](guide::existing_queues),
-//! [shutdown and Kubernetes](guide::shutdown), [prefetch, keys and `max_concurrent`](guide::prefetch),
+//! [on call](guide::on_call), [shutdown and Kubernetes](guide::shutdown), [prefetch, keys and `max_concurrent`](guide::prefetch),
 //! [performance](guide::performance), [writing a driver](guide::writing_a_driver),
 //! and [moving from a plain client loop](guide::from_a_client_loop).
 //!
@@ -56,7 +56,8 @@
 //! | [`consumer`] | running handlers: limits, batches, retries, pauses, shutdown, events |
 //! | [`handler`] | writing handlers, and policies around them |
 //! | [`deliveries`] | a plain loop instead of a handler |
-//! | [`dead_letters`] | listing, redriving and purging dead letters |
+//! | [`dead_letters`] | counting, listing, redriving and purging dead letters |
+//! | [`overview`], [`transfer`], `json_lines`, `dashboard` | counting all queues, moving messages, files of messages, and a view in the browser |
 //! | [`broker`] | publishing, creating and binding queues |
 //! | [`connection`] | settings, certificates, credentials and connection events |
 //! | [`message`], [`error`] | messages with their headers, and errors |
@@ -71,7 +72,7 @@
 //!
 //! | feature | default | for |
 //! |---|---|---|
-//! | `json` | yes | JSON payloads: [`QueueConsumer::new`] |
+//! | `json` | yes | JSON payloads: [`QueueConsumer::new`], and `json_lines` |
 //! | `lz4` | no | compressed payloads: `codec::Lz4` |
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
@@ -80,6 +81,7 @@
 //! | `admin` | no | creating the queues and the user of a service on RabbitMQ: `admin` |
 //! | `serde` | yes | settings and options from a configuration file |
 //! | `schemars` | no | their JSON schemas; `schema` also turns on `rabbitmq` |
+//! | `dashboard` | no | queues and dead letters in a browser, as a router for axum: `dashboard` |
 //! | `cli` | no | the program `windlass`, for queues and dead letters |
 //! | `conformance` | no | tests for your own driver: `conformance` |
 
@@ -95,7 +97,6 @@ pub mod codec;
 pub mod conformance;
 pub mod connection;
 pub mod consumer;
-pub mod dead_letters;
 pub mod deliveries;
 mod drivers;
 pub mod engine;
@@ -107,6 +108,7 @@ pub mod message;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod open;
+mod operations;
 pub mod queue;
 pub mod source;
 
@@ -133,6 +135,11 @@ pub use error::{Error, ErrorKind, Result};
 pub use handler::{BatchContext, Context, HandlerError};
 pub use message::Message;
 pub use open::{ConnectRequest, Connector, open, register_scheme};
+#[cfg(feature = "dashboard")]
+pub use operations::dashboard;
+#[cfg(feature = "json")]
+pub use operations::json_lines;
+pub use operations::{dead_letters, overview, transfer};
 pub use queue::{Queue, Topic};
 pub use source::MessageSource;
 

@@ -6,8 +6,13 @@ mod broker;
 mod bulk;
 mod dead_letters;
 mod history;
+#[cfg(feature = "json")]
+mod json_lines;
 mod options;
+mod overview;
 mod routing;
 mod schemes;
+mod selecting;
 #[path = "../support/mod.rs"]
 mod support;
+mod transfer;

@@ -124,6 +124,24 @@ async fn the_quickstart_runs_on_amazon_sqs() {
     run_quickstart(&format!("sqs://eu-central-1?endpoint=http://127.0.0.1:{}", server.port())).await;
 }
 
+#[cfg(feature = "cli")]
+#[tokio::test]
+async fn the_example_of_the_dashboard_shows_traffic_without_a_broker() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let mut dashboard =
+        example("dashboard").env("DASHBOARD_ADDRESS", "127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(dashboard.stdout.take().unwrap()).lines();
+    let line = bounded("the address", lines.next_line()).await.unwrap().unwrap();
+    crate::support::until("a dead letter is shown", async || {
+        let mut socket = tokio::net::TcpStream::connect(line.split('/').nth(2).unwrap()).await.unwrap();
+        socket.write_all(b"GET /queue?name=orders HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
+        let mut page = String::new();
+        socket.read_to_string(&mut page).await.unwrap();
+        page.contains("the card was declined")
+    })
+    .await;
+}
+
 /// Runs an example that ends by itself. Returns its output.
 async fn run_example(name: &str) -> String {
     let output = bounded(name, example(name).output()).await.unwrap();

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 const LAYERS: [&[&str]; 7] = [
     &["backoff", "clock", "codec", "error", "message", "queue"],
     &["broker", "connection", "source"],
-    &["consumer", "dead_letters", "deliveries", "handler", "metrics"],
+    &["consumer", "deliveries", "handler", "metrics"],
     &["engine"],
     &["common"],
     &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqs"],
-    &["admin", "conformance", "open"],
+    &["admin", "conformance", "dead_letters", "json_lines", "open", "operations", "overview"],
 ];
 
 /// The layer of the drivers.
@@ -43,7 +43,7 @@ fn is_allowed(from: &str, to: &str) -> bool {
 #[test]
 fn modules_import_only_from_the_layers_above() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for file in files(&src) {
+    for file in files(&src).into_iter().filter(|file| file.extension().is_some_and(|end| end == "rs")) {
         let inner = file.strip_prefix(&src).unwrap().to_str().unwrap();
         let module = inner.trim_start_matches("drivers/").split(['/', '.']).next().unwrap();
         if matches!(module, "lib" | "bin" | "drivers" | "guide") {

@@ -1,0 +1,198 @@
+//! Queues and dead letters in a browser: live counts, dead letters by cause, and redrives and purges with a confirmation.
+//!
+//! The command `windlass dashboard` serves it. In your own service, it is a router for axum 0.8:
+//!
+//! ```no_run
+//! # async fn serve(broker: windlass::Broker, token: String) -> Result<(), Box<dyn std::error::Error>> {
+//! use windlass::dashboard::Dashboard;
+//! use windlass::overview::Overview;
+//!
+//! let dashboard = Dashboard::new(Overview::new(&broker).queues(["orders", "parcels"])).token(token);
+//! let service = axum::Router::new().nest("/queues", dashboard.router()?);
+//! axum::serve(tokio::net::TcpListener::bind("0.0.0.0:3000").await?, service).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! It shows only the queues of its [`Overview`], and needs no other server. `cargo run --example dashboard --features
+//! dashboard` shows it without a broker.
+//!
+//! # Access
+//!
+//! | setting | a request is accepted if |
+//! |---|---|
+//! | none | it comes from this machine without a proxy, and its `Host` is `localhost` or a loopback address |
+//! | [`token`](Dashboard::token) | it has the token, as the password of any user or after `Bearer` |
+//! | [`behind_own_login`](Dashboard::behind_own_login) | your middleware has passed it on |
+//!
+//! Requests that another site has caused are always refused, except for following a link. Without a setting, a router must
+//! know its clients, so serve it with `into_make_service_with_connect_info::<SocketAddr>()`. The dashboard does not encrypt,
+//! so put a proxy with TLS in front of a token.
+//!
+//! # Load on the broker
+//!
+//! While a page is open, the dashboard counts the queues every 2 s, or less often if counting would take more than a fifth
+//! of the time. Its charts show up to 15 minutes of that time. It reads dead letters only when you open a queue or a dead
+//! letter, because reading adds to their attempts on SQS, and can change their order on RabbitMQ.
+
+mod access;
+mod actions;
+mod chart;
+mod jobs;
+mod letters;
+mod monitor;
+mod page;
+mod queues;
+mod selection;
+mod text;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::routing::{get, post};
+use tokio::net::TcpListener;
+
+use self::access::Access;
+use self::jobs::Jobs;
+use self::monitor::Monitor;
+use crate::clock::within;
+use crate::error::{Error, ErrorKind, Result};
+use crate::overview::Overview;
+
+/// The length of the shortest token.
+const MIN_TOKEN: usize = 16;
+
+/// The time for which the end of a dashboard waits for its requests and its runs.
+const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
+
+/// The settings of a dashboard.
+#[derive(Clone)]
+#[must_use = "this only describes a dashboard; call `serve` or `router`"]
+pub struct Dashboard {
+    overview: Overview,
+    access: Access,
+    is_read_only: bool,
+}
+
+/// The state that all requests share.
+struct App {
+    overview: Overview,
+    is_read_only: bool,
+    monitor: Monitor,
+    jobs: Jobs,
+}
+
+impl Dashboard {
+    /// Describes a dashboard for these queues, which only this machine may open.
+    pub fn new(overview: Overview) -> Self {
+        Self { overview, access: Access::Loopback, is_read_only: false }
+    }
+
+    /// Accepts each request that has this token, and no other. A browser asks for it as a password.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.access = Access::Token(token.into().into());
+        self
+    }
+
+    /// Accepts all clients, because your service checks their login before the router.
+    pub fn behind_own_login(mut self) -> Self {
+        self.access = Access::Delegated;
+        self
+    }
+
+    /// Turns off redrives and purges. Default: false.
+    pub fn read_only(mut self, is_read_only: bool) -> Self {
+        self.is_read_only = is_read_only;
+        self
+    }
+
+    /// Returns the routes, which can be nested at any path. Dropping them stops the redrives and purges that run.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for a token of fewer than 16 bytes.
+    pub fn router<S>(self) -> Result<Router<S>> {
+        self.build().map(|(router, _)| router)
+    }
+
+    /// Serves the dashboard until `stop` completes. Then stops the redrives and purges that run.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for a token of fewer than 16 bytes, and for a listener on another address than loopback without a token.
+    pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) -> Result<()> {
+        let failed = |error| Error::new(ErrorKind::Other, "serve dashboard").with_source(error);
+        self.check(listener.local_addr().map_err(failed)?)?;
+        let (router, app) = self.build()?;
+        let service = router.into_make_service_with_connect_info::<SocketAddr>();
+        let serving = axum::serve(listener, service).with_graceful_shutdown(app.jobs.stopping());
+        let mut serving = std::pin::pin!(serving.into_future());
+        tokio::select! {
+            served = &mut serving => return served.map_err(failed),
+            () = stop => {}
+        }
+        let stopped = async { tokio::join!(app.jobs.stop(), serving).1 };
+        within(&*app.overview.broker.clock(), STOP_LIMIT, stopped).await.unwrap_or(Ok(())).map_err(failed)
+    }
+
+    /// Returns the error that [`serve`](Self::serve) would return for a listener on this address.
+    ///
+    /// # Errors
+    ///
+    /// Like `serve`.
+    pub fn check(&self, address: SocketAddr) -> Result<()> {
+        if matches!(self.access, Access::Token(_)) || address.ip().to_canonical().is_loopback() {
+            return self.check_token();
+        }
+        Err(invalid(format!("other machines can reach {address}; set a token, or listen on 127.0.0.1")))
+    }
+
+    fn check_token(&self) -> Result<()> {
+        match &self.access {
+            Access::Token(token) if token.len() < MIN_TOKEN => {
+                Err(invalid(format!("the token is too short; use at least {MIN_TOKEN} random characters")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn build<S>(self) -> Result<(Router<S>, Arc<App>)> {
+        self.check_token()?;
+        let Self { overview, access, is_read_only } = self;
+        let (monitor, jobs) = (Monitor::new(overview.clone()), Jobs::new(overview.broker.clock()));
+        let app = Arc::new(App { overview, is_read_only, monitor, jobs });
+        // All pages are side by side, so that relative links work behind any prefix.
+        let router = Router::new()
+            .route("/", get(page::start))
+            .route("/style.css", get(page::style))
+            .route("/script.js", get(page::script))
+            .route("/overview", get(queues::overview))
+            .route("/overview-live", get(queues::overview_live))
+            .route("/queue", get(letters::queue))
+            .route("/queue-live", get(queues::queue_live))
+            .route("/letter", get(letters::letter))
+            .route("/plan-redrive", post(actions::plan_redrive))
+            .route("/plan-purge", post(actions::plan_purge))
+            .route("/job", get(actions::job))
+            .route("/job-live", get(actions::job_live))
+            .route("/run", post(actions::run))
+            .route("/stop", post(actions::stop))
+            .route_layer(axum::middleware::from_fn_with_state((access, is_read_only), access::guard));
+        Ok((router.with_state(Arc::clone(&app)), app))
+    }
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
+}
+
+impl fmt::Debug for Dashboard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dashboard")
+            .field("overview", &self.overview)
+            .field("is_read_only", &self.is_read_only)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,213 @@
+//! Owns the tasks that read or change dead letters, and remembers the redrives and purges.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use uuid::Uuid;
+
+use super::selection::Selection;
+use crate::clock::{Clock, after};
+use crate::dead_letters::{Action, Breakdown, DeadLetters, Plan, Summary};
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::overview::QueueStatus;
+
+/// The number of jobs that are remembered, besides those that run.
+const MAX_JOBS: usize = 16;
+
+/// The time within which a job must be confirmed.
+const CONFIRMATION_LIMIT: Duration = Duration::from_secs(15 * 60);
+
+pub(super) struct Jobs {
+    clock: Arc<dyn Clock>,
+    tasks: TaskTracker,
+    stopping: CancellationToken,
+    /// A lock for each dead-letter queue. On RabbitMQ and SQS, two readers would each see only a part.
+    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Oldest first.
+    jobs: Mutex<VecDeque<Arc<Job>>>,
+}
+
+/// A redrive or a purge, from its question to its result.
+pub(super) struct Job {
+    /// Random, so that no other site can confirm the job.
+    id: String,
+    pub(super) action: Action,
+    pub(super) selection: Selection,
+    pub(super) breakdown: Breakdown,
+    pub(super) progress: watch::Receiver<Summary>,
+    pub(super) stop: CancellationToken,
+    status: QueueStatus,
+    planned_at: Instant,
+    stage: Mutex<Stage>,
+}
+
+pub(super) enum Stage {
+    Planned(Box<Plan>),
+    Running,
+    Ended(Result<Summary>),
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn place(status: &QueueStatus) -> &str {
+    status.dead_letter_queue.as_ref().unwrap_or(&status.queue)
+}
+
+impl Jobs {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            clock,
+            tasks: TaskTracker::new(),
+            stopping: CancellationToken::new(),
+            turns: Mutex::default(),
+            jobs: Mutex::default(),
+        }
+    }
+
+    /// Returns a new signal, which the end of the dashboard triggers, too.
+    pub(super) fn stop_signal(&self) -> CancellationToken {
+        self.stopping.child_token()
+    }
+
+    pub(super) fn stopping(&self) -> impl Future<Output = ()> + use<> {
+        self.stopping.clone().cancelled_owned()
+    }
+
+    /// Asks all tasks to stop, and waits for them.
+    pub(super) async fn stop(&self) {
+        self.stopping.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// Runs `work` while nothing else uses the dead letters of the queue. Dropping the future triggers `stop`.
+    ///
+    /// The work is a task, so that it can still return its messages when the browser has left.
+    pub(super) async fn in_turn<T: Send + 'static>(
+        &self,
+        status: &QueueStatus,
+        stop: CancellationToken,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let guard = stop.clone().drop_guard();
+        let result = self.spawn(status, stop, work, |result| result).await;
+        guard.disarm();
+        result
+            .unwrap_or_else(|error| Err(Error::new(ErrorKind::Other, "read dead letters").with_source(error)))
+    }
+
+    fn spawn<T: 'static, R: Send + 'static>(
+        &self,
+        status: &QueueStatus,
+        stop: CancellationToken,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+        finish: impl FnOnce(Result<T>) -> R + Send + 'static,
+    ) -> JoinHandle<R> {
+        let turn = Arc::clone(lock(&self.turns).entry(place(status).to_owned()).or_default());
+        self.tasks.spawn(async move {
+            match stop.run_until_cancelled(turn.lock()).await {
+                Some(_turn) => finish(work.await),
+                None => finish(Err(Error::new(ErrorKind::Closed, "wait for dead letters")
+                    .with_message("stopped before the start"))),
+            }
+        })
+    }
+
+    /// Finds the dead letters of a new job.
+    pub(super) async fn plan(
+        &self,
+        action: Action,
+        status: QueueStatus,
+        selection: Selection,
+        letters: DeadLetters,
+    ) -> Result<Arc<Job>> {
+        let (stop, progress) = (self.stop_signal(), watch::Sender::default());
+        let reporter = progress.clone();
+        let letters = letters
+            .until(stop.clone().cancelled_owned())
+            .on_progress(move |summary| _ = reporter.send_replace(*summary));
+        let plan = self.in_turn(&status, stop.clone(), async move { letters.plan(action).await }).await?;
+        progress.send_replace(Summary::default());
+        let job = Arc::new(Job {
+            id: Uuid::new_v4().to_string(),
+            action,
+            selection,
+            breakdown: plan.breakdown().clone(),
+            progress: progress.subscribe(),
+            stop,
+            status,
+            planned_at: self.clock.now(),
+            stage: Mutex::new(Stage::Planned(Box::new(plan))),
+        });
+        let mut jobs = lock(&self.jobs);
+        if let Some(oldest) = jobs.iter().position(|job| !job.is_running()).filter(|_| jobs.len() >= MAX_JOBS)
+        {
+            jobs.remove(oldest);
+        }
+        jobs.push_back(Arc::clone(&job));
+        Ok(job)
+    }
+
+    /// Returns a job, unless it is forgotten or was not confirmed in time.
+    pub(super) fn find(&self, id: &str) -> Option<Arc<Job>> {
+        let (mut jobs, now) = (lock(&self.jobs), self.clock.now());
+        jobs.retain(|job| {
+            now < after(job.planned_at, CONFIRMATION_LIMIT) || !matches!(*job.stage(), Stage::Planned(_))
+        });
+        jobs.iter().find(|job| job.id == id).cloned()
+    }
+
+    pub(super) fn running_on(&self, status: &QueueStatus) -> Option<Arc<Job>> {
+        lock(&self.jobs).iter().find(|job| place(&job.status) == place(status) && job.is_running()).cloned()
+    }
+
+    /// Starts a job. Does nothing if it was started before, as by a double click.
+    pub(super) fn run(&self, job: &Arc<Job>, rate: Option<u32>) {
+        let mut stage = job.stage();
+        let plan = match std::mem::replace(&mut *stage, Stage::Running) {
+            Stage::Planned(plan) => rate.into_iter().fold(*plan, Plan::rate),
+            started => return *stage = started,
+        };
+        let shared = Arc::clone(job);
+        let finish = move |result: Result<Summary>| {
+            let (queue, action) = (&shared.selection.name, shared.action);
+            match &result {
+                Ok(Summary { done, .. }) => {
+                    tracing::info!(target: "windlass::dashboard", queue, ?action, done, "a run has ended")
+                }
+                Err(error) => {
+                    tracing::warn!(target: "windlass::dashboard", queue, ?action, error = %Chain(error), "a run has failed")
+                }
+            }
+            *shared.stage() = Stage::Ended(result);
+        };
+        drop(self.spawn(&job.status, job.stop.clone(), plan.run(), finish));
+    }
+}
+
+impl Drop for Jobs {
+    fn drop(&mut self) {
+        self.stopping.cancel();
+    }
+}
+
+impl Job {
+    pub(super) fn stage(&self) -> MutexGuard<'_, Stage> {
+        lock(&self.stage)
+    }
+
+    fn is_running(&self) -> bool {
+        matches!(*self.stage(), Stage::Running)
+    }
+
+    pub(super) fn url(&self, page: &str) -> String {
+        format!("{page}?id={}", self.id)
+    }
+}

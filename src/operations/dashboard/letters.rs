@@ -1,0 +1,269 @@
+//! The pages that read dead letters: those of a queue, and a single one.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use askama::Template;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Redirect};
+use tokio_util::sync::CancellationToken;
+
+use super::App;
+use super::page::{Failure, Frame, Page, render};
+use super::queues::Cards;
+use super::selection::Selection;
+use super::text::{self, Body, ago, number, start};
+use crate::dead_letters::{Breakdown, DeadLetters, Group, Summary, Tally, fingerprint};
+use crate::error::{Chain, ErrorKind, Result};
+use crate::message::Message;
+use crate::operations::body::readable;
+use crate::overview::QueueStatus;
+use crate::source::DeadLetter;
+
+/// The numbers of dead letters and of groups on a page.
+const LETTERS: u64 = 25;
+const GROUPS: usize = 20;
+
+/// The length of the longest id in a URL. A server refuses much longer ones.
+const LONGEST_ID: usize = 1_024;
+
+#[derive(Template)]
+#[template(path = "queue.html")]
+struct QueuePage {
+    frame: Frame,
+    selection: Selection,
+    cards: Cards,
+    job: Option<String>,
+    /// The dead letters, or the reason why there are none to show.
+    found: Result<Found, String>,
+}
+
+struct Found {
+    summary: Summary,
+    groups: Groups,
+    rows: Vec<Row>,
+    /// The positions of the rows among the matches.
+    range: String,
+    previous: Option<String>,
+    next: Option<String>,
+}
+
+/// A table of the largest groups.
+#[derive(Template)]
+#[template(path = "groups.html")]
+pub(super) struct Groups {
+    rows: Vec<GroupRow>,
+    total: u64,
+    /// Describes the groups that are left out.
+    more: Option<String>,
+}
+
+struct GroupRow {
+    url: Option<String>,
+    cause: String,
+    error: String,
+    count: u64,
+    last: String,
+}
+
+struct Row {
+    url: String,
+    id: String,
+    cause: String,
+    error: String,
+    attempts: String,
+    age: String,
+}
+
+#[derive(Template)]
+#[template(path = "letter.html")]
+struct LetterPage {
+    frame: Frame,
+    selection: Selection,
+    id: String,
+    facts: Vec<(&'static str, String)>,
+    headers: Vec<(String, String)>,
+    body: Body,
+    bytes: String,
+}
+
+impl App {
+    /// Returns the status of the selected queue. No other queues than those of the overview may be read.
+    pub(super) async fn status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        let find = |board: &super::monitor::Board, now| {
+            board.find(&selection.name, selection.group()).cloned().ok_or(board.outage(now))
+        };
+        self.monitor.read(find).await.map_err(|outage| match outage {
+            Some(outage) => self.problem(StatusCode::BAD_GATEWAY, "The broker is unreachable", outage),
+            None => self.problem(
+                StatusCode::NOT_FOUND,
+                "No such queue",
+                format!("This dashboard has no queue {:?}.", selection.name),
+            ),
+        })
+    }
+
+    /// Reads dead letters, until the request ends.
+    async fn look<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        status: &QueueStatus,
+        selection: &Selection,
+        read: impl FnOnce(DeadLetters) -> F,
+    ) -> Result<T> {
+        let stop: CancellationToken = self.jobs.stop_signal();
+        let work = read(selection.letters(&self.overview).until(stop.clone().cancelled_owned()));
+        self.jobs.in_turn(status, stop, work).await
+    }
+}
+
+pub(super) async fn queue(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
+    let status = app.status(&selection).await?;
+    let (job, outage) =
+        (app.jobs.running_on(&status), app.monitor.read(|board, now| board.outage(now)).await);
+    let found = match (&job, outage) {
+        (Some(_), _) => Err("The dead letters can be read again when the run has ended.".to_owned()),
+        (_, Some(_)) => Err("The dead letters cannot be read while the broker is unreachable.".to_owned()),
+        _ => find(&app, &status, &selection).await.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => "This queue has no dead-letter queue.".to_owned(),
+            _ => Chain(&error).to_string(),
+        }),
+    };
+    let cards = app.monitor.read(|board, now| Cards::of_queue(board, &selection, now)).await;
+    Ok(render(&QueuePage { frame: app.frame(), selection, cards, job: job.map(|job| job.url("job")), found }))
+}
+
+/// Counts all matches and keeps one page of them, in one scan.
+async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<Found> {
+    let (all, skip, now) = (selection.all(), selection.skip, app.monitor.clock.wall());
+    let read = |letters: DeadLetters| async move {
+        let (mut tally, mut rows, mut position) = (Tally::default(), Vec::new(), 0);
+        let note = |message| {
+            tally.add(&message);
+            if (skip..skip.saturating_add(LETTERS)).contains(&position) {
+                rows.push(Row::new(&message, &all, now));
+            }
+            position += 1;
+            ControlFlow::Continue(())
+        };
+        let summary = letters.scan(note).await?;
+        Ok((tally.finish(summary), rows))
+    };
+    let (breakdown, rows) = app.look(status, selection, read).await?;
+    let (summary, end) = (breakdown.summary, skip.saturating_add(rows.len() as u64));
+    let page = |skip| Selection { skip, ..selection.clone() }.url("queue");
+    Ok(Found {
+        summary,
+        groups: Groups::new(&breakdown, Some(selection), now),
+        rows,
+        range: format!(
+            "{} to {} of {}",
+            number(end.min(skip.saturating_add(1))),
+            number(end),
+            number(summary.done)
+        ),
+        previous: (skip > 0).then(|| page(skip.saturating_sub(LETTERS))),
+        next: (end < summary.done).then(|| page(end)),
+    })
+}
+
+pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
+    let status = app.status(&selection).await?;
+    if let Some(job) = app.jobs.running_on(&status) {
+        return Ok(Redirect::to(&job.url("job")).into_response());
+    }
+    let read = |letters: DeadLetters| async move {
+        let mut first = None;
+        let keep = |message| {
+            first = Some(message);
+            ControlFlow::Break(())
+        };
+        letters.scan(keep).await.map(|_| first)
+    };
+    let message = app.look(&status, &selection, read).await.map_err(|error| app.failure(&error))?;
+    let message = message.ok_or_else(|| {
+        let text = "It was redriven or deleted, or another consumer holds it.";
+        app.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
+    })?;
+    let body = readable(&message);
+    Ok(render(&LetterPage {
+        frame: app.frame(),
+        selection: only(&message, &selection.all()),
+        id: message.id().into(),
+        facts: facts(&message, app.monitor.clock.wall()),
+        headers: message.headers().iter().map(|(name, value)| (name.into(), text::header(value))).collect(),
+        body: Body::new(&body),
+        bytes: number(body.len() as u64),
+    }))
+}
+
+/// Returns the selection of one dead letter. A shared dead-letter queue can need its id for a purge.
+fn only(message: &Message, all: &Selection) -> Selection {
+    let id = Some(message.id()).filter(|id| id.len() <= LONGEST_ID).unwrap_or_default();
+    Selection { id: id.into(), letter: Some(fingerprint(message)), ..all.clone() }
+}
+
+fn facts(message: &Message, now: SystemTime) -> Vec<(&'static str, String)> {
+    let letter = DeadLetter::of(message);
+    let letter = letter.as_ref();
+    let facts = [
+        ("Cause", Some(letter.map_or("no readable reason", |letter| letter.cause.code()).into())),
+        ("Last error", letter.and_then(|letter| letter.cause.detail()).map(Into::into)),
+        ("Attempts", letter.map(|letter| letter.attempts.to_string())),
+        ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), now))),
+        ("Content type", message.content_type().map(Into::into)),
+        ("Encoding", message.content_encoding().map(Into::into)),
+        ("Correlation id", message.correlation_property().map(Into::into)),
+        ("Route", message.route().map(|route| format!("{} / {}", route.exchange, route.key))),
+    ];
+    facts.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
+impl Row {
+    fn new(message: &Message, all: &Selection, now: SystemTime) -> Self {
+        let letter = DeadLetter::of(message);
+        let letter = letter.as_ref();
+        Self {
+            url: only(message, all).url("letter"),
+            id: if message.id().is_empty() { "(no id)".into() } else { start(message.id(), 60) },
+            cause: letter.map_or("no readable reason", |letter| letter.cause.code()).into(),
+            error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
+            attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
+            age: ago(letter.map(|letter| letter.at), now),
+        }
+    }
+}
+
+impl Groups {
+    /// With a selection, each group leads to its dead letters.
+    pub(super) fn new(
+        Breakdown { groups, summary }: &Breakdown,
+        selection: Option<&Selection>,
+        now: SystemTime,
+    ) -> Self {
+        let row = |group: &Group| GroupRow {
+            url: selection.zip(group.key()).map(|(selection, key)| {
+                Selection { kind: Some(key), skip: 0, ..selection.clone() }.url("queue")
+            }),
+            cause: group
+                .cause
+                .as_deref()
+                .unwrap_or(if group.is_rest { "other causes" } else { "no readable reason" })
+                .into(),
+            error: if group.is_rest {
+                "other errors".into()
+            } else {
+                start(group.error.as_deref().unwrap_or_default(), 300)
+            },
+            count: group.count,
+            last: ago(group.last_at, now),
+        };
+        let (shown, others) = groups.split_at(groups.len().min(GROUPS));
+        let more = (!others.is_empty()).then(|| {
+            let count = text::letters(others.iter().map(|group| group.count).sum());
+            format!("Not shown: {count} in smaller groups. Search for their cause or their error.")
+        });
+        Self { rows: shown.iter().map(row).collect(), total: summary.done, more }
+    }
+}

@@ -1,0 +1,45 @@
+// Refreshes the parts of a page that have `data-live`. The server renders and escapes all of them.
+/* global document, fetch, getSelection, setTimeout, window, AbortSignal */
+
+/** The time limit for a refresh, in milliseconds. */
+const LIMIT = 10_000;
+
+/**
+ * Replaces the content of a part. Keeps the focus, and waits while the user clicks or selects in it.
+ * @param {HTMLElement} part
+ * @param {string} html
+ * @returns {void}
+ */
+function replace(part, html) {
+    const selection = getSelection();
+    if (part.matches(':active') || (selection?.type === 'Range' && part.contains(selection.anchorNode))) return;
+    /** @type {() => HTMLElement[]} */
+    const controls = () => Array.from(part.querySelectorAll('a, button'));
+    const focused = controls().find((control) => control === document.activeElement);
+    part.innerHTML = html;
+    controls().find((control) => control.outerHTML === focused?.outerHTML)?.focus({ preventScroll: true });
+}
+
+/**
+ * Refreshes a part until its content is final.
+ * @param {HTMLElement} part
+ * @returns {Promise<void>}
+ */
+async function follow(part) {
+    while (!part.querySelector('[data-final]')) {
+        await new Promise((resolve) => setTimeout(resolve, Number(part.dataset.interval ?? 2000)));
+        try {
+            const response = await fetch(part.dataset.live ?? '', { signal: AbortSignal.timeout(LIMIT) });
+            if (response.ok) replace(part, await response.text());
+            document.body.classList.toggle('offline', !response.ok);
+        } catch {
+            document.body.classList.add('offline');
+        }
+    }
+}
+
+document.querySelectorAll('[data-live]').forEach((part) => follow(/** @type {HTMLElement} */ (part)));
+
+// Reading a long queue takes a while.
+window.addEventListener('beforeunload', () => document.body.classList.add('loading'));
+window.addEventListener('pageshow', () => document.body.classList.remove('loading'));

@@ -1,0 +1,128 @@
+//! Formats numbers, times, headers and bodies for people. Does no I/O.
+
+use std::fmt::Write as _;
+use std::time::{Duration, SystemTime};
+
+use serde::de::IgnoredAny;
+
+use crate::json_lines::write_value;
+use crate::message::HeaderValue;
+
+/// The limits for the shown part of a text, and of other bytes.
+const MAX_TEXT: usize = 256 << 10;
+const MAX_BINARY: usize = 4 << 10;
+
+/// The deepest indentation of JSON. It limits the growth of a text.
+const MAX_DEPTH: usize = 16;
+
+/// Returns a number with commas between its thousands.
+pub(super) fn number(number: u64) -> String {
+    match (number / 1_000, number % 1_000) {
+        (0, rest) => rest.to_string(),
+        (thousands, rest) => format!("{},{rest:03}", self::number(thousands)),
+    }
+}
+
+pub(super) fn letters(count: u64) -> String {
+    format!("{} dead letter{}", number(count), if count == 1 { "" } else { "s" })
+}
+
+/// Returns a duration in one unit.
+pub(super) fn age(age: Duration) -> String {
+    match age.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", number(seconds / 86_400)),
+    }
+}
+
+pub(super) fn ago(time: Option<SystemTime>, now: SystemTime) -> String {
+    let time = time.filter(|time| *time > SystemTime::UNIX_EPOCH);
+    time.map_or("–".into(), |time| format!("{} ago", age(now.duration_since(time).unwrap_or_default())))
+}
+
+/// Returns the start of a text, with an ellipsis if that is not all.
+pub(super) fn start(text: &str, characters: usize) -> String {
+    text.char_indices().nth(characters).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+pub(super) fn header(value: &HeaderValue) -> String {
+    match (value, value.as_i64()) {
+        (HeaderValue::Text(text), _) => text.clone(),
+        (HeaderValue::F64(number), _) => number.to_string(),
+        // The format ends with the year 9999.
+        (HeaderValue::Timestamp(seconds @ ..253_402_300_800), _) => {
+            humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds))
+                .to_string()
+        }
+        (_, Some(number)) => number.to_string(),
+        _ => write_value(value).to_string(),
+    }
+}
+
+/// A formatted body.
+pub(super) struct Body {
+    pub(super) kind: &'static str,
+    pub(super) text: String,
+    pub(super) is_cut: bool,
+}
+
+impl Body {
+    pub(super) fn new(bytes: &[u8]) -> Self {
+        let Ok(text) = str::from_utf8(bytes) else {
+            let shown = &bytes[..bytes.len().min(MAX_BINARY)];
+            return Self { kind: "binary", text: hex_dump(shown), is_cut: shown.len() < bytes.len() };
+        };
+        let shown = text.char_indices().nth(MAX_TEXT).map_or(text, |(end, _)| &text[..end]);
+        let is_cut = shown.len() < text.len();
+        match serde_json::from_str::<IgnoredAny>(text) {
+            Ok(_) => Self { kind: "JSON", text: indent(shown), is_cut },
+            Err(_) => Self { kind: "text", text: shown.to_owned(), is_cut },
+        }
+    }
+}
+
+/// Changes only the white space of JSON. Parsing it would sort its fields, and round its numbers.
+fn indent(json: &str) -> String {
+    let (mut text, mut depth, mut is_in_string, mut is_escaped) = (String::new(), 0_usize, false, false);
+    let mut last = ' ';
+    for character in json.chars() {
+        if is_in_string {
+            is_in_string = is_escaped || character != '"';
+            is_escaped = !is_escaped && character == '\\';
+        } else if character.is_ascii_whitespace() {
+            continue;
+        } else {
+            let (follows_opening, closes) = (matches!(last, '{' | '['), matches!(character, '}' | ']'));
+            depth = (depth + usize::from(follows_opening)).saturating_sub(usize::from(closes));
+            if last == ',' || follows_opening != closes {
+                text.push('\n');
+                text.extend(std::iter::repeat_n("  ", depth.min(MAX_DEPTH)));
+            } else if last == ':' {
+                text.push(' ');
+            }
+            (last, is_in_string) = (character, character == '"');
+        }
+        text.push(character);
+    }
+    text
+}
+
+fn hex_dump(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for (row, bytes) in bytes.chunks(16).enumerate() {
+        let hex = Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).join(" ");
+        let plain: String =
+            bytes.iter().map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { '.' }).collect();
+        let _ = writeln!(text, "{:04x}  {hex:<47}  {plain}", row * 16); // writing to a string cannot fail
+    }
+    text
+}
+
+#[test]
+fn json_keeps_its_order_its_numbers_and_its_strings() {
+    let json = r#" {"z": [1e400, 12345678901234567890123, {}], "a\"{,": "\\", "b":[ ]}"#;
+    let expected = "{\n  \"z\": [\n    1e400,\n    12345678901234567890123,\n    {}\n  ],\n  \"a\\\"{,\": \"\\\\\",\n  \"b\": []\n}";
+    assert_eq!(Body::new(json.as_bytes()).text, expected);
+}

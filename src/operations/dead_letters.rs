@@ -1,0 +1,309 @@
+//! Dead letters: count and list them, redrive them to their queue, or purge them.
+//!
+//! The dead letters of the queue `orders` are in the queue `orders.dlq`, unless its consumers have other
+//! [options](DeadLetters::options). The same code works on every broker.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> windlass::Result<()> {
+//! # let memory = windlass::memory::MemoryBroker::new();
+//! # memory.queue("orders").publish("{}");
+//! # let broker = memory.broker();
+//! # let source = broker.source("orders").await?;
+//! # let receipt = source.receive().await?.receipt;
+//! # source.nack(receipt, windlass::source::Nack::dead_letter("retry_exhausted:4")).await?;
+//! use windlass::dead_letters::DeadLetters;
+//! use windlass::source::DeadLetter;
+//!
+//! let letters = DeadLetters::new(&broker, "orders").cause("retry_exhausted");
+//! for message in letters.list().await? {
+//!     println!("{} {:?}", message.id(), DeadLetter::of(&message));
+//! }
+//! let summary = letters.rate(50).redrive().await?;
+//! assert_eq!(summary.done, 1);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Selecting
+//!
+//! All commands use the same filter, and search the whole queue. A dead letter must meet each kind of condition, with any
+//! of its values. Only a redrive takes fewer: it keeps the messages that name another queue or none.
+//!
+//! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a [limit](DeadLetters::limit)
+//! can select different ones there. A [`Plan`] always acts on the dead letters that it has counted.
+//!
+//! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other queues
+//! are [counted](DeadLetters::count), but not listed, redriven or deleted. A message that names no queue is listed, and is
+//! deleted only if its [id](DeadLetters::id) is selected.
+//!
+//! # Guarantees
+//!
+//! [`redrive`](DeadLetters::redrive) and [`purge`](DeadLetters::purge) look at each dead letter once, and end when they
+//! have seen as many as the queue had at the start. So a message that fails again at once is redriven only once. SQS
+//! updates its counts with a delay, so a run there can leave recent dead letters for the next one.
+//!
+//! They [end early](Summary::ended_early) if no dead letter arrives for 10 s, or for a quarter of the lease if that is
+//! shorter, because another consumer has the rest. They can be stopped at any time, and started again. A redriven
+//! message is published and confirmed before its dead letter is deleted, so a crash can leave a duplicate, but loses
+//! nothing.
+//!
+//! Dead letters that a run does not select stay in the queue. Some move to its end, for example if there are more than
+//! 1,000. Those of other queues move only if there are more than 10,000. The run then ends early at one that names no queue,
+//! or that the broker itself has dead-lettered, because a copy would lose its origin.
+
+mod action;
+mod breakdown;
+mod filter;
+mod pass;
+mod plan;
+mod run;
+mod scan;
+
+use std::fmt;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::{BoxFuture, FutureExt, Shared};
+
+pub use breakdown::{Breakdown, Group};
+pub use plan::Plan;
+
+pub(super) use action::Action;
+#[cfg(feature = "dashboard")]
+pub(super) use {breakdown::Tally, filter::fingerprint};
+
+use self::filter::{Filter, Selector};
+use crate::broker::Broker;
+use crate::error::Result;
+use crate::queue::{dead_letter_queue, origin_of};
+use crate::source::SourceOptions;
+
+/// The dead letters of one queue, or those that match a filter.
+#[derive(Clone)]
+#[must_use = "this only selects dead letters; call `list`, `redrive` or `purge`"]
+pub struct DeadLetters {
+    broker: Broker,
+    queue: String,
+    options: SourceOptions,
+    filter: Filter,
+    /// The time from which ages count, if it is not the start of the command.
+    now: Option<SystemTime>,
+    limit: usize,
+    rate: Option<u32>,
+    stop: Shared<BoxFuture<'static, ()>>,
+    on_progress: Arc<dyn Fn(&Summary) + Send + Sync>,
+}
+
+impl DeadLetters {
+    /// Selects all dead letters of a queue. Takes the name of the queue or of its dead-letter queue.
+    pub fn new(broker: &Broker, queue: &str) -> Self {
+        Self {
+            broker: broker.clone(),
+            queue: origin_of(queue).unwrap_or(queue).to_owned(),
+            options: SourceOptions::default(),
+            filter: Filter::default(),
+            now: None,
+            limit: usize::MAX,
+            rate: None,
+            stop: pending().boxed().shared(),
+            on_progress: Arc::new(|_| {}),
+        }
+    }
+
+    /// Sets the options with which the queue is consumed. They decide where its dead letters are, and which group
+    /// receives them after a redrive.
+    pub fn options(mut self, options: SourceOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Selects dead letters with this [code](crate::source::Cause::code). Call it again to add another code.
+    ///
+    /// The part after a colon can be left out: `retry_exhausted` also selects `retry_exhausted:4`. The code of the last
+    /// attempt counts, too: `panic` selects the messages whose retries ended with a panic.
+    pub fn cause(mut self, code: impl Into<String>) -> Self {
+        self.filter.causes.push(code.into());
+        self
+    }
+
+    /// Selects the message with this id. Call it again to add another id.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.filter.ids.push(id.into());
+        self
+    }
+
+    /// Selects dead letters whose [last error](Group::error) contains this text. Call it again to add another text.
+    ///
+    /// The error of a [`Group`] works, too, with its `#` for words with digits.
+    pub fn error_contains(mut self, text: impl Into<String>) -> Self {
+        self.filter.errors.push(text.into());
+        self
+    }
+
+    /// Selects messages that have this header, with any value.
+    pub fn has_header(mut self, name: impl Into<String>) -> Self {
+        self.filter.headers.push((name.into(), None));
+        self
+    }
+
+    /// Selects messages whose header has this value. Numbers and booleans are compared as text.
+    ///
+    /// Call it again to add another value, or to require another header as well.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.filter.headers.push((name.into(), Some(value.into())));
+        self
+    }
+
+    /// Selects messages whose body contains this text. Call it again to add another text.
+    ///
+    /// With the feature `lz4`, a compressed body is searched in its plain form.
+    pub fn body_contains(mut self, text: impl Into<String>) -> Self {
+        self.filter.texts.push(text.into());
+        self
+    }
+
+    /// Selects one [`Group`], and the dead letters with one [`fingerprint`].
+    #[cfg(feature = "dashboard")]
+    pub(super) fn exactly(mut self, group: Option<u64>, fingerprint: Option<u64>) -> Self {
+        self.filter.group = group;
+        self.filter.fingerprints = fingerprint.map(|fingerprint| Arc::new([fingerprint].into()));
+        self
+    }
+
+    /// Selects messages that were dead-lettered at least this long ago.
+    pub fn older_than(mut self, age: Duration) -> Self {
+        self.filter.older_than = age;
+        self
+    }
+
+    /// Selects messages that were dead-lettered less than this long ago.
+    pub fn newer_than(mut self, age: Duration) -> Self {
+        self.filter.newer_than = (age < Duration::MAX).then_some(age);
+        self
+    }
+
+    /// Sets how many dead letters are listed, redriven or deleted. Default: all.
+    pub fn limit(mut self, count: usize) -> Self {
+        self.limit = count;
+        self
+    }
+
+    /// Sets how many dead letters are redriven or deleted per second. Default: as many as the broker can take.
+    pub fn rate(mut self, per_second: u32) -> Self {
+        self.rate = Some(per_second);
+        self
+    }
+
+    /// Ends each command except `list` early when `stop` completes, such as [`shutdown_signal()`](crate::shutdown_signal).
+    ///
+    /// Dropping the future of the run is safe, too, but can leave duplicates.
+    pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.stop = stop.boxed().shared();
+        self
+    }
+
+    /// Sets a function that receives the progress of each command except `list`, at least once per dead letter.
+    pub fn on_progress(mut self, observe: impl Fn(&Summary) + Send + Sync + 'static) -> Self {
+        self.on_progress = Arc::new(observe);
+        self
+    }
+
+    /// Returns the number of dead letters in the queue. Ignores the filter. Includes those that another consumer or a
+    /// killed run still holds, if the broker reports them.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the dead-letter queue does not exist.
+    pub async fn count(&self) -> Result<u64> {
+        self.count_in(&self.find().await?).await
+    }
+
+    pub(super) async fn find(&self) -> Result<Location> {
+        self.options.check(&self.queue)?;
+        let queue = self.broker.backend("find queue")?.dead_letter_queue(&self.queue, &self.options).await?;
+        let options =
+            SourceOptions::default().with_dead_letter_queue(&queue).with_body(self.options.body.clone());
+        Ok(Location { may_be_shared: queue != dead_letter_queue(&self.queue), queue, options })
+    }
+
+    pub(super) async fn count_in(&self, location: &Location) -> Result<u64> {
+        let stats = self.broker.stats_with(&location.queue, &location.options).await?;
+        Ok(stats.ready + stats.in_flight.unwrap_or(0))
+    }
+
+    /// Publishes the selected dead letters to their queue again, as first attempts, and deletes them from the
+    /// dead-letter queue.
+    ///
+    /// Keeps dead letters that have no readable reason, or come from another queue. [`Summary::foreign`] counts them.
+    ///
+    /// # Errors
+    ///
+    /// The first error of the broker. `Stale` if the connection was lost. Call this again to continue. `Unroutable` if
+    /// the queue does not exist, or is a topic. The dead letters of a topic can only be listed and deleted.
+    pub async fn redrive(&self) -> Result<Summary> {
+        self.run(Action::Redrive, 0).await
+    }
+
+    /// Deletes the selected dead letters. Without a filter, this includes all messages in `<queue>.dlq`.
+    ///
+    /// # Errors
+    ///
+    /// The first error of the broker. `Stale` if the connection was lost. Call this again to continue.
+    pub async fn purge(&self) -> Result<Summary> {
+        self.run(Action::Delete, 0).await
+    }
+
+    fn selector(&self, location: &Location, action: Option<Action>) -> Selector<'_> {
+        let now = self.now.unwrap_or_else(|| self.broker.clock().wall());
+        Selector {
+            filter: &self.filter,
+            queue: &self.queue,
+            may_be_shared: location.may_be_shared,
+            action,
+            now,
+        }
+    }
+}
+
+impl fmt::Debug for DeadLetters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DeadLetters")
+            .field("queue", &self.queue)
+            .field("causes", &self.filter.causes)
+            .field("ids", &self.filter.ids)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A dead-letter queue, and the options for reading it.
+pub(super) struct Location {
+    pub(super) queue: String,
+    options: SourceOptions,
+    /// True if other queues may have their dead letters there, too.
+    may_be_shared: bool,
+}
+
+/// The progress and the result of a command.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Dead letters in the queue at the start.
+    pub total: u64,
+    /// Dead letters that were redriven or deleted. For a command that only looks, those that it has selected.
+    pub done: u64,
+    /// Dead letters that stay, because they do not match the filter.
+    pub kept: u64,
+    /// Dead letters that stay, because they come from another queue, or have no readable reason.
+    pub foreign: u64,
+    /// True if the command ended before it had seen all dead letters. Start it again to continue.
+    pub ended_early: bool,
+}
+
+impl Summary {
+    /// Returns the number of dead letters that are done, kept or foreign.
+    pub fn seen(&self) -> u64 {
+        self.done + self.kept + self.foreign
+    }
+}

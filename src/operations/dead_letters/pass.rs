@@ -1,0 +1,146 @@
+//! Passes once through a dead-letter queue with a source, in bounded memory.
+//!
+//! A requeued dead letter would arrive again at once. So those that stay are held, and the oldest of them make room by
+//! moving to the end of the queue. Those of other queues are held for as long as possible, because they have other readers.
+
+use std::collections::{HashSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use futures::future::{join_all, try_join_all};
+
+use super::filter::fingerprint;
+use crate::clock::{Clock, after, within};
+use crate::error::Result;
+use crate::source::{DeadLetter, Delivery, MessageSource, Nack};
+
+/// The limits for held dead letters.
+const MAX_HELD: usize = 1_000;
+const MAX_HELD_BYTES: usize = 32 << 20;
+const MAX_HELD_TIME: Duration = Duration::from_secs(600);
+const MAX_NEIGHBOURS: usize = 10_000;
+
+/// A pass ends early if no dead letter arrives for this time, because another consumer took the rest.
+const IDLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// The causes of messages that the broker has dead-lettered. A copy would lack the origin that the broker has recorded.
+const CAUSES_OF_BROKERS: [&str; 6] =
+    ["rejected", "expired", "maxlen", "delivery_limit", "max_receive_count", "unknown"];
+
+pub(super) struct Pass<'a> {
+    source: &'a dyn MessageSource,
+    clock: &'a dyn Clock,
+    total: u64,
+    unseen: u64,
+    /// The dead letters that stay, each with the time of its arrival, and their total size.
+    held: VecDeque<(Delivery, Instant)>,
+    held_bytes: usize,
+    neighbours: Vec<Delivery>,
+    renewed_at: Instant,
+    /// The fingerprints of the dead letters that were moved to the end, and how many of them have just arrived in a row.
+    moved: HashSet<u64>,
+    repeats: u64,
+    /// True if the unseen dead letters cannot be reached.
+    is_stuck: bool,
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn new(source: &'a dyn MessageSource, clock: &'a dyn Clock, total: u64) -> Self {
+        Self {
+            source,
+            clock,
+            total,
+            unseen: total,
+            held: VecDeque::new(),
+            held_bytes: 0,
+            neighbours: Vec::new(),
+            renewed_at: clock.now(),
+            moved: HashSet::new(),
+            repeats: 0,
+            is_stuck: false,
+        }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.unseen == 0
+    }
+
+    /// Returns the next delivery, or `None` if the pass cannot get any further. Cancel safe.
+    pub(super) async fn receive(&self) -> Result<Option<Delivery>> {
+        if self.is_stuck {
+            return Ok(None);
+        }
+        // Dead letters that stay must return before their leases end.
+        let lease = self.source.capabilities().lease.filter(|_| self.held.len() + self.neighbours.len() > 0);
+        let limit = lease.map_or(IDLE_LIMIT, |lease| IDLE_LIMIT.min(lease / 4));
+        within(self.clock, limit, self.source.receive()).await.transpose()
+    }
+
+    /// Counts a dead letter that leaves the queue.
+    pub(super) fn count_taken(&mut self) {
+        (self.unseen, self.repeats) = (self.unseen - 1, 0);
+    }
+
+    /// Keeps a dead letter in the queue. Returns false if the pass has seen it before.
+    pub(super) fn keep(&mut self, delivery: Delivery) -> bool {
+        let is_new = self.moved.is_empty() || !self.moved.remove(&fingerprint(&delivery.message));
+        if is_new {
+            self.count_taken();
+        } else {
+            self.repeats += 1;
+            self.is_stuck = self.repeats > self.total;
+        }
+        self.held_bytes += delivery.message.size();
+        self.held.push_back((delivery, self.clock.now()));
+        is_new
+    }
+
+    /// Like [`keep`](Self::keep), for a dead letter of another queue.
+    pub(super) fn keep_neighbour(&mut self, delivery: Delivery) -> bool {
+        if self.neighbours.len() >= MAX_NEIGHBOURS {
+            let is_copyable = |letter: DeadLetter| {
+                !letter.queue.is_empty() && !CAUSES_OF_BROKERS.contains(&letter.cause.code())
+            };
+            if DeadLetter::of(&delivery.message).is_some_and(is_copyable) {
+                return self.keep(delivery);
+            }
+            self.is_stuck = true;
+        }
+        self.count_taken();
+        self.neighbours.push(delivery);
+        true
+    }
+
+    /// Returns a held dead letter that must move to the end of the queue now.
+    pub(super) fn take_overdue(&mut self) -> Option<Delivery> {
+        let is_late = after(self.held.front()?.1, self.max_held_time()) <= self.clock.now();
+        if !is_late && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
+            return None;
+        }
+        let (delivery, _) = self.held.pop_front()?;
+        self.held_bytes -= delivery.message.size();
+        self.moved.insert(fingerprint(&delivery.message));
+        Some(delivery)
+    }
+
+    /// Renews the leases of the neighbours, if it is time.
+    pub(super) async fn renew(&mut self) -> Result<()> {
+        if self.clock.now() < after(self.renewed_at, self.max_held_time() / 2) {
+            return Ok(());
+        }
+        self.renewed_at = self.clock.now();
+        try_join_all(self.neighbours.iter().map(|delivery| self.source.extend(&delivery.receipt)))
+            .await
+            .map(drop)
+    }
+
+    fn max_held_time(&self) -> Duration {
+        self.source.capabilities().lease.map_or(MAX_HELD_TIME, |lease| MAX_HELD_TIME.min(lease / 2))
+    }
+
+    /// Requeues the held dead letters. Fails if the connection was lost. Then they have arrived again, and others never did.
+    pub(super) async fn finish(self) -> Result<()> {
+        let held = self.held.into_iter().map(|(delivery, _)| delivery).chain(self.neighbours);
+        let requeued = held.map(|delivery| self.source.nack(delivery.receipt, Nack::requeue_now("kept")));
+        join_all(requeued).await.into_iter().collect()
+    }
+}

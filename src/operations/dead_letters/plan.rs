@@ -1,0 +1,101 @@
+//! Finds out what a redrive or a purge would do, before it does so.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::action::Action;
+use super::breakdown::{Breakdown, Tally};
+use super::filter::fingerprint;
+use super::{DeadLetters, Summary};
+use crate::error::Result;
+
+/// A redrive or a purge that has found its dead letters, and has changed nothing yet.
+///
+/// ```
+/// # async fn purge(broker: &windlass::Broker, ask: impl Fn(String) -> bool) -> windlass::Result<()> {
+/// use windlass::dead_letters::DeadLetters;
+///
+/// let plan = DeadLetters::new(broker, "orders").cause("terminal").plan_purge().await?;
+/// if ask(format!("Delete {} dead letters?", plan.breakdown().summary.done)) {
+///     plan.run().await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "a plan changes nothing until it runs"]
+pub struct Plan {
+    /// Selects only the dead letters that were found.
+    letters: DeadLetters,
+    action: Action,
+    breakdown: Breakdown,
+}
+
+impl DeadLetters {
+    /// Finds the dead letters that [`redrive`](Self::redrive) would take.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`scan`](Self::scan).
+    pub async fn plan_redrive(&self) -> Result<Plan> {
+        self.plan(Action::Redrive).await
+    }
+
+    /// Finds the dead letters that [`purge`](Self::purge) would take. If that is all messages of `<queue>.dlq`, this only
+    /// counts them, and the plan has no groups.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`scan`](Self::scan).
+    pub async fn plan_purge(&self) -> Result<Plan> {
+        self.plan(Action::Delete).await
+    }
+
+    pub(crate) async fn plan(&self, action: Action) -> Result<Plan> {
+        let (location, mut tally) = (self.find().await?, Tally::default());
+        let mut letters = Self { now: Some(self.broker.clock().wall()), ..self.clone() };
+        let takes_all = self.filter.is_empty() && self.limit == usize::MAX && !location.may_be_shared;
+        let summary = if takes_all && action == Action::Delete {
+            let total = self.count_in(&location).await?;
+            Summary { total, done: total, ..Summary::default() }
+        } else {
+            let mut found = HashSet::new();
+            let note = |message| {
+                tally.add(&message);
+                found.insert(fingerprint(&message));
+                ControlFlow::Continue(())
+            };
+            let summary = letters.scan_for(&location, Some(action), note).await?;
+            letters.filter.fingerprints = Some(Arc::new(found));
+            summary
+        };
+        let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
+        Ok(Plan { letters, action, breakdown: tally.finish(summary) })
+    }
+}
+
+impl Plan {
+    /// Returns the groups of the dead letters that the plan takes, and the expected summary of its run.
+    pub fn breakdown(&self) -> &Breakdown {
+        &self.breakdown
+    }
+
+    /// Changes the [rate](DeadLetters::rate) of the run.
+    pub fn rate(self, per_second: u32) -> Self {
+        Self { letters: self.letters.rate(per_second), ..self }
+    }
+
+    /// Redrives or purges the dead letters that the plan has found. Those that have arrived since then stay.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`DeadLetters::redrive`] or [`DeadLetters::purge`].
+    pub async fn run(self) -> Result<Summary> {
+        let planned = self.breakdown.summary;
+        let summary = self.letters.run(self.action, planned.seen()).await?;
+        // A complete run ends at its last match, so only the plan has seen the dead letters behind that.
+        let ended_early = summary.ended_early || planned.ended_early;
+        Ok(if summary.done == planned.done { planned } else { Summary { ended_early, ..summary } })
+    }
+}

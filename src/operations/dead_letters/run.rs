@@ -1,0 +1,80 @@
+//! Runs a redrive or a purge: a pass receives each dead letter, the filter judges it, and the action settles it.
+
+use futures::FutureExt;
+use futures::stream::{FuturesUnordered, StreamExt};
+
+use super::action::{Action, Actor};
+use super::filter::Verdict;
+use super::pass::Pass;
+use super::{DeadLetters, Summary};
+use crate::error::Result;
+use crate::operations::pacer::Pacer;
+use crate::source::Delivery;
+
+/// The limits for the dead letters whose action has started.
+const MAX_CONCURRENT: usize = 256;
+const MAX_BYTES: usize = 16 << 20;
+
+impl DeadLetters {
+    /// Passes through at least `known` dead letters, even if the broker counts fewer.
+    pub(super) async fn run(&self, action: Action, known: u64) -> Result<Summary> {
+        let location = &self.find().await?;
+        let total = self.count_in(location).await?.max(known);
+        let source = &*self.broker.open_source(&location.queue, &location.options).await?;
+        let actor =
+            Actor { broker: &self.broker, queue: &self.queue, options: &self.options, location, source };
+        let result = self.act_on_each(&actor, action, total).await;
+        let closed = source.close().await;
+        result.and_then(|summary| closed.map(|()| summary))
+    }
+
+    /// After an error, completes the actions that have started.
+    async fn act_on_each(&self, actor: &Actor<'_>, action: Action, total: u64) -> Result<Summary> {
+        let (clock, selector) = (&*self.broker.clock(), self.selector(actor.location, Some(action)));
+        let (mut pass, mut pacer) =
+            (Pass::new(actor.source, clock, total), Pacer::new(self.rate, clock.now()));
+        let (mut summary, mut selected, mut result) = (Summary { total, ..Summary::default() }, 0, Ok(()));
+        let (mut acting, mut bytes) = (FuturesUnordered::new(), 0);
+        let start = |action, delivery: Delivery, bytes: &mut usize| {
+            let size = delivery.message.size();
+            *bytes += size;
+            actor.carry_out(action, delivery).map(move |result| (result.map(|()| action), size))
+        };
+        loop {
+            result = result.and(pass.renew().await);
+            while let Some(delivery) = pass.take_overdue() {
+                acting.push(start(Action::MoveToEnd, delivery, &mut bytes));
+            }
+            let goes_on =
+                result.is_ok() && !summary.ended_early && !pass.is_complete() && selected < self.limit;
+            let has_room = acting.len() < MAX_CONCURRENT && bytes < MAX_BYTES;
+            tokio::select! {
+                biased;
+                Some((done, size)) = acting.next() => {
+                    bytes -= size;
+                    summary.done += u64::from(done.as_ref().is_ok_and(|done| *done == action));
+                    result = result.and(done.map(drop));
+                }
+                () = self.stop.clone(), if goes_on => summary.ended_early = true,
+                next = pacer.ready(clock).then(|()| pass.receive()), if goes_on && has_room => match next {
+                    Ok(Some(delivery)) => match selector.judge(&delivery.message) {
+                        Verdict::Selected => {
+                            selected += 1;
+                            pass.count_taken();
+                            pacer.count(clock.now());
+                            acting.push(start(action, delivery, &mut bytes));
+                        }
+                        Verdict::Kept => summary.kept += u64::from(pass.keep(delivery)),
+                        Verdict::Foreign => summary.foreign += u64::from(pass.keep(delivery)),
+                        Verdict::Neighbour => summary.foreign += u64::from(pass.keep_neighbour(delivery)),
+                    },
+                    Ok(None) => summary.ended_early = true,
+                    Err(error) => result = Err(error),
+                },
+                else => break,
+            }
+            (self.on_progress)(&summary);
+        }
+        result.and(pass.finish().await).map(|()| summary)
+    }
+}

@@ -1,0 +1,113 @@
+//! The commands that only look at dead letters.
+
+use std::future::pending;
+use std::ops::ControlFlow;
+
+use futures::FutureExt;
+
+use super::action::Action;
+use super::breakdown::{Breakdown, Tally};
+use super::filter::Verdict;
+use super::{DeadLetters, Location, Summary};
+use crate::broker::Visitor;
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+
+impl DeadLetters {
+    /// Returns the selected dead letters, and leaves them in the queue. [`DeadLetter::of`](crate::source::DeadLetter::of)
+    /// returns the reason of each.
+    ///
+    /// If there may be many, set a [limit](Self::limit), or use [`scan`](Self::scan).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::browse`](crate::Broker::browse).
+    pub async fn list(&self) -> Result<Vec<Message>> {
+        let (quiet, mut messages) = (self.clone().until(pending()).on_progress(|_| {}), Vec::new());
+        let keep = |message| {
+            messages.push(message);
+            ControlFlow::Continue(())
+        };
+        quiet.look(&self.find().await?, 0, None, keep).await?;
+        Ok(messages)
+    }
+
+    /// Passes each selected dead letter to `visit`, until that breaks, and leaves them in the queue. Reads them page by page.
+    ///
+    /// In the result, [`done`](Summary::done) is the number of calls.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::browse`](crate::Broker::browse).
+    pub async fn scan(&self, visit: impl FnMut(Message) -> ControlFlow<()> + Send) -> Result<Summary> {
+        self.scan_for(&self.find().await?, None, visit).await
+    }
+
+    /// Counts the selected dead letters by their cause and their last error.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::browse`](crate::Broker::browse).
+    pub async fn breakdown(&self) -> Result<Breakdown> {
+        let mut tally = Tally::default();
+        let count = |message| {
+            tally.add(&message);
+            ControlFlow::Continue(())
+        };
+        let summary = self.scan(count).await?;
+        Ok(tally.finish(summary))
+    }
+
+    /// Visits the dead letters that `action` would take.
+    pub(super) async fn scan_for(
+        &self,
+        location: &Location,
+        action: Option<Action>,
+        visit: impl FnMut(Message) -> ControlFlow<()> + Send,
+    ) -> Result<Summary> {
+        let total = match self.count_in(location).await {
+            // A user may be allowed to read, and not to count.
+            Err(error) if error.kind() == ErrorKind::Refused => 0,
+            total => total?,
+        };
+        self.look(location, total, action, visit).await
+    }
+
+    async fn look(
+        &self,
+        location: &Location,
+        total: u64,
+        action: Option<Action>,
+        mut visit: impl FnMut(Message) -> ControlFlow<()> + Send,
+    ) -> Result<Summary> {
+        let (selector, mut summary) =
+            (self.selector(location, action), Summary { total, ..Summary::default() });
+        let mut is_satisfied = self.limit == 0;
+        let mut judge = |message| {
+            match selector.judge(&message) {
+                Verdict::Selected => {
+                    summary.done += 1;
+                    is_satisfied = visit(message).is_break() || summary.done == self.limit as u64;
+                }
+                Verdict::Kept => summary.kept += 1,
+                Verdict::Foreign | Verdict::Neighbour => summary.foreign += 1,
+            }
+            summary.total = summary.total.max(summary.seen());
+            (self.on_progress)(&summary);
+            summary.ended_early = !is_satisfied && self.stop.clone().now_or_never().is_some();
+            if is_satisfied || summary.ended_early {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+        // Reading has side effects on some brokers, so it takes no more messages than it may need.
+        let selects_all =
+            self.filter.is_empty() && !location.may_be_shared && action != Some(Action::Redrive);
+        let limit = if selects_all || self.limit == 0 { self.limit } else { usize::MAX };
+        let visitor = Visitor::new(limit, &mut judge);
+        self.broker.backend("browse")?.scan(&location.queue, &location.options, visitor).await?;
+        summary.ended_early |= !is_satisfied && summary.seen() < summary.total;
+        Ok(summary)
+    }
+}

@@ -1,0 +1,230 @@
+//! Messages as [JSON Lines](https://jsonlines.org): [`write()`] exports a message, and [`Import`] publishes a file.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> windlass::Result<()> {
+//! use windlass::Message;
+//! use windlass::json_lines::{self, Import};
+//!
+//! let line = json_lines::write(&Message::new("lamp").with_id("m-1").with_header("shard", 3_i32));
+//! assert_eq!(line, r#"{"windlass_message":1,"id":"m-1","headers":{"shard":{"$i32":3}},"body":"lamp"}"#);
+//!
+//! # let broker = windlass::open("memory:").await?;
+//! # broker.create_queue("orders").await?;
+//! let file = format!("{line}\n{}\n", r#"{"item": "desk"}"#);
+//! assert_eq!(Import::new(&broker, "orders").run(file.as_bytes()).await?.published, 2);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Format
+//!
+//! A line is the body of a new message, byte for byte, with the content type `application/json`. The exception is an
+//! object with the field `windlass_message`, which describes a whole message. Its other fields are optional:
+//!
+//! | field | value |
+//! |---|---|
+//! | `windlass_message` | 1, the version of this format |
+//! | `id`, `content_type`, `content_encoding`, `correlation_id` | text |
+//! | `route` | an object with `exchange` and `key` |
+//! | `amqp` | the properties `type`, `app_id`, `reply_to`, `priority` and `timestamp`, on RabbitMQ over `amqp://` |
+//! | `headers` | an object, which includes the record of a [dead letter](crate::source::DeadLetter) |
+//! | `body`, or `body_base64` | the body as text, or in Base64 if it is not UTF-8 |
+//!
+//! | header | JSON |
+//! |---|---|
+//! | null, boolean, `I64`, text, list, table | the same |
+//! | other integers | `{"$i8": 3}`, and likewise `$u8`, `$i16`, `$u16`, `$i32` and `$u32` |
+//! | float | `{"$f32": "1.5"}` or `{"$f64": "NaN"}`; a number with a fraction is read as `F64` |
+//! | decimal, timestamp | `{"$decimal": [scale, value]}`, `{"$timestamp": 1700000000}` |
+//! | bytes, text that is not UTF-8 | `{"$bytes": "AP8="}`, `{"$raw_text": "AP8="}` |
+//! | a table with one name, which starts with `$` | `{"$table": {"$name": 1}}` |
+//!
+//! A line lacks the other [metadata](Message::metadata) of a broker: the options of a BullMQ job, the earlier values of a
+//! repeated Kafka header, and the further properties of AMQP 1.0.
+
+mod headers;
+mod import;
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+pub use import::{Import, Imported};
+
+#[cfg(feature = "dashboard")]
+pub(super) use headers::write_value;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Message, Route};
+
+const VERSION: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line<'a> {
+    windlass_message: u32,
+    id: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    correlation_id: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    route: Option<LineRoute>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    amqp: Option<Amqp>,
+    #[serde(default)]
+    headers: Map<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_base64: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LineRoute {
+    exchange: String,
+    key: String,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Amqp {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    app_id: Option<String>,
+    reply_to: Option<String>,
+    priority: Option<u8>,
+    timestamp: Option<u64>,
+}
+
+/// Returns a message as one line, without a line break. The line has no control characters.
+pub fn write(message: &Message) -> String {
+    let text = str::from_utf8(message.body()).ok();
+    let line = Line {
+        windlass_message: VERSION,
+        id: Some(message.id().into()),
+        content_type: message.content_type().map(Into::into),
+        content_encoding: message.content_encoding().map(Into::into),
+        correlation_id: message.correlation_property().map(Into::into),
+        route: message.route().cloned().map(|Route { exchange, key }| LineRoute { exchange, key }),
+        amqp: Amqp::of(message).filter(|amqp| *amqp != Amqp::default()),
+        headers: headers::write(message.headers()),
+        body: text.map(Into::into),
+        body_base64: text.is_none().then(|| STANDARD.encode(message.body())),
+    };
+    // Only a map with other keys than text could fail.
+    let line = serde_json::to_string(&line).unwrap_or_default();
+    if !line.contains(char::is_control) {
+        return line;
+    }
+    // JSON allows those from U+007F on, which a terminal would obey.
+    line.chars().map(|c| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.into() }).collect()
+}
+
+/// Returns the message of a line.
+///
+/// # Errors
+///
+/// `Invalid` if the line is no JSON, or has the field `windlass_message` and does not follow the [format](self#format).
+pub fn read(line: &[u8]) -> Result<Message> {
+    #[derive(Deserialize)]
+    struct Marked {
+        windlass_message: Option<IgnoredAny>,
+    }
+    let text = str::from_utf8(line)
+        .map_err(|_| invalid("the line is not UTF-8; save the file with that encoding"))?;
+    let is_marked = match text.trim_start().starts_with('{') {
+        true => parse::<Marked>(text)?.windlass_message.is_some(),
+        false => parse::<IgnoredAny>(text).map(|_| false)?,
+    };
+    if is_marked {
+        return parse::<Line<'_>>(text)?.into_message();
+    }
+    Ok(Message::new(line.to_vec()).with_content_type("application/json"))
+}
+
+fn parse<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
+    serde_json::from_str(text).map_err(|error| {
+        // The parser has only seen this line, so its number is of no use.
+        let reason = error.to_string().replace(" at line 1 column ", " at column ");
+        invalid(match error.is_data() {
+            true => format!("{reason}; see `windlass::json_lines` for the fields"),
+            false => format!("invalid JSON: {reason}; write one JSON value on each line"),
+        })
+    })
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, "read message").with_message(text)
+}
+
+impl Line<'_> {
+    fn into_message(self) -> Result<Message> {
+        if self.windlass_message != VERSION {
+            return Err(invalid(format!(
+                "the line has the format {}; upgrade windlass",
+                self.windlass_message
+            )));
+        }
+        let body = match (self.body, self.body_base64) {
+            (body, None) => body.unwrap_or_default().into_owned().into_bytes(),
+            (None, Some(text)) => {
+                STANDARD.decode(text).map_err(|_| invalid("`body_base64` is not Base64; correct it"))?
+            }
+            (Some(_), Some(_)) => {
+                return Err(invalid("the line has both `body` and `body_base64`; remove one"));
+            }
+        };
+        let mut message = Message::new(body).with_headers(headers::read(self.headers)?);
+        message = self.id.into_iter().fold(message, Message::with_id).with_own_id();
+        message = self.content_type.into_iter().fold(message, Message::with_content_type);
+        message = self.content_encoding.into_iter().fold(message, Message::with_content_encoding);
+        message = self.correlation_id.into_iter().fold(message, Message::with_correlation_id);
+        message = self
+            .route
+            .map(|route| Route::new(route.exchange, route.key))
+            .into_iter()
+            .fold(message, Message::with_route);
+        Ok(self.amqp.into_iter().fold(message, Amqp::add_to))
+    }
+}
+
+#[cfg(feature = "rabbitmq")]
+impl Amqp {
+    fn of(message: &Message) -> Option<Self> {
+        let crate::rabbitmq::Properties { kind, app_id, reply_to, priority, timestamp, .. } =
+            message.metadata().cloned()?;
+        Some(Self { kind, app_id, reply_to, priority, timestamp })
+    }
+
+    fn add_to(message: Message, Self { kind, app_id, reply_to, priority, timestamp }: Self) -> Message {
+        message.with_metadata(crate::rabbitmq::Properties {
+            kind,
+            app_id,
+            reply_to,
+            priority,
+            timestamp,
+            ..Default::default()
+        })
+    }
+}
+
+/// No other broker has these properties.
+#[cfg(not(feature = "rabbitmq"))]
+impl Amqp {
+    fn of(_: &Message) -> Option<Self> {
+        None
+    }
+
+    fn add_to(message: Message, _: Self) -> Message {
+        message
+    }
+}

@@ -1,0 +1,210 @@
+//! Publishes the lines of a file.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use futures::channel::mpsc;
+use futures::{SinkExt, Stream, StreamExt};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
+
+use super::{invalid, read};
+use crate::broker::Broker;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Headers, Message};
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// An import ends after this many bad lines in a row, because the fault is then hardly in single lines.
+const MAX_BAD_LINES: u64 = 100;
+
+/// Publishes JSON Lines to a queue, in their order.
+///
+/// Lines can end with CRLF, and start with a byte order mark. Empty lines are skipped. A bad line does not hold up the
+/// others: it is [reported](Self::on_bad_line) with its number, and left out.
+#[derive(Clone)]
+#[must_use = "nothing is published until the import runs"]
+pub struct Import {
+    broker: Broker,
+    queue: String,
+    headers: Headers,
+    max_line_bytes: usize,
+    on_bad_line: Arc<dyn Fn(&Error) + Send + Sync>,
+}
+
+/// The result of an [`Import`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Imported {
+    /// Lines whose message the broker has confirmed.
+    pub published: u64,
+    /// Lines that are invalid or too long, or whose message the broker refuses.
+    pub bad_lines: u64,
+}
+
+impl Import {
+    /// Describes an import into an existing queue.
+    pub fn new(broker: &Broker, queue: &str) -> Self {
+        Self {
+            broker: broker.clone(),
+            queue: queue.to_owned(),
+            headers: Headers::new(),
+            max_line_bytes: 32 << 20,
+            on_bad_line: Arc::new(|_| {}),
+        }
+    }
+
+    /// Sets a header on each message.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<HeaderValue>) -> Self {
+        self.headers.insert(name, value);
+        self
+    }
+
+    /// Sets the size of the longest line. Default: 32 MiB, which has room for a body of 16 MiB in Base64.
+    pub fn max_line_bytes(mut self, bytes: usize) -> Self {
+        self.max_line_bytes = bytes;
+        self
+    }
+
+    /// Sets a function that receives the error of each bad line. The error names the number of the line.
+    pub fn on_bad_line(mut self, observe: impl Fn(&Error) + Send + Sync + 'static) -> Self {
+        self.on_bad_line = Arc::new(observe);
+        self
+    }
+
+    /// Publishes the lines while it reads them.
+    ///
+    /// # Errors
+    ///
+    /// An error of the input, or one of the broker that is not about a single message. `Invalid` after 100 bad lines in a
+    /// row. The error names its line. All good lines before it are published, and some later ones may be.
+    pub async fn run(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
+        self.pass_through(input, |messages| self.broker.publish_stream(&self.queue, messages, usize::MAX))
+            .await
+    }
+
+    /// Reads the lines like [`run`](Self::run), and publishes nothing. The broker may still refuse some of them.
+    ///
+    /// # Errors
+    ///
+    /// An error of the input, and `Invalid` after 100 bad lines in a row.
+    pub async fn check(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
+        self.pass_through(input, |messages| messages.map(|(_, number)| (number, Ok(())))).await
+    }
+
+    async fn pass_through<S: Stream<Item = (u64, Result<()>)> + Unpin>(
+        &self,
+        input: impl AsyncBufRead + Unpin,
+        publish: impl FnOnce(mpsc::Receiver<(Message, u64)>) -> S,
+    ) -> Result<Imported> {
+        let (sender, messages) = mpsc::channel(8);
+        let mut results = publish(messages);
+        let publishing = async {
+            let (mut imported, mut in_a_row) = (Imported::default(), 0);
+            while let Some((number, result)) = results.next().await {
+                match result {
+                    Ok(()) => (imported.published, in_a_row) = (imported.published + 1, 0),
+                    Err(error) if error.is_about_message() => {
+                        imported.bad_lines += 1;
+                        self.report(error, number, &mut in_a_row)?;
+                    }
+                    Err(error) => return Err(error.with_context("line", number.to_string())),
+                }
+            }
+            Ok(imported)
+        };
+        // After an error of the input, the earlier lines are still published.
+        let reading = async { Ok(self.read_all(input, sender).await) };
+        let (read, imported) = tokio::try_join!(reading, publishing)?;
+        read.map(|unreadable| Imported { bad_lines: imported.bad_lines + unreadable, ..imported })
+    }
+
+    /// Returns the number of lines that cannot be read.
+    async fn read_all(
+        &self,
+        mut input: impl AsyncBufRead + Unpin,
+        mut sender: mpsc::Sender<(Message, u64)>,
+    ) -> Result<u64> {
+        let (mut line, mut unreadable, mut in_a_row) = (Vec::new(), 0, 0);
+        for number in 1.. {
+            let failed = |error| {
+                Error::new(ErrorKind::Other, "read input")
+                    .with_context("line", format!("{number}"))
+                    .with_source(error)
+            };
+            let Some(bytes) = read_line(&mut input, &mut line, self.max_line_bytes).await.map_err(failed)?
+            else {
+                break;
+            };
+            if number == 1 && matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+                return Err(invalid("the input is UTF-16; save it as UTF-8"));
+            }
+            match self.message(&line, bytes) {
+                Ok(None) => {}
+                Ok(Some(message)) => {
+                    in_a_row = 0;
+                    sender
+                        .feed((message, number))
+                        .await
+                        .map_err(|_| Error::new(ErrorKind::Closed, "publish"))?;
+                }
+                Err(error) => {
+                    unreadable += 1;
+                    self.report(error, number, &mut in_a_row)?;
+                }
+            }
+        }
+        Ok(unreadable)
+    }
+
+    /// Returns `None` for an empty line. `bytes` is the size of the whole line.
+    fn message(&self, line: &[u8], bytes: usize) -> Result<Option<Message>> {
+        let max = self.max_line_bytes;
+        if bytes > max {
+            return Err(invalid(format!(
+                "the line has {bytes} bytes, at most {max} are allowed; shorten it, or raise `max_line_bytes`"
+            )));
+        }
+        let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii();
+        let add =
+            |message: Message, (name, value): (&str, &HeaderValue)| message.with_header(name, value.clone());
+        (!line.is_empty()).then(|| Ok(self.headers.iter().fold(read(line)?, add))).transpose()
+    }
+
+    fn report(&self, error: Error, number: u64, in_a_row: &mut u64) -> Result<()> {
+        (self.on_bad_line)(&error.with_context("line", number.to_string()));
+        *in_a_row += 1;
+        if *in_a_row < MAX_BAD_LINES {
+            return Ok(());
+        }
+        let text = format!("{MAX_BAD_LINES} lines in a row are bad; check the input and the queue");
+        Err(invalid(text).with_context("line", number.to_string()))
+    }
+}
+
+/// Reads a line, and returns its size without the line break. Keeps at most `max` bytes. Returns `None` at the end.
+async fn read_line(
+    input: &mut (impl AsyncBufRead + Unpin),
+    line: &mut Vec<u8>,
+    max: usize,
+) -> io::Result<Option<usize>> {
+    let mut dropped = 0;
+    loop {
+        line.clear();
+        // There is room for CRLF.
+        let room = (max as u64).saturating_add(2);
+        let count = (&mut *input).take(room).read_until(b'\n', line).await?;
+        if line.ends_with(b"\n") || (count as u64) < room {
+            let text = line.strip_suffix(b"\n").unwrap_or(line);
+            return Ok(
+                (dropped + count > 0).then(|| dropped + text.strip_suffix(b"\r").unwrap_or(text).len())
+            );
+        }
+        dropped += count;
+    }
+}
+
+impl fmt::Debug for Import {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Import").field("queue", &self.queue).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,233 @@
+//! Counts the messages and the dead letters of all queues.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> windlass::Result<()> {
+//! use windlass::overview::Overview;
+//!
+//! let broker = windlass::open("memory:").await?;
+//! broker.create_queues(["orders", "parcels"]).await?;
+//! for status in Overview::new(&broker).read().await? {
+//!     let counts = status.counts?;
+//!     println!("{}: {} ready, {:?} dead", status.queue, counts.ready, counts.dead_letters);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! An overview delivers no message, so it can be read as often as the broker can count.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use crate::broker::{Broker, ListedQueue, QueueStats};
+use crate::dead_letters::{DeadLetters, Location};
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::origin_of;
+use crate::source::SourceOptions;
+
+/// The number of queues that are counted at once.
+const MAX_CONCURRENT: usize = 8;
+
+/// A choice of queues to count.
+#[derive(Debug, Clone)]
+#[must_use = "this only chooses queues; call `read`"]
+pub struct Overview {
+    pub(super) broker: Broker,
+    names: Vec<String>,
+    options: SourceOptions,
+}
+
+/// The state of one queue, as one group sees it.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct QueueStatus {
+    /// The name of the queue.
+    pub queue: String,
+    /// The group, unless it is the default one.
+    pub group: Option<String>,
+    /// The name of the queue that has its dead letters, if that is known.
+    pub dead_letter_queue: Option<String>,
+    /// The numbers, or the reason why they are unknown.
+    pub counts: Result<Counts>,
+}
+
+/// The numbers of a queue. Each is `None` if the broker does not report it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Messages that wait for a consumer.
+    pub ready: u64,
+    /// Messages that wait for a retry, or were published with a delay.
+    pub delayed: Option<u64>,
+    /// Messages that were fetched and not settled.
+    pub in_flight: Option<u64>,
+    /// Messages in the dead-letter queue. `None` if there is no such queue.
+    pub dead_letters: Option<u64>,
+    /// The time for which the oldest ready message has waited.
+    pub oldest: Option<Duration>,
+}
+
+/// A queue that is about to be counted.
+struct Entry {
+    queue: ListedQueue,
+    options: SourceOptions,
+    letters: DeadLetters,
+    location: Result<Location>,
+}
+
+impl Overview {
+    /// Chooses all queues that the broker [lists](Broker::list_queues). A dead-letter queue is counted with its queue.
+    pub fn new(broker: &Broker) -> Self {
+        Self { broker: broker.clone(), names: Vec::new(), options: SourceOptions::default() }
+    }
+
+    /// Chooses only these queues, which needs no permission to list them. An empty list chooses all.
+    pub fn queues(mut self, queues: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.names = queues.into_iter().map(|queue| queue.as_ref().to_owned()).collect();
+        self
+    }
+
+    /// Sets the options with which the queues are consumed. With a group, the streams of other groups are left out.
+    pub fn options(mut self, options: SourceOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Counts the queues. If one cannot be counted, its status has the error.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Broker::list_queues`], and `Disconnected` if the broker cannot be reached.
+    pub async fn read(&self) -> Result<Vec<QueueStatus>> {
+        let lists = self.names.is_empty() || self.broker.has_catalog();
+        let listed = if lists { self.broker.list_queues().await? } else { Vec::new() };
+        let locations = self.choose(&listed).into_iter().map(|queue| self.locate(queue));
+        let mut entries: Vec<_> =
+            stream::iter(Vec::from_iter(locations)).buffered(MAX_CONCURRENT).try_collect().await?;
+        if self.names.is_empty() {
+            remove_dead_letter_queues(&mut entries);
+        }
+        let listed = listed.iter().map(|queue| (&*queue.name, queue)).collect();
+        let counts = Vec::from_iter(entries.into_iter().map(|entry| self.status(entry, &listed)));
+        let mut statuses: Vec<_> = stream::iter(counts).buffered(MAX_CONCURRENT).try_collect().await?;
+        // A listed queue can be deleted before it is counted.
+        statuses.retain(|status| !self.names.is_empty() || !has_kind(&status.counts, ErrorKind::NotFound));
+        Ok(statuses)
+    }
+
+    /// Returns the dead letters of a queue of this overview.
+    pub(super) fn dead_letters(&self, queue: &str, group: Option<&str>) -> DeadLetters {
+        DeadLetters::new(&self.broker, queue).options(self.options_for(group))
+    }
+
+    fn options_for(&self, group: Option<&str>) -> SourceOptions {
+        SourceOptions { group: group.map(str::to_owned), ..self.options.clone() }
+    }
+
+    fn choose(&self, listed: &[ListedQueue]) -> Vec<ListedQueue> {
+        let wanted = &self.options.group;
+        let with_group = |queue: ListedQueue| ListedQueue { group: wanted.clone().or(queue.group), ..queue };
+        if !self.names.is_empty() {
+            let find = |name: &String| listed.iter().find(|queue| queue.name == *name).cloned();
+            let named =
+                self.names.iter().map(|name| find(name).unwrap_or_else(|| ListedQueue::new(name, None)));
+            return named.map(with_group).collect();
+        }
+        // If the list has no groups at all, the broker cannot list them, and any group may read any queue.
+        let has_group = wanted.is_some() && listed.iter().any(|queue| queue.group == *wanted);
+        let is_chosen = |queue: &&ListedQueue| match has_group {
+            true => queue.group == *wanted,
+            false => wanted.is_none() || queue.group.is_none(),
+        };
+        let names: HashSet<_> = listed.iter().map(|queue| &*queue.name).collect();
+        let has_origin =
+            |queue: &ListedQueue| origin_of(&queue.name).is_some_and(|origin| names.contains(origin));
+        listed.iter().filter(is_chosen).filter(|queue| !has_origin(queue)).cloned().map(with_group).collect()
+    }
+
+    async fn locate(&self, queue: ListedQueue) -> Result<Entry> {
+        let (options, letters) = (
+            self.options_for(queue.group.as_deref()),
+            self.dead_letters(&queue.name, queue.group.as_deref()),
+        );
+        let location = unless_disconnected(letters.find().await)?;
+        Ok(Entry { queue, options, letters, location })
+    }
+
+    async fn status(&self, entry: Entry, listed: &HashMap<&str, &ListedQueue>) -> Result<QueueStatus> {
+        let counts = match (&entry.location, entry.queue.stats) {
+            (Ok(location), Some(stats)) => {
+                self.count_reported(&entry, stats, listed.get(&*location.queue).copied()).await
+            }
+            _ => self.count(&entry).await,
+        };
+        Ok(QueueStatus {
+            queue: entry.queue.name,
+            group: entry.queue.group,
+            dead_letter_queue: entry.location.ok().map(|location| location.queue),
+            counts: unless_disconnected(counts)?,
+        })
+    }
+
+    async fn count(&self, Entry { queue, options, letters, location }: &Entry) -> Result<Counts> {
+        let QueueStats { ready, delayed, in_flight } = self.broker.stats_with(&queue.name, options).await?;
+        let dead_letters =
+            match async { letters.count_in(location.as_ref().map_err(Error::clone)?).await }.await {
+                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                count => Some(count?),
+            };
+        let oldest = match ready {
+            0 => Ok(None),
+            _ => self.broker.backend("stats")?.age_of_oldest(&queue.name, options).await,
+        };
+        // The age can need a permission that the counts do not.
+        let oldest = if has_kind(&oldest, ErrorKind::Refused) { None } else { oldest? };
+        Ok(Counts { ready, delayed, in_flight, dead_letters, oldest })
+    }
+
+    /// Combines the numbers of a management API with those of the connection, which are fresher.
+    ///
+    /// Does not touch a queue without a dead-letter queue. It may be that of another program, and counting renews its expiry.
+    async fn count_reported(
+        &self,
+        entry: &Entry,
+        stats: QueueStats,
+        dead: Option<&ListedQueue>,
+    ) -> Result<Counts> {
+        let QueueStats { ready, delayed, in_flight } = stats;
+        let dead_letters = dead.and_then(|dead| dead.stats).map(|stats| stats.ready);
+        let reported = Counts { ready, delayed, in_flight, dead_letters, oldest: entry.queue.oldest };
+        if dead.is_none() {
+            return Ok(reported);
+        }
+        match self.count(entry).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed) => {
+                Ok(reported)
+            }
+            fresh => {
+                fresh.map(|Counts { ready, dead_letters, .. }| Counts { ready, dead_letters, ..reported })
+            }
+        }
+    }
+}
+
+/// Removes the queues that have the dead letters of another entry.
+fn remove_dead_letter_queues(entries: &mut Vec<Entry>) {
+    let of_other = |entry: &Entry| {
+        Some(entry.location.as_ref().ok()?.queue.clone()).filter(|name| *name != entry.queue.name)
+    };
+    let names: HashSet<_> = entries.iter().filter_map(of_other).collect();
+    entries.retain(|entry| !names.contains(&entry.queue.name));
+}
+
+fn has_kind<T>(result: &Result<T>, kind: ErrorKind) -> bool {
+    result.as_ref().is_err_and(|error| error.kind() == kind)
+}
+
+/// Separates a lost connection from the errors of one queue, because each further queue would wait for it, too.
+fn unless_disconnected<T>(result: Result<T>) -> Result<Result<T>> {
+    if has_kind(&result, ErrorKind::Disconnected) { result.map(Ok) } else { Ok(result) }
+}

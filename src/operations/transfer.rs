@@ -1,0 +1,268 @@
+//! Moves messages from one queue to another, on the same broker or on two.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> windlass::Result<()> {
+//! use windlass::transfer::Transfer;
+//!
+//! let (old, new) = (windlass::open("memory:").await?, windlass::open("memory:").await?);
+//! # old.create_queue("orders").await?;
+//! # old.publish("orders", "{}").await?;
+//! new.create_queue("orders").await?;
+//! let progress = Transfer::new(&old, "orders", &new, "orders").run().await?;
+//! assert_eq!((progress.moved, progress.left), (1, 0));
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Each copy is confirmed before its original is acked. So a transfer can be killed and run again, and loses nothing. A
+//! kill can leave a few thousand duplicates, which have the same ids as their originals.
+//!
+//! A copy has the id, the body, the headers and the properties of its original, and starts with its first attempt. Copies
+//! keep the order in which they are received. Delayed messages move only if they are due during the transfer.
+//!
+//! A transfer is a consumer of its queue. So other groups keep their messages, and BullMQ marks each job as completed.
+
+use std::fmt;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::channel::mpsc;
+use futures::future::{BoxFuture, Either, FutureExt, Shared, ready};
+use futures::{SinkExt, StreamExt};
+use tokio_util::sync::CancellationToken;
+
+use crate::broker::Broker;
+use crate::clock::within;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::operations::pacer::Pacer;
+use crate::source::{Delivery, Lease, MessageSource, Receipt, SourceOptions};
+
+/// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
+const MAX_UNSETTLED: usize = 1_000;
+
+/// The time without a message after which the queue is counted.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// The time to wait for messages that others hold, beyond their lease. A killed transfer returns them by then.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A move of the messages of one queue to another.
+#[derive(Clone)]
+#[must_use = "nothing moves until the transfer runs"]
+pub struct Transfer {
+    from: Broker,
+    queue: String,
+    options: SourceOptions,
+    to: Broker,
+    destination: String,
+    limit: u64,
+    rate: Option<u32>,
+    stop: Shared<BoxFuture<'static, ()>>,
+    on_progress: Arc<dyn Fn(&Progress) + Send + Sync>,
+}
+
+/// The progress and the result of a transfer.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Progress {
+    /// Messages that are to be moved, with those that were.
+    pub total: u64,
+    /// Messages that were copied and acked.
+    pub moved: u64,
+    /// The errors of messages that stay, because the destination refuses them. Each names its message.
+    pub refused: Vec<Error>,
+    /// Messages in the queue at the end, also delayed ones and those in flight.
+    pub left: u64,
+    /// True if messages are left, and not because of the limit.
+    pub ended_early: bool,
+}
+
+/// A source, with the state that receiving and copying share.
+struct Round {
+    source: Arc<dyn MessageSource>,
+    refused: AtomicU64,
+    /// Ends the receiving after an error.
+    halt: CancellationToken,
+}
+
+impl Transfer {
+    /// Describes a transfer from `queue` on the broker `from` to the existing queue `destination` on the broker `to`.
+    pub fn new(from: &Broker, queue: &str, to: &Broker, destination: &str) -> Self {
+        Self {
+            from: from.clone(),
+            queue: queue.to_owned(),
+            options: SourceOptions::default(),
+            to: to.clone(),
+            destination: destination.to_owned(),
+            limit: u64::MAX,
+            rate: None,
+            stop: pending().boxed().shared(),
+            on_progress: Arc::new(|_| {}),
+        }
+    }
+
+    /// Sets the options with which the first queue is consumed.
+    pub fn options(mut self, options: SourceOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Sets how many messages are taken. Default: all.
+    pub fn limit(mut self, count: usize) -> Self {
+        self.limit = count as u64;
+        self
+    }
+
+    /// Sets how many messages are moved per second. Default: as many as the brokers can take.
+    pub fn rate(mut self, per_second: u32) -> Self {
+        self.rate = Some(per_second);
+        self
+    }
+
+    /// Ends the transfer early and without duplicates when `stop` completes.
+    pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.stop = stop.boxed().shared();
+        self
+    }
+
+    /// Sets a function that receives the progress, at least once per message.
+    pub fn on_progress(mut self, observe: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+        self.on_progress = Arc::new(observe);
+        self
+    }
+
+    /// Moves messages until the queue is empty, or no longer shrinks because of its publishers.
+    ///
+    /// If another consumer holds the last messages, this waits until their lease is over. It ends early after 1,000 refused
+    /// messages.
+    ///
+    /// # Errors
+    ///
+    /// The first error of either broker, unless it is about a single message. Call this again to continue.
+    pub async fn run(&self) -> Result<Progress> {
+        let mut progress = Progress { left: self.count().await?, ..Progress::default() };
+        while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
+            progress.total = progress.moved + wanted;
+            progress.refused.clear();
+            (self.on_progress)(&progress);
+            let has_received_all = self.run_round(wanted, &mut progress).await?;
+            let before = std::mem::replace(&mut progress.left, self.count().await?);
+            let refused = progress.refused.len() as u64;
+            let is_shrinking = refused < progress.left && progress.left < before;
+            if !has_received_all || !is_shrinking || progress.moved + refused >= self.limit {
+                break;
+            }
+        }
+        progress.ended_early = progress.left > 0 && progress.moved < self.limit;
+        Ok(progress)
+    }
+
+    async fn count(&self) -> Result<u64> {
+        let stats = self.from.stats_with(&self.queue, &self.options).await?;
+        Ok(stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0))
+    }
+
+    /// Moves up to `wanted` messages with a new source. Returns false if fewer have arrived.
+    async fn run_round(&self, wanted: u64, progress: &mut Progress) -> Result<bool> {
+        let source = self.from.source_with(&self.queue, &self.options).await?;
+        let round = Round { source, refused: AtomicU64::new(0), halt: CancellationToken::new() };
+        let (sender, deliveries) = mpsc::channel(8);
+        let receiving = async {
+            tokio::select! {
+                biased;
+                () = self.stop.clone() => Ok(false),
+                () = round.halt.cancelled() => Ok(false),
+                received = self.receive(&round, wanted, sender) => received,
+            }
+        };
+        let (received, copied) = tokio::join!(receiving, self.copy(&round, deliveries, progress));
+        let closed = round.source.close().await;
+        copied.and(received).and_then(|has_received_all| closed.map(|()| has_received_all))
+    }
+
+    /// Cancel safe, because closing the source requeues the messages that were not passed on.
+    async fn receive(&self, round: &Round, wanted: u64, mut sender: mpsc::Sender<Delivery>) -> Result<bool> {
+        let clock = &*self.from.clock();
+        let mut pacer = Pacer::new(self.rate, clock.now());
+        for _ in 0..wanted {
+            pacer.ready(clock).await;
+            let Some(delivery) = self.next(round).await? else { return Ok(false) };
+            pacer.count(clock.now());
+            sender.feed(delivery).await.map_err(|_| Error::new(ErrorKind::Closed, "move"))?;
+        }
+        Ok(true)
+    }
+
+    /// Returns `None` if no further message is to be expected.
+    async fn next(&self, Round { source, refused, .. }: &Round) -> Result<Option<Delivery>> {
+        let patience = source.capabilities().lease.unwrap_or_default().saturating_add(PATIENCE);
+        for _ in 0..patience.as_secs() / QUIET.as_secs() {
+            if let Some(delivery) = within(&*self.from.clock(), QUIET, source.receive()).await {
+                return delivery.map(Some);
+            }
+            let stats = self.from.stats_with(&self.queue, &self.options).await?;
+            if stats.ready + stats.in_flight.unwrap_or(0) <= refused.load(Ordering::Relaxed) {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Publishes each message, and then acks it. After an error, completes the copies that have started.
+    async fn copy(
+        &self,
+        round: &Round,
+        deliveries: mpsc::Receiver<Delivery>,
+        progress: &mut Progress,
+    ) -> Result<()> {
+        let split = |Delivery { message, receipt }| (message.clone().with_own_id(), (message, receipt));
+        let ack = |((message, receipt), copied): ((Message, Receipt), Result<()>)| match copied {
+            Ok(()) => Either::Left(round.source.ack(receipt).map(Outcome::Copied)),
+            Err(error) => {
+                Either::Right(ready(Outcome::Failed(error.with_context("message", message.id()), receipt)))
+            }
+        };
+        let copies = self.to.publish_stream(&self.destination, deliveries.map(split), MAX_UNSETTLED);
+        let (mut outcomes, mut held, mut result) =
+            (copies.map(ack).buffered(MAX_UNSETTLED), Vec::new(), Ok(()));
+        while let Some(outcome) = outcomes.next().await {
+            match outcome {
+                Outcome::Copied(Ok(())) => progress.moved += 1,
+                // The message arrives again, and is copied again.
+                Outcome::Copied(Err(error)) if error.kind() == ErrorKind::Stale => {}
+                Outcome::Failed(error, receipt) if error.is_about_message() => {
+                    let mut lease = Lease::new(receipt, Arc::clone(&round.source), self.from.clock().now());
+                    lease.renew_in_background();
+                    held.push(lease);
+                    progress.refused.push(error);
+                    round.refused.fetch_add(1, Ordering::Relaxed);
+                }
+                Outcome::Copied(Err(error)) | Outcome::Failed(error, _) => result = result.and(Err(error)),
+            }
+            if result.is_err() || held.len() >= MAX_UNSETTLED {
+                round.halt.cancel();
+            }
+            (self.on_progress)(progress);
+        }
+        result
+    }
+}
+
+enum Outcome {
+    /// The copy is confirmed. Has the result of the ack.
+    Copied(Result<()>),
+    Failed(Error, Receipt),
+}
+
+impl fmt::Debug for Transfer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transfer")
+            .field("queue", &self.queue)
+            .field("destination", &self.destination)
+            .finish_non_exhaustive()
+    }
+}
