@@ -104,9 +104,12 @@ impl Settings {
     }
 
     fn with_variables(mut self, prefix: &str, all: impl Iterator<Item = (String, String)>) -> Result<Self> {
-        // The program `windlass` has its login for the management API of RabbitMQ in `WINDLASS_ADMIN_*`.
-        let is_for_admin = |name: &str| prefix == "WINDLASS" && name.starts_with("ADMIN_");
-        let is_setting = |(name, value): &(String, String)| !value.is_empty() && !is_for_admin(name);
+        // The program `windlass` has further variables with its prefix.
+        let is_for_program = |name: &str| {
+            prefix == "WINDLASS"
+                && ["ADMIN_", "DASHBOARD_", "TO_"].iter().any(|start| name.starts_with(start))
+        };
+        let is_setting = |(name, value): &(String, String)| !value.is_empty() && !is_for_program(name);
         for (name, value) in with_prefix(prefix, all).into_iter().filter(is_setting) {
             let variable = format!("{prefix}_{name}");
             let known = self.set(&name.to_lowercase(), &value);

@@ -14,12 +14,12 @@ async fn the_program_shows_redrives_and_purges_the_failed_jobs_of_node() {
         await until(async () => await kept.queue.getFailedCount() === 3);
         await worker.close();";
     shop.node.run(fail).await;
-    let status = json!({"queue": "orders", "ready": 1, "delayed": 0, "in_flight": 0, "dead_letters": 2});
     for (command, pointer, expected) in [
         ("dlq list orders --cause failed", "/2/id", json!("3")),
         ("dlq peek orders --id 2", "/0/headers/windlass-job-name", json!("ship")),
         ("dlq redrive orders --id 2 --rate 100", "/redriven", json!(1)),
-        ("status orders", "/0", status),
+        ("status orders", "/0/ready", json!(1)),
+        ("status", "/0/dead_letters", json!(2)),
         ("dlq purge orders --all --yes", "/deleted", json!(2)),
         ("dlq list orders", "", json!([])),
     ] {

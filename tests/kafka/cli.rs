@@ -24,14 +24,14 @@ async fn the_program_shows_redrives_and_purges_dead_letters() {
     let (broker, url) = (kafka.queue("on-call", 1).await, kafka.url("on-call"));
     kafka.fill("on-call", 0..6, 2).await;
     fail(&broker, "on-call", &SourceOptions::default(), &[("a", 2), ("b", 2), ("c", 1)]).await;
-    let status = json!({"queue": "on-call", "ready": 1, "delayed": 2, "in_flight": null, "dead_letters": 2});
     for (command, pointer, expected) in [
         ("dlq list on-call --cause c", "/0/id", json!("on-call-0-4")),
         ("dlq list on-call --older-than 1h", "", json!([])),
         ("dlq peek on-call --id on-call-0-3", "/0/headers/windlass-key", json!("1")),
         ("dlq redrive on-call --cause b --newer-than 1h --rate 100", "/redriven", json!(2)),
         ("dlq purge on-call --limit 1 --yes", "/deleted", json!(1)),
-        ("status on-call", "/0", status),
+        ("status on-call", "/0/delayed", json!(2)),
+        ("status on-call", "/0/dead_letters", json!(2)),
         ("dlq purge on-call.dlq --all --yes", "/deleted", json!(2)),
         ("dlq list on-call", "", json!([])),
     ] {

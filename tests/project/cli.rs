@@ -3,6 +3,17 @@
 mod args;
 #[path = "../../src/bin/windlass/commands.rs"]
 mod commands;
+#[path = "../../src/bin/windlass/letters.rs"]
+mod letters;
+#[path = "../../src/bin/windlass/messages.rs"]
+mod messages;
+#[path = "../../src/bin/windlass/queues.rs"]
+mod queues;
+#[path = "../../src/bin/windlass/terminal.rs"]
+#[allow(dead_code)]
+mod terminal;
+#[path = "../../src/bin/windlass/views.rs"]
+mod views;
 
 use std::process::Command;
 
@@ -13,6 +24,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Nack;
 
 use self::args::Cli;
+use self::terminal::Exit;
 use crate::support::receive;
 
 /// Returns a queue with one waiting message and one dead letter per id.
@@ -33,8 +45,9 @@ async fn orders_with(ids: &[&str]) -> (MemoryBroker, MemoryQueue) {
 /// Runs a command, and answers its question. Returns its text, and whether it was complete.
 async fn run(memory: &MemoryBroker, line: &str, answer: bool) -> (String, bool) {
     let cli = Cli::try_parse_from(format!("windlass {line}").split(' ')).unwrap();
-    let output = commands::run(&memory.broker(), &cli, |_| answer).await.unwrap();
-    (output.text, output.complete)
+    let broker = memory.broker();
+    let output = Box::pin(commands::run(&broker, &broker, &cli, async |_| answer)).await.unwrap();
+    (output.render(cli.json).unwrap(), output.exit == Exit::Done)
 }
 
 async fn run_json(memory: &MemoryBroker, line: &str) -> Value {
@@ -57,9 +70,12 @@ async fn status_shows_each_queue_and_its_dead_letters() {
     memory.queue("mails");
     let (text, _) = run(&memory, "status orders mails", false).await;
     let rows: Vec<Vec<_>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(rows[1..], [["orders", "1", "0", "0", "2"], ["mails", "0", "0", "0", "0"]]);
+    assert_eq!(rows[1][..5], ["orders", "1", "0", "0", "2"]);
+    assert_eq!(rows[2], ["mails", "0", "0", "0", "0", "-"]);
     let queue = json!({ "queue": "orders", "ready": 1, "delayed": 0, "in_flight": 0, "dead_letters": 2 });
-    assert_eq!(run_json(&memory, "status orders").await, json!([queue]));
+    let mut found = run_json(&memory, "status orders").await;
+    assert!(found[0].as_object_mut().unwrap().remove("oldest_seconds").unwrap().is_u64());
+    assert_eq!(found, json!([queue]));
 }
 
 #[tokio::test]
@@ -74,10 +90,7 @@ async fn list_shows_reasons_and_peek_shows_a_body_that_cannot_control_the_termin
     assert!(peek.ends_with("{\n  \"item\": \"\\u{1b}[2J\"\n}\n"), "{peek}");
     let letters = run_json(&memory, "dlq peek orders --id b").await;
     assert_eq!((&letters[0]["id"], &letters[0]["cause"]), (&json!("b"), &json!("terminal")));
-    assert_eq!(
-        run(&memory, "dlq peek orders --id c", false).await.0,
-        "no match among the first 10,000 dead letters"
-    );
+    assert_eq!(run(&memory, "dlq peek orders --id c", false).await.0, "no match among 2 dead letters");
     let (memory, _) = orders_with(&[]).await;
     assert_eq!(run(&memory, "dlq list orders", false).await.0, "no dead letters");
 }
@@ -111,6 +124,12 @@ fn errors_have_exit_codes_and_no_passwords() {
         ("", None, 2, "Usage"),
         ("dlq redrive orders --rate 0", None, 2, "--rate"),
         ("dlq purge orders --yes", None, 2, "--all"),
+        ("dlq purge orders --yes --error=", None, 2, "--error"),
+        ("publish orders {} --header tenant", None, 2, "NAME=VALUE"),
+        ("publish orders {} --group billing", Some("memory:"), 2, "remove them"),
+        ("publish orders --file missing.jsonl", Some("memory:"), 2, "missing.jsonl"),
+        ("move orders orders", Some("memory:"), 2, "its own destination"),
+        ("move a b --to-url amqp://guest:secret@localhost", Some("memory:"), 2, "WINDLASS_TO_URL"),
         ("create", Some("memory:"), 2, "QUEUE"),
         ("create orders a\u{1b}b", Some("memory:"), 2, "control characters"),
         ("create orders --group billing", Some("memory:"), 2, "remove them"),

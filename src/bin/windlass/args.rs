@@ -1,8 +1,10 @@
 //! The command line.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser as Text;
 use clap::{Args, Parser, Subcommand};
 use windlass::connection::Settings;
 use windlass::source::{Body, SourceOptions};
@@ -12,9 +14,9 @@ const AFTER_HELP: &str = "\
 Exit codes:
   0  done
   1  the broker cannot be reached, or refuses the request
-  2  the command line or the URL is invalid
+  2  the command line, the URL or a line of the input is invalid
   3  the queue does not exist
-  4  you did not confirm a purge, or a redrive or a purge ended early; run it again
+  4  you did not confirm a purge, or a command ended early; run it again
 
 Broker URLs:
   amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  bullmq://  bullmqs://  nats://  sqs://REGION
@@ -24,9 +26,10 @@ Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FI
 parts of WINDLASS_URL. They do not apply to --url.";
 
 /// The options that select dead letters.
-const FILTERS: [&str; 5] = ["causes", "ids", "older_than", "newer_than", "limit"];
+const FILTERS: [&str; 8] =
+    ["causes", "errors", "ids", "headers", "texts", "older_than", "newer_than", "limit"];
 
-/// Creates and shows queues, and lists, redrives and purges dead letters
+/// Shows queues, publishes and moves messages, and finds, redrives and purges dead letters
 #[derive(Debug, Parser)]
 #[command(name = "windlass", version, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
@@ -38,6 +41,16 @@ pub(crate) struct Cli {
     /// Print JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,
+
+    /// The management API of RabbitMQ, such as `https://rabbit-1:15671`. It lists the queues, and `create` adds policies
+    /// and dead-letter limits over it. The login is in WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD [default:
+    /// WINDLASS_ADMIN_URL, except for `create`]
+    #[arg(long, global = true, value_name = "URL")]
+    pub(crate) admin_url: Option<String>,
+
+    /// A PEM file with further certificate authorities for the management API
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) admin_ca_file: Option<PathBuf>,
 
     #[command(flatten)]
     source: Source,
@@ -76,14 +89,98 @@ fn parse_body(text: &str) -> Result<Body, &'static str> {
 pub(crate) enum Command {
     /// Create queues and their dead-letter queues, unless they exist
     Create(Create),
-    /// Show the number of messages in queues
+    /// Show the number of messages in queues, and the age of the oldest
     Status {
-        #[arg(required = true, value_name = "QUEUE")]
+        /// The queues [default: all]
+        #[arg(value_name = "QUEUE")]
         queues: Vec<String>,
     },
     /// Work with the dead letters of a queue
     #[command(subcommand)]
     Dlq(Dlq),
+    /// Publish a message, or JSON Lines
+    Publish(Publish),
+    /// Move messages to another queue, on this broker or on another
+    Move(Move),
+    /// Show queues and dead letters in a browser
+    Dashboard(Serve),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Publish {
+    /// The queue, such as `orders`
+    pub(crate) queue: String,
+
+    /// The body of one message [default: one message for each line of standard input]
+    #[arg(value_name = "BODY")]
+    pub(crate) message: Option<String>,
+
+    /// A file with one JSON body on each line, or from `dlq export`. Bad lines are named and left out
+    #[arg(long, short, conflicts_with = "message")]
+    pub(crate) file: Option<PathBuf>,
+
+    /// The id of the message [default: a random one]
+    #[arg(long, requires = "message")]
+    pub(crate) id: Option<String>,
+
+    /// A header for each message. Can be repeated
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
+    pub(crate) headers: Vec<(String, String)>,
+
+    /// The size of the longest line [default: 32 MiB]
+    #[arg(long, value_name = "BYTES", conflicts_with = "message")]
+    pub(crate) max_line_bytes: Option<usize>,
+
+    /// Check the lines, and publish nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+fn parse_header(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) =
+        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write NAME=VALUE")?;
+    Ok((name.into(), value.into()))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Move {
+    /// The queue that has the messages
+    pub(crate) queue: String,
+
+    /// The existing queue that gets them
+    pub(crate) destination: String,
+
+    /// The URL of the broker of the destination, without a password [default: the environment variable
+    /// WINDLASS_TO_URL, or else the same broker]
+    #[arg(long, value_name = "URL")]
+    to_url: Option<String>,
+
+    /// At most this many messages
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    pub(crate) limit: Option<usize>,
+
+    /// Move at most this many per second
+    #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) rate: Option<u32>,
+
+    /// Count the messages, and move nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Serve {
+    /// The queues [default: all]
+    #[arg(value_name = "QUEUE")]
+    pub(crate) queues: Vec<String>,
+
+    /// The address of the dashboard. Any other than loopback needs a token in WINDLASS_DASHBOARD_TOKEN
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8470")]
+    pub(crate) listen: SocketAddr,
+
+    /// Turn off redrives and purges
+    #[arg(long)]
+    pub(crate) read_only: bool,
 }
 
 #[derive(Debug, Args)]
@@ -92,27 +189,22 @@ pub(crate) struct Create {
     #[arg(required = true, value_name = "QUEUE")]
     pub(crate) queues: Vec<String>,
 
-    /// On RabbitMQ, create the queues with policies and dead-letter limits over this management API, such as
-    /// `https://rabbit-1:15671`. The login is in WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD
-    #[arg(long, value_name = "URL")]
-    pub(crate) admin_url: Option<String>,
-
-    /// A PEM file with further certificate authorities for the management API
-    #[arg(long, value_name = "FILE", requires = "admin_url")]
-    pub(crate) admin_ca_file: Option<PathBuf>,
-
-    /// A TOML file with the deployment to which the queues are added. The password for its `user` is in
+    /// For `--admin-url`, a TOML file with the deployment to which the queues are added. The password for its `user` is in
     /// WINDLASS_ADMIN_SERVICE_PASSWORD [default: keep 100,000 dead letters for 30 days]
-    #[arg(long, value_name = "FILE", requires = "admin_url")]
+    #[arg(long, value_name = "FILE")]
     pub(crate) deployment: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dlq {
+    /// Count dead letters by their cause and their last error
+    Summary(Selection),
     /// List dead letters, 20 by default
     List(Selection),
     /// Show the headers and the body of dead letters, 1 by default
     Peek(Selection),
+    /// Write dead letters as JSON Lines that `publish` reads, all by default. They stay in their queue
+    Export(Selection),
     /// Publish dead letters to their queue again as first attempts, all by default
     Redrive {
         #[command(flatten)]
@@ -121,6 +213,10 @@ pub(crate) enum Dlq {
         /// Redrive at most this many per second
         #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
+
+        /// Count the dead letters that would be redriven, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Delete dead letters
     Purge {
@@ -134,6 +230,10 @@ pub(crate) enum Dlq {
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
+
+        /// Count the dead letters that would be deleted, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -142,9 +242,21 @@ pub(crate) struct Selection {
     /// The queue, such as `orders`
     pub(crate) queue: String,
 
-    /// Only dead letters with this cause, such as `retry_exhausted`. Can be repeated
+    /// Only dead letters with this cause, or whose last attempt had it, such as `terminal` or `panic`. Can be repeated
     #[arg(long = "cause", value_name = "CODE")]
     pub(crate) causes: Vec<String>,
+
+    /// Only dead letters whose last error contains this text. Can be repeated
+    #[arg(long = "error", value_name = "TEXT", value_parser = Text::new())]
+    pub(crate) errors: Vec<String>,
+
+    /// Only messages with this header, or with this value in it. Can be repeated
+    #[arg(long = "header", value_name = "NAME[=VALUE]", value_parser = Text::new())]
+    pub(crate) headers: Vec<String>,
+
+    /// Only messages whose body contains this text. Can be repeated
+    #[arg(long = "body-contains", value_name = "TEXT", value_parser = Text::new())]
+    pub(crate) texts: Vec<String>,
 
     /// Only the message with this id. Can be repeated
     #[arg(long = "id", value_name = "ID")]
@@ -163,10 +275,15 @@ pub(crate) struct Selection {
     pub(crate) limit: Option<usize>,
 }
 
-impl Selection {
-    pub(crate) fn has_filter(&self) -> bool {
-        let has_age = self.older_than.or(self.newer_than).is_some();
-        has_age || !self.causes.is_empty() || !self.ids.is_empty()
+impl Dlq {
+    pub(crate) fn selection(&self) -> &Selection {
+        match self {
+            Self::Summary(selection)
+            | Self::List(selection)
+            | Self::Peek(selection)
+            | Self::Export(selection) => selection,
+            Self::Redrive { selection, .. } | Self::Purge { selection, .. } => selection,
+        }
     }
 }
 
@@ -180,29 +297,58 @@ impl Cli {
 
     /// Refuses options that the command would ignore.
     pub(crate) fn check(&self) -> Result<()> {
-        if matches!(self.command, Command::Create(_)) && self.source_options() != SourceOptions::default() {
-            let text = "`create` takes none of `--dead-letter-queue`, `--group` and `--body`; remove them, and on Kafka \
-                        put the group in the URL";
-            return Err(Error::new(ErrorKind::Invalid, "create queue").with_message(text));
+        let (command, operation) = match self.command {
+            Command::Create(_) => ("create", "create queue"),
+            Command::Publish(_) => ("publish", "publish"),
+            _ => return Ok(()),
+        };
+        if self.source_options() == SourceOptions::default() {
+            return Ok(());
         }
-        Ok(())
+        Err(Error::new(ErrorKind::Invalid, operation).with_message(format!(
+            "`{command}` takes none of `--dead-letter-queue`, `--group` and `--body`; remove them, and on Kafka put the \
+             group in the URL"
+        )))
     }
 
     /// Returns the settings of the broker: `--url`, or else the environment variables.
     pub(crate) fn settings(&self) -> Result<Settings> {
-        let text = match &self.url {
-            Some(url) if has_password(url) => {
-                "`--url` contains a password, which other users of this machine can read; \
-                 set the environment variable WINDLASS_URL instead"
-            }
-            Some(url) => return Ok(Settings::new(url)),
-            None => match Settings::default().with_env("WINDLASS")? {
-                settings if !settings.url.is_empty() => return Ok(settings),
-                _ => "there is no broker URL; set the environment variable WINDLASS_URL, or pass `--url`",
-            },
-        };
-        Err(Error::new(ErrorKind::Invalid, "connect").with_message(text))
+        let text = "there is no broker URL; set the environment variable WINDLASS_URL, or pass `--url`";
+        settings(self.url.as_deref(), "--url", "WINDLASS")?.ok_or_else(|| invalid(text.into()))
     }
+
+    /// Returns the settings of the broker to which messages move, if it is another one.
+    pub(crate) fn destination(&self) -> Result<Option<Settings>> {
+        let Command::Move(Move { queue, destination, to_url, .. }) = &self.command else { return Ok(None) };
+        let (own, other) = (self.settings()?, settings(to_url.as_deref(), "--to-url", "WINDLASS_TO")?);
+        if queue == destination && other.as_ref().is_none_or(|other| *other == own) {
+            let text =
+                format!("queue \"{queue}\" is its own destination; name another queue, or pass `--to-url`");
+            return Err(Error::new(ErrorKind::Invalid, "move").with_message(text));
+        }
+        Ok(other)
+    }
+}
+
+/// Returns the URL of an option, or else the settings in the environment variables with this prefix.
+fn settings(url: Option<&str>, option: &str, prefix: &str) -> Result<Option<Settings>> {
+    match url {
+        Some(url) if has_password(url) => Err(invalid(format!(
+            "`{option}` contains a password, which other users of this machine can read; set the environment variable \
+             {prefix}_URL instead"
+        ))),
+        Some(url) => Ok(Some(Settings::new(url))),
+        None => Ok(Some(Settings::default().with_env(prefix)?).filter(|settings| !settings.url.is_empty())),
+    }
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, "connect").with_message(text)
+}
+
+/// Returns an environment variable, unless it is empty.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn has_password(url: &str) -> bool {

@@ -1,20 +1,30 @@
-//! Reads the options with which `create` uses the management API of RabbitMQ.
+//! Reads the options for the management API of RabbitMQ.
 
+use std::fs;
 use std::path::Path;
-use std::{env, fs};
 
 use windlass::admin::{Admin, Deployment};
 use windlass::{Connector, Error, ErrorKind, Result};
 
-use super::args::Create;
+use super::args::{Cli, Command, Create, variable};
 
-/// Adds the management API and the deployment to a connector, if the command has them.
-pub(crate) fn add_to(connector: Connector, create: &Create) -> Result<Connector> {
-    let Some(url) = &create.admin_url else { return Ok(connector) };
+/// Adds the management API to a connector, if the command has one.
+pub(crate) fn add_to(connector: Connector, cli: &Cli) -> Result<Connector> {
+    // The variable is not enough for a deployment, which changes the broker.
+    let lists = !matches!(cli.command, Command::Create(_));
+    let Some(url) = cli.admin_url.clone().or(variable("WINDLASS_ADMIN_URL").filter(|_| lists)) else {
+        return match (&cli.admin_ca_file, &cli.command) {
+            (Some(_), _) | (_, Command::Create(Create { deployment: Some(_), .. })) => Err(invalid(
+                "`--admin-ca-file` and `--deployment` need the management API; pass `--admin-url`".into(),
+            )),
+            _ => Ok(connector),
+        };
+    };
     let mut admin = Admin::new(url, required("WINDLASS_ADMIN_USER")?, required("WINDLASS_ADMIN_PASSWORD")?);
-    if let Some(file) = &create.admin_ca_file {
+    if let Some(file) = &cli.admin_ca_file {
         admin = admin.ca(read("--admin-ca-file", file)?);
     }
+    let Command::Create(create) = &cli.command else { return Ok(connector.management_api(admin)) };
     let mut deployment = create.deployment.as_deref().map(parse).transpose()?.unwrap_or_default();
     if let Some(password) = variable("WINDLASS_ADMIN_SERVICE_PASSWORD") {
         deployment = deployment.password(password);
@@ -26,15 +36,9 @@ pub(crate) fn add_to(connector: Connector, create: &Create) -> Result<Connector>
     ))
 }
 
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
-}
-
 fn required(name: &str) -> Result<String> {
     variable(name).ok_or_else(|| {
-        invalid(format!(
-            "`--admin-url` needs the login of an administrator; set the environment variable {name}"
-        ))
+        invalid(format!("the management API needs a login; set the environment variable {name}"))
     })
 }
 
@@ -57,5 +61,5 @@ fn parse(file: &Path) -> Result<Deployment> {
 }
 
 fn invalid(text: String) -> Error {
-    Error::new(ErrorKind::Invalid, "read deployment").with_message(text)
+    Error::new(ErrorKind::Invalid, "read options").with_message(text)
 }

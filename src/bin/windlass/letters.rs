@@ -1,0 +1,170 @@
+//! The commands of `dlq`.
+
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use windlass::dead_letters::{DeadLetters, Plan, Summary};
+use windlass::source::SourceOptions;
+use windlass::{Broker, Error, ErrorKind, Message, Result, json_lines};
+
+use super::args::{Dlq, Selection};
+use super::terminal::{Exit, Output, Progress};
+use super::views;
+
+pub(crate) async fn run(
+    broker: &Broker,
+    options: &SourceOptions,
+    command: &Dlq,
+    confirm: impl AsyncFnOnce(String) -> bool,
+) -> Result<Output> {
+    let (selection, progress) = (command.selection(), Arc::new(Progress::new()));
+    let mut letters = select(broker, options, selection).until(windlass::shutdown_signal());
+    // The bar would mix with the lines of an export.
+    if !matches!(command, Dlq::Export(_)) || !io::stdout().is_terminal() {
+        let progress = Arc::clone(&progress);
+        letters = letters.on_progress(move |summary| progress.set(summary.seen(), summary.total));
+    }
+    match command {
+        Dlq::Summary(_) => {
+            let breakdown = letters.breakdown().await?;
+            Ok(with_unread(views::breakdown(&breakdown), &breakdown.summary))
+        }
+        Dlq::List(_) => show(letters, selection, 20, views::list).await,
+        Dlq::Peek(_) => show(letters, selection, 1, views::peek).await,
+        Dlq::Export(_) => export(&letters).await,
+        Dlq::Redrive { dry_run: true, .. } => Ok(preview(&letters.plan_redrive().await?, "redriven")),
+        Dlq::Redrive { rate, .. } => {
+            Ok(report(&rate.iter().copied().fold(letters, DeadLetters::rate).redrive().await?, "redriven"))
+        }
+        Dlq::Purge { dry_run: true, .. } => Ok(preview(&letters.plan_purge().await?, "deleted")),
+        Dlq::Purge { yes: true, .. } => Ok(report(&letters.purge().await?, "deleted")),
+        Dlq::Purge { .. } => {
+            let plan = letters.plan_purge().await?;
+            let planned = plan.breakdown().summary;
+            progress.clear();
+            if planned.done > 0 && !confirm(question(&selection.queue, &planned)).await {
+                let output = Output::new("nothing deleted; confirm with `y`, or pass `--yes`", Value::Null);
+                return Ok(Output { exit: Exit::Incomplete, ..output });
+            }
+            Ok(report(&plan.run().await?, "deleted"))
+        }
+    }
+}
+
+fn select(broker: &Broker, options: &SourceOptions, selection: &Selection) -> DeadLetters {
+    let Selection { queue, causes, errors, ids, headers, texts, older_than, newer_than, limit } = selection;
+    let mut letters = DeadLetters::new(broker, queue).options(options.clone());
+    letters = causes.iter().fold(letters, DeadLetters::cause);
+    letters = errors.iter().fold(letters, DeadLetters::error_contains);
+    letters = ids.iter().fold(letters, DeadLetters::id);
+    letters = texts.iter().fold(letters, DeadLetters::body_contains);
+    letters = headers.iter().fold(letters, |letters, header| match header.split_once('=') {
+        Some((name, value)) => letters.header(name, value),
+        None => letters.has_header(header),
+    });
+    letters = older_than.iter().copied().fold(letters, DeadLetters::older_than);
+    letters = newer_than.iter().copied().fold(letters, DeadLetters::newer_than);
+    limit.iter().copied().fold(letters, DeadLetters::limit)
+}
+
+/// Shows the first matches. Looks for one more, to know if these are all.
+async fn show(
+    letters: DeadLetters,
+    selection: &Selection,
+    default_limit: usize,
+    view: fn(&[Message]) -> String,
+) -> Result<Output> {
+    let (limit, mut messages) = (selection.limit.unwrap_or(default_limit), Vec::new());
+    let keep = |message| {
+        messages.push(message);
+        ControlFlow::Continue(())
+    };
+    let summary = letters.limit(limit.saturating_add(1)).scan(keep).await?;
+    let more = (messages.len() > limit).then(|| {
+        format!(
+            "showing only the first {limit}; raise `--limit` to see more, or count them with `dlq summary`"
+        )
+    });
+    messages.truncate(limit);
+    let text = match (&messages[..], summary.total) {
+        ([], 0) => "no dead letters".to_owned(),
+        ([], _) if more.is_none() => format!("no match among {} dead letters", summary.seen()),
+        (messages, _) => view(messages),
+    };
+    let output = Output::new(text, Value::from_iter(messages.iter().map(views::to_json)));
+    Ok(output.with_notes(more.into_iter().chain(unread(&summary))))
+}
+
+async fn export(letters: &DeadLetters) -> Result<Output> {
+    let (mut output, mut written) = (BufWriter::with_capacity(64 << 10, io::stdout()), Ok(()));
+    let write = |message| {
+        written = writeln!(output, "{}", json_lines::write(&message));
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    let summary = letters.scan(write).await?;
+    match written.and_then(|()| output.flush()) {
+        Ok(()) => {
+            let note = format!("{} of {} dead letters exported", summary.done, summary.total);
+            Ok(with_unread(Output::default().with_notes([note]), &summary))
+        }
+        // A program such as `head` has read enough.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Ok(Output { exit: Exit::Incomplete, ..Output::default() })
+        }
+        Err(error) => Err(Error::new(ErrorKind::Other, "export")
+            .with_message("the output is incomplete")
+            .with_source(error)),
+    }
+}
+
+fn unread(summary: &Summary) -> Option<String> {
+    let count = summary.total - summary.seen();
+    summary.ended_early.then(|| {
+        format!("{count} dead letters were not read; the command was stopped, or another consumer has them")
+    })
+}
+
+fn with_unread(output: Output, summary: &Summary) -> Output {
+    output.with_notes(unread(summary)).exit_if(summary.ended_early, Exit::Incomplete)
+}
+
+fn question(queue: &str, Summary { total, done, ended_early, .. }: &Summary) -> String {
+    let doubt = if *ended_early { ", and not all could be read" } else { "" };
+    format!("{queue} has {total} dead letters{doubt}. Delete the {done} that match?")
+}
+
+fn preview(plan: &Plan, done: &str) -> Output {
+    let (breakdown, summary) = (plan.breakdown(), &plan.breakdown().summary);
+    let groups =
+        if breakdown.groups.is_empty() { String::new() } else { views::groups(&breakdown.groups) + "\n\n" };
+    let mut json = to_json(summary, done);
+    (json["dry_run"], json["groups"]) =
+        (true.into(), breakdown.groups.iter().map(views::group_to_json).collect());
+    let output = Output::new(groups + &describe(summary, &format!("would be {done}")), json);
+    with_unread(output, summary)
+}
+
+fn report(summary: &Summary, done: &str) -> Output {
+    Output::new(describe(summary, done), to_json(summary, done))
+        .exit_if(summary.ended_early, Exit::Incomplete)
+}
+
+fn to_json(summary: &Summary, done: &str) -> Value {
+    json!({ "total": summary.total, done: summary.done, "kept": summary.kept, "foreign": summary.foreign })
+}
+
+fn describe(summary: &Summary, done: &str) -> String {
+    let mut text = format!("{} of {} dead letters {done}", summary.done, summary.total);
+    for (count, reason) in [
+        (summary.kept, "kept, because they do not match"),
+        (summary.foreign, "kept, because they have no readable reason or come from another queue"),
+        (summary.total.saturating_sub(summary.seen()), "not reached"),
+    ] {
+        if count > 0 {
+            text += &format!("\n{count} {reason}");
+        }
+    }
+    text
+}

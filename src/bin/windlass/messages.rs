@@ -1,0 +1,125 @@
+//! The commands `publish` and `move`.
+
+use std::io::{self, IsTerminal};
+
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::io::{AsyncRead, BufReader};
+use windlass::error::Chain;
+use windlass::json_lines::{Import, Imported};
+use windlass::source::SourceOptions;
+use windlass::transfer::Transfer;
+use windlass::{Broker, Error, ErrorKind, Message, Result};
+
+use super::args::{Move, Publish};
+use super::terminal::{Exit, Output, Progress, note, printable};
+
+/// The number of refused messages that a move names.
+const MAX_NAMED: usize = 20;
+
+pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output> {
+    let Imported { published, bad_lines, .. } = match &command.message {
+        Some(body) => publish_one(broker, command, body).await?,
+        None => publish_lines(broker, command).await?,
+    };
+    let verb = if command.dry_run { "would be published" } else { "published" };
+    let mut text =
+        format!("{published} message{} {verb} to {}", plural(published), printable(&command.queue));
+    if bad_lines > 0 {
+        text += &format!("\n{bad_lines} bad line{} left out", plural(bad_lines));
+    }
+    let json = json!({ "published": published, "bad_lines": bad_lines, "dry_run": command.dry_run });
+    Ok(Output::new(text, json).exit_if(bad_lines > 0, Exit::Invalid))
+}
+
+async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<Imported> {
+    let mut message = command.id.iter().fold(Message::new(body.to_owned()), Message::with_id);
+    message =
+        command.headers.iter().fold(message, |message, (name, value)| message.with_header(name, &**value));
+    if serde_json::from_str::<IgnoredAny>(body).is_ok() {
+        message = message.with_content_type("application/json");
+    }
+    if !command.dry_run {
+        broker.publish(&command.queue, message).await?;
+    }
+    let mut imported = Imported::default();
+    imported.published = 1;
+    Ok(imported)
+}
+
+async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
+    let invalid = |text| Error::new(ErrorKind::Invalid, "publish").with_message(text);
+    let input: Box<dyn AsyncRead + Unpin> = match command.file.as_ref().filter(|file| file.as_os_str() != "-")
+    {
+        Some(file) => Box::new(tokio::fs::File::open(file).await.map_err(|error| {
+            invalid("cannot read the file of `--file`")
+                .with_context("file", file.display().to_string())
+                .with_source(error)
+        })?),
+        None if command.file.is_none() && io::stdin().is_terminal() => {
+            return Err(invalid(
+                "there is no message; pass one, or JSON Lines with `--file` or through a pipe",
+            ));
+        }
+        None => Box::new(tokio::io::stdin()),
+    };
+    let mut import = Import::new(broker, &command.queue).on_bad_line(|error| note(&Chain(error).to_string()));
+    import = command.headers.iter().fold(import, |import, (name, value)| import.header(name, &**value));
+    import = command.max_line_bytes.into_iter().fold(import, Import::max_line_bytes);
+    let input = BufReader::with_capacity(256 << 10, input);
+    if command.dry_run { import.check(input).await } else { import.run(input).await }
+}
+
+pub(crate) async fn transfer(
+    from: &Broker,
+    options: &SourceOptions,
+    to: &Broker,
+    command: &Move,
+) -> Result<Output> {
+    let Move { queue, destination, limit, rate, dry_run, .. } = command;
+    let way = printable(&format!("from {queue} ({}) to {destination} ({})", from.system(), to.system()));
+    if *dry_run {
+        let (stats, _) =
+            tokio::try_join!(from.stats_with(queue, options), check_destination(to, destination))?;
+        let waiting = stats.ready + stats.in_flight.unwrap_or(0);
+        let moved = limit.map_or(waiting, |limit| waiting.min(limit as u64));
+        let json = json!({ "moved": moved, "refused": 0, "left": waiting - moved + stats.delayed.unwrap_or(0), "dry_run": true });
+        return Ok(Output::new(format!("{moved} message{} would be moved {way}", plural(moved)), json));
+    }
+    let bar = Progress::new();
+    let mut transfer = Transfer::new(from, queue, to, destination).options(options.clone());
+    transfer = transfer
+        .until(windlass::shutdown_signal())
+        .on_progress(move |progress| bar.set(progress.moved, progress.total));
+    transfer = limit.iter().copied().fold(transfer, Transfer::limit);
+    let progress = rate.iter().copied().fold(transfer, Transfer::rate).run().await?;
+
+    let (moved, refused, left) = (progress.moved, progress.refused.len(), progress.left);
+    let mut text = format!("{moved} message{} moved {way}", plural(moved));
+    if refused > 0 {
+        text += &format!(
+            "\n{refused} refused by the destination, and kept; the first {} are named",
+            refused.min(MAX_NAMED)
+        );
+    }
+    if progress.ended_early && left > refused as u64 {
+        text +=
+            &format!("\n{} left that are delayed, in flight or new; run this again", left - refused as u64);
+    }
+    let output =
+        Output::new(text, json!({ "moved": moved, "refused": refused, "left": left, "dry_run": false }));
+    let notes = progress.refused.iter().take(MAX_NAMED).map(|error| Chain(error).to_string());
+    Ok(output.with_notes(notes).exit_if(progress.ended_early, Exit::Incomplete))
+}
+
+/// Returns an error if the queue is known to be missing. A publisher may lack the permission or the group to count it.
+async fn check_destination(broker: &Broker, queue: &str) -> Result<()> {
+    match broker.stats(queue).await {
+        Err(error) if !matches!(error.kind(), ErrorKind::Refused | ErrorKind::Invalid) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn plural(count: u64) -> &'static str {
+    if count == 1 { "" } else { "s" }
+}

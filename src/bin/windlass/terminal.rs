@@ -1,0 +1,150 @@
+//! Writes to the terminal: tables, progress and questions. Text from a broker cannot control it.
+
+use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use comfy_table::{Table, presets};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::Value;
+use windlass::clock::{Clock, SystemClock, after};
+
+/// The time between two lines of progress, if standard error is no terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The result of a command.
+#[derive(Default)]
+pub(crate) struct Output {
+    pub(crate) text: String,
+    /// Replaces the text for `--json`. `None` if the command has written its output itself.
+    pub(crate) json: Option<Value>,
+    /// The lines for standard error, so that they also accompany JSON.
+    pub(crate) notes: Vec<String>,
+    pub(crate) exit: Exit,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Exit {
+    #[default]
+    Done = 0,
+    Failed = 1,
+    Invalid = 2,
+    NotFound = 3,
+    /// The command did not do everything. The user can run it again.
+    Incomplete = 4,
+}
+
+impl Output {
+    pub(crate) fn new(text: impl Into<String>, json: impl Into<Value>) -> Self {
+        Self { text: text.into(), json: Some(json.into()), ..Self::default() }
+    }
+
+    pub(crate) fn with_notes(mut self, notes: impl IntoIterator<Item = String>) -> Self {
+        self.notes.extend(notes);
+        self
+    }
+
+    pub(crate) fn exit_if(self, condition: bool, exit: Exit) -> Self {
+        if condition { Self { exit, ..self } } else { self }
+    }
+
+    /// Returns the text for standard output.
+    pub(crate) fn render(&self, as_json: bool) -> Option<String> {
+        // JSON allows the control characters from U+007F on.
+        let escape =
+            |c: char| if c.is_control() && c != '\n' { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
+        let json = self.json.as_ref()?;
+        Some(if as_json { format!("{json:#}").chars().map(escape).collect() } else { self.text.clone() })
+    }
+}
+
+/// Writes a line to standard error. Ignores errors, because there is no other place to report them.
+pub(crate) fn note(text: &str) {
+    let _ = writeln!(io::stderr(), "windlass: {}", printable(text));
+}
+
+/// Asks on standard error, because standard output may go to a file. Ctrl-C means no.
+pub(crate) async fn confirm(question: String) -> bool {
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    // The program must be able to end while this thread still reads.
+    std::thread::spawn(move || {
+        let mut line = String::new();
+        let asked = write!(io::stderr(), "{} [y/N] ", printable(&question));
+        sender.send(
+            asked.and_then(|()| io::stdin().read_line(&mut line)).is_ok()
+                && matches!(line.trim(), "y" | "yes"),
+        )
+    });
+    tokio::select! {
+        answer = answer => answer.unwrap_or(false),
+        () = windlass::shutdown_signal() => false,
+    }
+}
+
+/// A bar on a terminal, and otherwise a line now and then.
+pub(crate) struct Progress {
+    bar: ProgressBar,
+    next_line_at: Mutex<Instant>,
+}
+
+impl Progress {
+    pub(crate) fn new() -> Self {
+        let style = ProgressStyle::with_template("{wide_bar} {pos}/{len}, {eta} left");
+        let bar = ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+        Self {
+            bar: bar.with_finish(ProgressFinish::AndClear),
+            next_line_at: Mutex::new(after(SystemClock.now(), LOG_INTERVAL)),
+        }
+    }
+
+    pub(crate) fn set(&self, position: u64, total: u64) {
+        if self.bar.is_finished() {
+            self.bar.reset();
+        }
+        if self.bar.length() != Some(total) {
+            self.bar.set_length(total);
+        }
+        self.bar.set_position(position);
+        let (mut next_at, now) =
+            (self.next_line_at.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
+        if *next_at <= now && self.bar.is_hidden() {
+            *next_at = after(now, LOG_INTERVAL);
+            note(&format!("at {position} of {total}"));
+        }
+    }
+
+    /// Removes the bar, until there is further progress.
+    pub(crate) fn clear(&self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+pub(crate) fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(header.map(printable));
+    table.add_rows(rows.into_iter().map(|row| row.map(|cell| printable(&cell))));
+    table.trim_fmt()
+}
+
+/// Returns the start of a text, with an ellipsis if that is not all.
+pub(crate) fn shorten(text: &str, characters: usize) -> String {
+    text.char_indices().nth(characters).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+/// Returns a duration in its two largest units.
+pub(crate) fn age(age: Duration) -> String {
+    let exact = humantime::format_duration(Duration::from_secs(age.as_secs())).to_string();
+    Vec::from_iter(exact.split(' ').take(2)).join(" ")
+}
+
+/// Escapes characters that can control a terminal.
+pub(crate) fn printable(text: &str) -> String {
+    let escape = |char: char| match char {
+        '"' | '\'' | '\\' => char.to_string(),
+        _ => char.escape_debug().to_string(),
+    };
+    text.chars().map(escape).collect()
+}

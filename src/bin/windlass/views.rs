@@ -1,0 +1,131 @@
+//! Shows dead letters and their groups, as text and as JSON.
+
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use windlass::Message;
+use windlass::clock::{Clock, SystemClock};
+use windlass::codec::{Codec, Lz4, Raw};
+use windlass::dead_letters::{Breakdown, Group};
+use windlass::message::{HeaderValue, Headers};
+use windlass::source::DeadLetter;
+
+use super::terminal::{Output, age, printable, shorten, table};
+
+/// The number of groups in a table.
+const MAX_GROUPS: usize = 30;
+
+pub(crate) fn list(messages: &[Message]) -> String {
+    let rows = messages.iter().map(|message| {
+        let letter = DeadLetter::of(message);
+        let cell = |text: &dyn Fn(&DeadLetter) -> String| letter.as_ref().map_or("-".to_owned(), text);
+        [
+            message.id().to_owned(),
+            cell(&|letter| shorten(&letter.cause.to_string(), 60)),
+            cell(&|letter| letter.attempts.to_string()),
+            cell(&|letter| age_of(Some(letter.at))),
+        ]
+    });
+    table(["id", "cause", "attempts", "age"], rows)
+}
+
+/// Shows the headers, which include the reason, and the bodies.
+pub(crate) fn peek(messages: &[Message]) -> String {
+    let texts = messages.iter().map(|message| {
+        let headers = message.headers().iter().map(|(name, value)| {
+            let value = to_json_value(value);
+            [name.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
+        });
+        let body = Lz4::new(Raw).decode(message).unwrap_or_else(|_| message.body().clone());
+        let body: Vec<_> = String::from_utf8_lossy(&body).lines().map(printable).collect();
+        format!("{}\n\n{}\n", table(["id", message.id()], headers), body.join("\n"))
+    });
+    texts.collect::<Vec<_>>().join("\n")
+}
+
+pub(crate) fn breakdown(Breakdown { groups, summary, .. }: &Breakdown) -> Output {
+    let total = format!("{} of {} dead letters", summary.done, summary.total);
+    let text = if groups.is_empty() { total } else { format!("{}\n\n{total}", self::groups(groups)) };
+    let groups = Value::from_iter(groups.iter().map(group_to_json));
+    Output::new(text, json!({ "total": summary.total, "selected": summary.done, "groups": groups }))
+}
+
+pub(crate) fn groups(groups: &[Group]) -> String {
+    let (shown, others) = groups.split_at(groups.len().min(MAX_GROUPS));
+    let rows = shown.iter().map(|group| {
+        let unknown = if group.is_rest { "(various)" } else { "-" };
+        [
+            group.count.to_string(),
+            group.cause.as_deref().unwrap_or(unknown).to_owned(),
+            shorten(group.error.as_deref().unwrap_or(unknown), 80),
+            age_of(group.first_at),
+            age_of(group.last_at),
+        ]
+    });
+    let mut text = table(["count", "cause", "last error", "oldest", "newest"], rows);
+    if !others.is_empty() {
+        let count: u64 = others.iter().map(|group| group.count).sum();
+        text += &format!("\n and {count} in {} smaller groups; `--json` shows all", others.len());
+    }
+    text
+}
+
+fn age_of(time: Option<SystemTime>) -> String {
+    let time = time.filter(|time| *time > SystemTime::UNIX_EPOCH);
+    time.map_or("-".into(), |time| age(SystemClock.wall().duration_since(time).unwrap_or_default()))
+}
+
+pub(crate) fn group_to_json(group: &Group) -> Value {
+    let time =
+        |at: Option<SystemTime>| Some(time(at?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()));
+    json!({
+        "cause": group.cause,
+        "error": group.error,
+        "is_rest": group.is_rest,
+        "count": group.count,
+        "first_at": time(group.first_at),
+        "last_at": time(group.last_at),
+    })
+}
+
+pub(crate) fn to_json(message: &Message) -> Value {
+    let letter = DeadLetter::of(message);
+    let text = std::str::from_utf8(message.body()).ok();
+    json!({
+        "id": message.id(),
+        "cause": letter.as_ref().map(|letter| letter.cause.code()),
+        "error": letter.as_ref().and_then(|letter| letter.cause.detail()),
+        "attempts": letter.as_ref().map(|letter| letter.attempts),
+        "content_type": message.content_type(),
+        "content_encoding": message.content_encoding(),
+        "headers": to_json_object(message.headers()),
+        "body": text,
+        "body_base64": text.is_none().then(|| STANDARD.encode(message.body())),
+    })
+}
+
+fn to_json_object(headers: &Headers) -> Value {
+    let headers = headers.iter().map(|(name, value)| (name.to_owned(), to_json_value(value)));
+    Value::Object(headers.collect())
+}
+
+fn to_json_value(value: &HeaderValue) -> Value {
+    match value {
+        HeaderValue::Bool(value) => json!(value),
+        HeaderValue::F32(value) => json!(value),
+        HeaderValue::F64(value) => json!(value),
+        HeaderValue::Text(text) => json!(text),
+        HeaderValue::Timestamp(seconds) => json!(time(*seconds)),
+        HeaderValue::List(values) => values.iter().map(to_json_value).collect(),
+        HeaderValue::Table(headers) => to_json_object(headers),
+        other => other.as_i64().map_or_else(|| json!(format!("{other:?}")), |number| json!(number)),
+    }
+}
+
+/// Returns a time in the format of RFC 3339, at most the end of the year 9999.
+fn time(seconds: u64) -> String {
+    let seconds = Duration::from_secs(seconds.min(253_402_300_799));
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + seconds).to_string()
+}

@@ -1,0 +1,270 @@
+//! The dashboard: who may use it, what it asks the broker, and what it shows during an outage.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use axum::extract::ConnectInfo;
+use axum::{Extension, Router};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use reqwest::Method;
+use windlass::broker::{Backend, QueueStats};
+use windlass::dashboard::Dashboard;
+use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
+use windlass::overview::Overview;
+use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
+
+use crate::program::Program;
+use crate::sites::{Site, numbered};
+use crate::support::serve;
+use crate::web::Web;
+
+const TOKEN: &str = "0123456789abcdef";
+
+pub(crate) fn letter(id: &str, cause: &str, error: &str) -> Message {
+    let record =
+        [("windlass-cause", cause), ("windlass-cause-detail", error), ("windlass-origin-queue", "orders")];
+    Message::new("{}").with_id(id).with_headers(record.into_iter().collect())
+}
+
+/// Returns a dashboard, and its queue with the dead letters `a` and `b`.
+fn shop() -> (Dashboard, MemoryQueue, MemoryBroker) {
+    let memory = MemoryBroker::new();
+    let orders = memory.queue("orders");
+    memory.queue("orders.dlq").publish(letter("a", "terminal", "declined"));
+    memory.queue("orders.dlq").publish(letter("b", "terminal", "declined twice"));
+    (Dashboard::new(Overview::new(&memory.broker())), orders, memory)
+}
+
+async fn status(web: &Web, method: Method, path: &str, headers: &[(&str, &str)]) -> u16 {
+    web.send(method, path, headers).await.status().as_u16()
+}
+
+#[tokio::test]
+async fn without_a_token_only_this_machine_and_this_site_are_served() {
+    let web = Web::serve(shop().0).await;
+    let (own, other) = (web.url.trim_end_matches('/'), "http://other.example");
+    for (headers, get, post) in [
+        (&[][..], 200, 303),
+        (&[("host", "localhost:9000")], 200, 303),
+        (&[("host", "[::1]:9000")], 200, 303),
+        (&[("origin", own)], 200, 303),
+        (&[("host", "other.example")], 403, 403),
+        (&[("host", "localhost.other.example"), ("sec-fetch-site", "same-origin")], 403, 403),
+        (&[("x-forwarded-for", "192.0.2.1")], 403, 403),
+        (&[("origin", other)], 403, 403),
+        (&[("origin", "null")], 403, 403),
+        (&[("sec-fetch-site", "same-site"), ("sec-fetch-dest", "image")], 403, 403),
+        (&[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document")], 200, 403),
+    ] {
+        assert_eq!(status(&web, Method::GET, "queue?name=orders", headers).await, get, "{headers:?}");
+        assert_eq!(status(&web, Method::POST, "plan-purge?name=orders", headers).await, post, "{headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_is_needed_for_each_request_and_allows_any_host() {
+    let dashboard = shop().0.token(TOKEN);
+    assert!(!format!("{dashboard:?}").contains(TOKEN));
+    let web = Web::serve(dashboard).await;
+    for (login, expected) in [
+        ("", 401),
+        ("Bearer 0123456789abcde", 401),
+        ("Basic MDEyMzQ1Njc4OWFiY2RlZjo=", 401), // the token as the user
+        ("Basic YWRhOjAxMjM0NTY3ODlhYmNkZWY=", 200),
+        ("Bearer 0123456789abcdef", 200),
+    ] {
+        for path in ["overview", "overview-live", "queue?name=orders", "letter?name=orders&id=a"] {
+            let headers = [("authorization", login), ("host", "queues.example")];
+            assert_eq!(status(&web, Method::GET, path, &headers).await, expected, "{path} {login}");
+        }
+    }
+    let headers = [("authorization", "Bearer 0123456789abcdef"), ("origin", "http://other.example")];
+    assert_eq!(status(&web, Method::POST, "plan-purge?name=orders", &headers).await, 403);
+}
+
+#[tokio::test]
+async fn another_address_than_loopback_needs_a_long_token() {
+    let program = Program::new("memory:");
+    program.run("dashboard --listen 0.0.0.0:0").await.expect(2, &["set a token", "WINDLASS_DASHBOARD_TOKEN"]);
+    let refused =
+        program.clone().with("WINDLASS_DASHBOARD_TOKEN", "s3cr3t").run("dashboard --listen 0.0.0.0:0").await;
+    refused.expect(2, &["too short"]);
+    assert!(!refused.notes.contains("s3cr3t") && !refused.notes.contains("unknown"), "{refused:?}");
+    let web = Web::of_program(&program.with("WINDLASS_DASHBOARD_TOKEN", TOKEN), "dashboard").await;
+    assert_eq!(status(&web, Method::GET, "overview", &[]).await, 401);
+}
+
+#[tokio::test]
+async fn a_nested_router_works_at_its_path_and_is_closed_to_unknown_clients() {
+    let client = |address: &str| Extension(ConnectInfo(address.parse::<SocketAddr>().unwrap()));
+    let router = || shop().0.router().unwrap();
+    let service = Router::new()
+        .nest("/unknown", router())
+        .nest("/far", router().layer(client("192.0.2.1:1")))
+        .nest("/near", router().layer(client("127.0.0.1:1")))
+        .nest("/tools/queues", shop().0.behind_own_login().router().unwrap());
+    let web = Web::new(serve(service).await + "/");
+    for (path, expected) in [("unknown", 403), ("far", 403), ("near", 200), ("tools/queues", 200)] {
+        assert_eq!(status(&web, Method::GET, &format!("{path}/overview"), &[]).await, expected, "{path}");
+    }
+    assert_eq!(web.send(Method::GET, "tools/queues", &[]).await.headers()["location"], "./queues/overview");
+    let page = web.get("tools/queues/queue?name=orders").await;
+    assert!(!page.contains("=\"/") && !page.contains("//"), "a link is not relative: {page}");
+}
+
+#[tokio::test]
+async fn a_read_only_dashboard_changes_nothing() {
+    let web = Web::serve(shop().0.read_only(true)).await;
+    for path in ["queue?name=orders", "letter?name=orders&id=a"] {
+        let page = web.get(path).await;
+        assert!(page.contains("declined") && !page.contains("plan-"), "{page}");
+    }
+    for path in ["plan-purge?name=orders", "plan-redrive?name=orders", "run?id=1"] {
+        assert_eq!(status(&web, Method::POST, path, &[]).await, 403);
+    }
+}
+
+#[tokio::test]
+async fn only_the_chosen_queues_can_be_read() {
+    let (_, _, memory) = shop();
+    memory.queue("mails");
+    let web = Web::serve(Dashboard::new(Overview::new(&memory.broker()).queues(["mails"]))).await;
+    assert!(!web.get("overview").await.contains("orders"));
+    for (method, page) in [(Method::GET, "queue"), (Method::GET, "letter"), (Method::POST, "plan-purge")] {
+        assert_eq!(status(&web, method, &format!("{page}?name=orders"), &[]).await, 404);
+    }
+}
+
+#[tokio::test]
+async fn a_job_runs_once_and_only_on_the_dead_letters_of_its_question() {
+    let (dashboard, orders, memory) = shop();
+    let web = Web::serve(dashboard).await;
+    // The first group has the error `declined`, which the other error contains.
+    let page = web.get("queue?name=orders").await;
+    let kind = page.split("kind=").nth(1).unwrap().split('"').next().unwrap();
+    let job = web.plan(&format!("plan-redrive?name=orders&kind={kind}")).await;
+    assert!(web.get(&job).await.contains("Redrive 1 dead letter?"));
+    assert_eq!(orders.dead_letters().len(), 2);
+
+    memory.queue("orders.dlq").publish(letter("late", "terminal", "declined"));
+    for _ in 0..2 {
+        assert!(web.confirm(&job).await.contains("1 dead letter redriven"));
+    }
+    let ids = |messages: Vec<Message>| Vec::from_iter(messages.iter().map(|message| message.id().to_owned()));
+    assert_eq!(
+        (ids(orders.messages()), ids(orders.dead_letters())),
+        (vec!["a".into()], vec!["b".into(), "late".into()])
+    );
+    assert_eq!(status(&web, Method::POST, "run?id=unknown", &[]).await, 404);
+    // A mistyped condition must not select all.
+    assert_eq!(status(&web, Method::POST, "plan-purge?name=orders&cuase=x", &[]).await, 400);
+}
+
+#[tokio::test]
+async fn a_slow_redrive_shows_its_progress_and_can_be_stopped() {
+    let (dashboard, orders, memory) = shop();
+    (0..998)
+        .for_each(|number| memory.queue("orders.dlq").publish(letter(&number.to_string(), "terminal", "")));
+    let web = Web::serve(dashboard).await;
+    let job = web.plan("plan-redrive?name=orders").await;
+    web.plan(&(job.replace("job?", "run?") + " rate=1")).await;
+    orders.until(|orders| orders.messages().len() >= 2).await.unwrap();
+    assert!(web.get(&job.replace("job?", "job-live?")).await.contains(" of 1,000 dead letters redriven…"));
+    web.plan(&job.replace("job?", "stop?")).await;
+    web.until(&job, "Not reached").await;
+    assert_eq!(orders.messages().len() + orders.dead_letters().len(), 1_000);
+}
+
+#[tokio::test]
+async fn a_failed_job_shows_its_error() {
+    let (dashboard, orders, _) = shop();
+    orders.fail_next(
+        Operation::Publish,
+        Error::new(ErrorKind::Refused, "publish").with_message("the disk is full"),
+    );
+    let web = Web::serve(dashboard).await;
+    let page = web.confirm(&web.plan("plan-redrive?name=orders&id=a").await).await;
+    assert!(page.contains("the disk is full") && page.contains("0 of 1 dead letter redriven"), "{page}");
+    assert_eq!(orders.dead_letters().len(), 2);
+}
+
+/// A broker of another author, which counts the calls that read messages. Its sources never open.
+struct Watched(Broker, Arc<AtomicU32>);
+
+impl Backend for Watched {
+    fn system(&self) -> &'static str {
+        "watched"
+    }
+
+    fn source<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        self.1.fetch_add(1, Ordering::SeqCst);
+        std::future::pending().boxed()
+    }
+
+    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
+        self.0.publish(queue, message).boxed()
+    }
+
+    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        self.0.create_queue(queue).boxed()
+    }
+
+    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+        self.0.delete_queue(queue).boxed()
+    }
+
+    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
+        self.0.stats(queue).boxed()
+    }
+
+    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
+        self.1.fetch_add(1, Ordering::SeqCst);
+        self.0.browse(queue, limit).boxed()
+    }
+}
+
+#[tokio::test]
+async fn live_counts_read_no_message_and_a_running_job_keeps_readers_out() {
+    let ((_, orders, memory), reads) = (shop(), Arc::new(AtomicU32::new(0)));
+    let broker = Broker::new(Watched(memory.broker(), Arc::clone(&reads)));
+    let web = Web::serve(Dashboard::new(Overview::new(&broker).queues(["orders"]))).await;
+    web.get("overview").await;
+    (0..1_234).for_each(|_| orders.publish("{}"));
+    web.until("overview-live", "1,234").await;
+    web.until("queue-live?name=orders", "1,234").await;
+    assert_eq!(reads.load(Ordering::SeqCst), 0);
+
+    assert!(web.get("queue?name=orders").await.contains("declined twice"));
+    let job = web.plan("plan-redrive?name=orders").await;
+    web.plan(&job.replace("job?", "run?")).await;
+    web.until(&job, "0 of 2 dead letters redriven…").await;
+    let page = web.get("queue?name=orders").await;
+    assert!(page.contains("Show its progress") && !page.contains("declined"), "{page}");
+}
+
+#[tokio::test]
+async fn a_broker_that_is_down_or_silent_is_shown_as_unreachable() {
+    let site = Site::redis().await;
+    site.fill("orders", numbered(1_234)).await;
+    let (server, web) = (site.server.as_ref().unwrap(), Web::of_program(&site.program, "dashboard").await);
+    web.until("overview-live", "1,234").await;
+    for is_killed in [false, true] {
+        if is_killed {
+            server.kill()
+        } else {
+            server.freeze()
+        }
+        for path in ["overview-live", "queue?name=orders"] {
+            let page = web.until(path, "The broker is unreachable").await;
+            assert!(page.contains(">?<") && !page.contains(">0<") && !page.contains(">1,234<"), "{page}");
+        }
+        if is_killed {
+            server.restart().await
+        } else {
+            server.thaw()
+        }
+        assert!(!web.until("overview-live", ">0<").await.contains("unreachable"));
+    }
+}

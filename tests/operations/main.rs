@@ -1,0 +1,15 @@
+//! Tests of the program `windlass` and of the dashboard, on each broker and in a browser.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+mod browser;
+mod commands;
+mod dashboard;
+mod listing;
+mod moving;
+mod program;
+mod rabbitmq;
+mod sites;
+#[path = "../support/mod.rs"]
+mod support;
+mod web;
