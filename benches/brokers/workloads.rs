@@ -3,6 +3,8 @@
 mod backlog;
 #[cfg(feature = "postgres")]
 pub(crate) mod batches;
+#[cfg(feature = "cli")]
+mod dead_letters;
 mod drain;
 pub(crate) mod idle;
 pub(crate) mod latency;
@@ -121,6 +123,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "PostgreSQL: handlers that insert single rows or batches, on 1, 4 and 16 connections",
         runs_on: |broker| broker == "postgres",
         measure: |stage| Box::pin(batches::measure(stage)),
+    },
+    #[cfg(feature = "cli")]
+    Workload {
+        name: "dead-letters",
+        summary: "time and peak memory of `windlass dlq` on 100,000 and 1 million dead letters",
+        runs_on: |broker| matches!(broker, "postgres" | "redis"),
+        measure: |stage| Box::pin(dead_letters::measure(stage)),
     },
     #[cfg(feature = "bullmq")]
     Workload {

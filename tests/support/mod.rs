@@ -48,7 +48,7 @@ mod wait;
 pub(crate) use certificates::{Authority, Identity};
 pub(crate) use http::serve;
 pub(crate) use logs::{Logs, log_to};
-pub(crate) use memory::peak_megabytes;
+pub(crate) use memory::{peak_megabytes, try_peak_megabytes};
 pub(crate) use ports::Ports;
 pub(crate) use proxy::{Direction, Proxy};
 #[cfg(unix)]
