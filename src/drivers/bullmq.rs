@@ -133,6 +133,7 @@
 //! | publish | `+hget +hmget +hset +incr +lpush +xadd +zadd +zcount +zrange` |
 //! | inspect: count, browse, list dead letters | `+hmget +llen +lrange +zcard +zcount +zrange +zrangebyscore` |
 //! | consume, redrive and purge | both of those, and `+del +get +hdel +hincrby +incrby +lrem +pexpire +pttl +rpoplpush +rpush +sadd +set +srem +xread +xrevrange +zpopmin +zrem +zscore` |
+//! | list queues | `+scan`, and in a cluster `+cluster\|nodes` |
 //! | create and delete queues | those to consume, and `+hsetnx +rpop` |
 //!
 //! Opening a source fails with the names of the missing rules. A child in a flow also needs the keys of its parent's

@@ -81,6 +81,7 @@
 //! | consume | `Read` on `orders`; `Read` and `Write` on the prefix `orders.billing.` | `Read` on `billing`, and on the prefix `billing.` |
 //! | count, browse, list dead letters | `Read` on all three | `Describe` on the same |
 //! | redrive, purge | `Read` and `Write` on the prefix `orders.billing.` | `Read` on the prefix `billing.` |
+//! | list queues | `Describe` | |
 //! | create, delete | `Describe`, and `Create` or `Delete` | |
 //!
 //! Opening a source fails if a topic or a permission is missing. With `DescribeConfigs`, it also warns of settings with

@@ -114,6 +114,7 @@
 //! | `publish_to` | its subject; with `$JS.API.STREAM.INFO.orders`, a subject of another stream is refused | |
 //! | consume | find, receive | find, write |
 //! | count and browse; list dead letters | find, read | find, read |
+//! | list queues | `$JS.API.STREAM.NAMES`, `$JS.API.CONSUMER.LIST.*` | |
 //! | redrive and purge | find, write | find, receive, write |
 //! | create | find, create | find, create |
 //! | delete | find, `$JS.API.STREAM.DELETE.orders` | |
@@ -168,7 +169,7 @@
 //! |---|---|
 //! | `windlass-id` | the id, percent-encoded; default: `Nats-Msg-Id`, or the stream and the sequence, as in `orders-7` |
 //! | `windlass-properties` | the properties, and the headers that are not plain text, as [`json`](crate::engine::json) |
-//! | `windlass-stream`, `windlass-subject` | the route of a dead-lettered or redriven message, percent-encoded |
+//! | `windlass-stream`, `windlass-subject` | the route of a message that has come from another stream, percent-encoded |
 //! | `windlass-group` | the consumer that has dead-lettered the message |
 //! | `windlass-parts` | the sequences of the parts, in an empty message that takes the place of the copy |
 //!

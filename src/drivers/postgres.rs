@@ -93,6 +93,7 @@
 //! | call | `windlass.queues` | `windlass.messages` |
 //! |---|---|---|
 //! | `stats`, `browse` | `SELECT` | `SELECT` |
+//! | `list_queues` | `SELECT` | |
 //! | `create_queue` | `INSERT`, or `SELECT` if both queues exist | |
 //! | `delete_queue` | `SELECT, DELETE` | `SELECT, UPDATE, DELETE` |
 //!

@@ -105,7 +105,7 @@
 //! the headers are too large for a frame, some are dropped, and the header `windlass-headers-dropped` is added.
 //!
 //! Other programs can publish to the queues. They should set `message_id`. Otherwise, the message gets another id with
-//! each delivery.
+//! each delivery. In a dead-letter queue, it gets one that is derived from its body, so that it can be selected.
 
 mod acks;
 mod backend;

@@ -125,6 +125,7 @@
 //! | delay a message with `publish_after` | `+eval +exists +time +zadd` |
 //! | consume | `+eval +time +exists +get +set +del +xack +xadd +xclaim +xdel +xgroup\|create +xinfo +xpending +xrange +xread +xreadgroup +xtrim +zadd +zrangebyscore +zrem` |
 //! | inspect: count, browse, list dead letters | `+eval +time +exists +get +xinfo +xlen +xpending +xrange +zcard +zcount +zrangebyscore` |
+//! | list queues | `+scan +xinfo` |
 //! | redrive and purge dead letters | those to consume and to inspect |
 //! | create and delete queues | `+eval +exists +get +set +unlink +xgroup\|create +xinfo +xrange` |
 //! | cluster, in addition | `+asking +cluster\|nodes +eval +get +set` |

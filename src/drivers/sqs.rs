@@ -110,6 +110,7 @@
 //! | `browse` | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `ChangeMessageVisibility` | |
 //! | list dead letters | `GetQueueUrl`, `GetQueueAttributes` | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `ChangeMessageVisibility` |
 //! | redrive or purge | `GetQueueUrl`, `GetQueueAttributes`, `SendMessage` | `GetQueueUrl`, `GetQueueAttributes`, `ReceiveMessage`, `DeleteMessage`, `ChangeMessageVisibility`, `SendMessage` |
+//! | `list_queues` | `ListQueues`, for the account | |
 //! | `create_queue` | `CreateQueue` | `CreateQueue` |
 //! | `delete_queue` | `GetQueueUrl`, `DeleteQueue` | |
 //!
