@@ -161,6 +161,7 @@
 
 mod announced;
 mod backend;
+mod bookmark;
 mod cancel;
 mod connection;
 mod driver;

@@ -24,7 +24,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::broker::{Broker, ListedQueue, QueueStats};
 use crate::dead_letters::{DeadLetters, Location};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::queue::origin_of;
 use crate::source::SourceOptions;
 
@@ -102,8 +102,7 @@ impl Overview {
     ///
     /// The errors of [`Broker::list_queues`], and `Disconnected` if the broker cannot be reached.
     pub async fn read(&self) -> Result<Vec<QueueStatus>> {
-        let lists = self.names.is_empty() || self.broker.has_catalog();
-        let listed = if lists { self.broker.list_queues().await? } else { Vec::new() };
+        let listed = self.list().await?;
         let locations = self.choose(&listed).into_iter().map(|queue| self.locate(queue));
         let mut entries: Vec<_> =
             stream::iter(Vec::from_iter(locations)).buffered(MAX_CONCURRENT).try_collect().await?;
@@ -116,6 +115,19 @@ impl Overview {
         // A listed queue can be deleted before it is counted.
         statuses.retain(|status| !self.names.is_empty() || !has_kind(&status.counts, ErrorKind::NotFound));
         Ok(statuses)
+    }
+
+    /// Named queues need the list only for the further numbers of a management API.
+    async fn list(&self) -> Result<Vec<ListedQueue>> {
+        match (self.names.is_empty(), self.broker.has_catalog()) {
+            (true, _) => self.broker.list_queues().await,
+            (false, false) => Ok(Vec::new()),
+            (false, true) => self.broker.list_queues().await.or_else(|error| {
+                let error = Chain(&error);
+                tracing::warn!(target: "windlass::overview", %error, "delayed messages and those in flight are unknown");
+                Ok(Vec::new())
+            }),
+        }
     }
 
     /// Returns the dead letters of a queue of this overview.

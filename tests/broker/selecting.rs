@@ -174,6 +174,15 @@ async fn a_plan_leaves_dead_letters_that_arrive_or_age_after_it() {
 }
 
 #[tokio::test]
+async fn a_plan_for_all_dead_letters_does_not_take_those_that_have_replaced_them() {
+    let (letters, queue) = with([letter("old", "terminal", "")]);
+    let plan = letters.plan_purge().await.unwrap();
+    letters.redrive().await.unwrap();
+    queue.publish(letter("new", "terminal", ""));
+    assert_eq!((plan.run().await.unwrap().done, &*ids(&queue.messages())), (0, "new"));
+}
+
+#[tokio::test]
 async fn a_scan_says_if_it_was_stopped_or_could_not_read_all() {
     let (letters, queue) = with(["a", "b", "c"].map(|id| letter(id, "terminal", "")));
     let scan = async |letters: DeadLetters| {

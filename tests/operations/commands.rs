@@ -127,6 +127,7 @@ async fn messages_are_published_counted_and_moved(site: Site) {
         .run("publish inbox hello --id first --header tenant=acme")
         .await
         .expect(0, &["1 message published"]);
+    program.run("publish inbx hello --dry-run").await.expect(3, &["did you mean \"inbox\"?"]);
     program.run("publish inbx hello").await.expect(3, &["did you mean \"inbox\"?"]);
 
     // Only some brokers refuse a message of this size.

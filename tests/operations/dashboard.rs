@@ -178,6 +178,30 @@ async fn a_slow_redrive_shows_its_progress_and_can_be_stopped() {
 }
 
 #[tokio::test]
+async fn dead_letters_with_the_same_id_and_body_have_their_own_pages() {
+    let (dashboard, orders, memory) = shop();
+    for tenant in ["acme", "globex"] {
+        memory.queue("orders.dlq").publish(letter("twin", "terminal", "").with_header("tenant", tenant));
+    }
+    let web = Web::serve(dashboard).await;
+    let page = web.get("queue?name=orders&id=twin").await;
+    let query = page.rsplit("href=\"letter").next().unwrap().split('"').next().unwrap().replace("&#38;", "&");
+    assert!(web.get(&format!("letter{query}")).await.contains("globex"));
+    web.confirm(&web.plan(&format!("plan-purge{query}")).await).await;
+    assert_eq!(orders.dead_letters()[2].headers().get("tenant"), Some(&"acme".into()));
+}
+
+#[tokio::test]
+async fn the_totals_count_a_shared_dead_letter_queue_once_and_say_what_they_lack() {
+    let (_, _, memory) = shop();
+    memory.queue("mails");
+    let options = windlass::source::SourceOptions::default().with_dead_letter_queue("orders.dlq");
+    let overview = Overview::new(&memory.broker()).queues(["orders", "mails", "missing"]).options(options);
+    let page = Web::serve(Dashboard::new(overview)).await.get("overview").await;
+    assert!(page.contains(r#"<div class="value">2<"#) && page.contains("1 of the queues cannot"), "{page}");
+}
+
+#[tokio::test]
 async fn a_failed_job_shows_its_error() {
     let (dashboard, orders, _) = shop();
     orders.fail_next(
@@ -241,6 +265,7 @@ async fn live_counts_read_no_message_and_a_running_job_keeps_readers_out() {
     web.plan(&job.replace("job?", "run?")).await;
     web.until(&job, "0 of 2 dead letters redriven…").await;
     let page = web.get("queue?name=orders").await;
+    assert_eq!(status(&web, Method::POST, "plan-purge?name=orders", &[]).await, 409);
     assert!(page.contains("Show its progress") && !page.contains("declined"), "{page}");
 }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use windlass::dead_letters::DeadLetters;
 
-use crate::program::{Program, finish};
+use crate::program::{Program, finish, terminate};
 use crate::sites::{Site, numbered};
 use crate::support::{ledger, until};
 
@@ -32,7 +32,7 @@ async fn a_move_from_redis_to_rabbitmq_that_is_killed_three_times_loses_nothing(
         child.kill().await.unwrap();
     }
     let last = program.run("move orders orders.dlq").await;
-    last.expect(0, &["moved from orders (redis) to orders.dlq (rabbitmq)"]);
+    last.expect(0, &["moved from orders to orders.dlq on another broker (rabbitmq)"]);
     assert!(!last.notes.contains("unknown variable"), "{last:?}");
     from.expect_counts("orders", 0, 0).await;
     let (copies, different) = count(&to).await;
@@ -48,9 +48,7 @@ async fn a_move_shows_its_progress_and_stops_without_duplicates() {
     let command = format!("move orders orders.dlq --to-url {}", to.url);
     let child = from.program.start(&format!("{command} --rate 10"));
     until("the move is running", async || to.broker.stats("orders.dlq").await.unwrap().ready > 30).await;
-    assert!(
-        std::process::Command::new("kill").arg(child.id().unwrap().to_string()).status().unwrap().success()
-    );
+    terminate(&child);
     finish(child).await.expect(4, &[" of 2000", "run this again"]);
     from.program.run(&command).await.expect(0, &["moved"]);
     assert_eq!(count(&to).await, (2_000, 2_000));

@@ -58,6 +58,12 @@ impl Program {
     }
 }
 
+pub(crate) fn terminate(child: &Child) {
+    assert!(
+        std::process::Command::new("kill").arg(child.id().unwrap().to_string()).status().unwrap().success()
+    );
+}
+
 pub(crate) async fn finish(child: Child) -> Ran {
     let ended = bounded("the program ends", child.wait_with_output()).await.unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();

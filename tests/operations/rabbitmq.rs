@@ -25,7 +25,10 @@ async fn without_the_management_api_the_error_says_what_to_pass() {
             .await
             .expect(2, &["name the queues", "--admin-url", "WINDLASS_ADMIN_USER"]);
     }
-    let refused = site.program.with("WINDLASS_ADMIN_PASSWORD", "s3cr3t").run("status").await;
+    site.broker.create_queue("orders").await.unwrap();
+    let program = site.program.with("WINDLASS_ADMIN_PASSWORD", "s3cr3t");
+    program.run("status orders").await.expect(0, &["orders", "in flight are unknown"]);
+    let refused = program.run("status").await;
     refused.expect(1, &["login refused"]);
     assert!(!refused.notes.contains("s3cr3t"), "{refused:?}");
 }

@@ -46,7 +46,7 @@ async fn orders_with(ids: &[&str]) -> (MemoryBroker, MemoryQueue) {
 async fn run(memory: &MemoryBroker, line: &str, answer: bool) -> (String, bool) {
     let cli = Cli::try_parse_from(format!("windlass {line}").split(' ')).unwrap();
     let broker = memory.broker();
-    let output = Box::pin(commands::run(&broker, &broker, &cli, async |_| answer)).await.unwrap();
+    let output = Box::pin(commands::run(&broker, None, &cli, async |_| answer)).await.unwrap();
     (output.render(cli.json).unwrap(), output.exit == Exit::Done)
 }
 

@@ -10,9 +10,13 @@ use super::args::{Cli, Command, Create, variable};
 
 /// Adds the management API to a connector, if the command has one.
 pub(crate) fn add_to(connector: Connector, cli: &Cli) -> Result<Connector> {
-    // The variable is not enough for a deployment, which changes the broker.
-    let lists = !matches!(cli.command, Command::Create(_));
-    let Some(url) = cli.admin_url.clone().or(variable("WINDLASS_ADMIN_URL").filter(|_| lists)) else {
+    // The variable is not enough for a deployment, which changes the broker. Without its login, it must not stop the
+    // commands that need no list.
+    let has_login =
+        ["WINDLASS_ADMIN_USER", "WINDLASS_ADMIN_PASSWORD"].iter().all(|name| variable(name).is_some());
+    let from_variable =
+        variable("WINDLASS_ADMIN_URL").filter(|_| has_login && !matches!(cli.command, Command::Create(_)));
+    let Some(url) = cli.admin_url.clone().or(from_variable) else {
         return match (&cli.admin_ca_file, &cli.command) {
             (Some(_), _) | (_, Command::Create(Create { deployment: Some(_), .. })) => Err(invalid(
                 "`--admin-ca-file` and `--deployment` need the management API; pass `--admin-url`".into(),

@@ -8,13 +8,14 @@ use windlass::overview::Overview;
 use windlass::{Broker, Error, ErrorKind, Result};
 
 use super::args::{Cli, Command, Serve, variable};
-use super::terminal::{Output, note};
+use super::terminal::{Output, note, stop_signal};
 use super::{letters, messages, queues};
 
-/// Runs a command. `other` is the broker to which messages move. `confirm` asks a question, and returns true for yes.
+/// Runs a command. `other` is the broker to which messages move, if it is another one. `confirm`
+/// asks a question, and returns true for yes.
 pub(crate) async fn run(
     broker: &Broker,
-    other: &Broker,
+    other: Option<&Broker>,
     cli: &Cli,
     confirm: impl AsyncFnOnce(String) -> bool,
 ) -> Result<Output> {
@@ -34,7 +35,12 @@ pub(crate) async fn run(
         }
         Command::Move(command) => match Box::pin(messages::transfer(broker, options, other, command)).await {
             Err(error) if broker.stats_with(&command.queue, options).await.is_ok() => {
-                return Err(queues::suggest(other, slice::from_ref(&command.destination), error).await);
+                return Err(queues::suggest(
+                    other.unwrap_or(broker),
+                    slice::from_ref(&command.destination),
+                    error,
+                )
+                .await);
             }
             result => (result, slice::from_ref(&command.queue)),
         },
@@ -60,5 +66,5 @@ async fn serve(overview: Overview, Serve { queues, listen, read_only }: &Serve) 
     };
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
     note(&format!("the dashboard is at http://{}/", listener.local_addr().map_err(failed)?));
-    dashboard.serve(listener, windlass::shutdown_signal()).await.map(|()| Output::default())
+    dashboard.serve(listener, stop_signal().cancelled_owned()).await.map(|()| Output::default())
 }

@@ -10,7 +10,7 @@ use windlass::source::SourceOptions;
 use windlass::{Broker, Error, ErrorKind, Message, Result, json_lines};
 
 use super::args::{Dlq, Selection};
-use super::terminal::{Exit, Output, Progress};
+use super::terminal::{Exit, Output, Progress, stop_signal};
 use super::views;
 
 pub(crate) async fn run(
@@ -19,8 +19,8 @@ pub(crate) async fn run(
     command: &Dlq,
     confirm: impl AsyncFnOnce(String) -> bool,
 ) -> Result<Output> {
-    let (selection, progress) = (command.selection(), Arc::new(Progress::new()));
-    let mut letters = select(broker, options, selection).until(windlass::shutdown_signal());
+    let (selection, progress, stop) = (command.selection(), Arc::new(Progress::new()), stop_signal());
+    let mut letters = select(broker, options, selection).until(stop.clone().cancelled_owned());
     // The bar would mix with the lines of an export.
     if !matches!(command, Dlq::Export(_)) || !io::stdout().is_terminal() {
         let progress = Arc::clone(&progress);
@@ -31,8 +31,12 @@ pub(crate) async fn run(
             let breakdown = letters.breakdown().await?;
             Ok(with_unread(views::breakdown(&breakdown), &breakdown.summary))
         }
-        Dlq::List(_) => show(letters, selection, 20, views::list).await,
-        Dlq::Peek(_) => show(letters, selection, 1, views::peek).await,
+        Dlq::List(_) => Ok(show(letters, selection, 20, views::list)
+            .await?
+            .exit_if(stop.is_cancelled(), Exit::Incomplete)),
+        Dlq::Peek(_) => {
+            Ok(show(letters, selection, 1, views::peek).await?.exit_if(stop.is_cancelled(), Exit::Incomplete))
+        }
         Dlq::Export(_) => export(&letters).await,
         Dlq::Redrive { dry_run: true, .. } => Ok(preview(&letters.plan_redrive().await?, "redriven")),
         Dlq::Redrive { rate, .. } => {
@@ -44,7 +48,8 @@ pub(crate) async fn run(
             let plan = letters.plan_purge().await?;
             let planned = plan.breakdown().summary;
             progress.clear();
-            if planned.done > 0 && !confirm(question(&selection.queue, &planned)).await {
+            let agrees = async { planned.done == 0 || confirm(question(&selection.queue, &planned)).await };
+            if stop.is_cancelled() || stop.run_until_cancelled(agrees).await != Some(true) {
                 let output = Output::new("nothing deleted; confirm with `y`, or pass `--yes`", Value::Null);
                 return Ok(Output { exit: Exit::Incomplete, ..output });
             }

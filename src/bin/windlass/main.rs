@@ -12,11 +12,12 @@ mod views;
 use std::io::{self, Write};
 
 use clap::Parser;
+use futures::future::join_all;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 use windlass::error::Chain;
-use windlass::{Connector, ErrorKind, Result};
+use windlass::{Broker, Connector, ErrorKind, Result};
 
 use self::args::Cli;
 use self::terminal::{Exit, Output, confirm, note};
@@ -26,7 +27,11 @@ async fn main() {
     let warnings = tracing_subscriber::fmt::layer().without_time().with_target(false).with_writer(io::stderr);
     tracing_subscriber::registry()
         .with(warnings)
-        .with(Targets::new().with_target("windlass", Level::WARN))
+        .with(
+            Targets::new()
+                .with_target("windlass", Level::WARN)
+                .with_target("windlass::dashboard", Level::INFO),
+        )
         .init();
     let cli = Cli::parse();
     let output = Box::pin(run(&cli)).await.unwrap_or_else(|error| {
@@ -51,10 +56,11 @@ async fn run(cli: &Cli) -> Result<Output> {
     let destination = cli.destination()?;
     let broker = admin::add_to(Connector::new(cli.settings()?), cli)?.connect().await?;
     let other = match destination {
-        Some(settings) => Connector::new(settings).connect().await?,
-        None => broker.clone(),
+        Some(settings) => Some(Connector::new(settings).connect().await?),
+        None => None,
     };
-    let output = Box::pin(commands::run(&broker, &other, cli, confirm)).await;
-    let closed = broker.close().await.and(other.close().await);
+    let output = Box::pin(commands::run(&broker, other.as_ref(), cli, confirm)).await;
+    let closed: Result<()> =
+        join_all(other.iter().chain([&broker]).map(Broker::close)).await.into_iter().collect();
     output.and_then(|output| closed.map(|()| output))
 }

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::io::{AsyncRead, BufReader};
+use tokio::sync::watch;
 use windlass::error::Chain;
 use windlass::json_lines::{Import, Imported};
 use windlass::source::SourceOptions;
@@ -12,12 +13,15 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, Result};
 
 use super::args::{Move, Publish};
-use super::terminal::{Exit, Output, Progress, note, printable};
+use super::terminal::{Exit, Output, Progress, note, printable, stop_signal};
 
 /// The number of refused messages that a move names.
 const MAX_NAMED: usize = 20;
 
 pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output> {
+    if command.dry_run {
+        check_destination(broker, &command.queue).await?;
+    }
     let Imported { published, bad_lines, .. } = match &command.message {
         Some(body) => publish_one(broker, command, body).await?,
         None => publish_lines(broker, command).await?,
@@ -73,11 +77,13 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
 pub(crate) async fn transfer(
     from: &Broker,
     options: &SourceOptions,
-    to: &Broker,
+    other: Option<&Broker>,
     command: &Move,
 ) -> Result<Output> {
+    let to = other.unwrap_or(from);
     let Move { queue, destination, limit, rate, dry_run, .. } = command;
-    let way = printable(&format!("from {queue} ({}) to {destination} ({})", from.system(), to.system()));
+    let elsewhere = other.map(|to| format!(" on another broker ({})", to.system())).unwrap_or_default();
+    let way = printable(&format!("from {queue} to {destination}{elsewhere}"));
     if *dry_run {
         let (stats, _) =
             tokio::try_join!(from.stats_with(queue, options), check_destination(to, destination))?;
@@ -86,13 +92,15 @@ pub(crate) async fn transfer(
         let json = json!({ "moved": moved, "refused": 0, "left": waiting - moved + stats.delayed.unwrap_or(0), "dry_run": true });
         return Ok(Output::new(format!("{moved} message{} would be moved {way}", plural(moved)), json));
     }
-    let bar = Progress::new();
+    let (bar, (moved, last)) = (Progress::new(), watch::channel(0));
     let mut transfer = Transfer::new(from, queue, to, destination).options(options.clone());
-    transfer = transfer
-        .until(windlass::shutdown_signal())
-        .on_progress(move |progress| bar.set(progress.moved, progress.total));
+    transfer = transfer.until(stop_signal().cancelled_owned()).on_progress(move |progress| {
+        moved.send_replace(progress.moved);
+        bar.set(progress.moved, progress.total);
+    });
     transfer = limit.iter().copied().fold(transfer, Transfer::limit);
-    let progress = rate.iter().copied().fold(transfer, Transfer::rate).run().await?;
+    let progress = rate.iter().copied().fold(transfer, Transfer::rate).run().await;
+    let progress = progress.map_err(|error| error.with_context("moved", last.borrow().to_string()))?;
 
     let (moved, refused, left) = (progress.moved, progress.refused.len(), progress.left);
     let mut text = format!("{moved} message{} moved {way}", plural(moved));
@@ -103,8 +111,7 @@ pub(crate) async fn transfer(
         );
     }
     if progress.ended_early && left > refused as u64 {
-        text +=
-            &format!("\n{} left that are delayed, in flight or new; run this again", left - refused as u64);
+        text += &format!("\n{} left in the queue, with delayed ones; run this again", left - refused as u64);
     }
     let output =
         Output::new(text, json!({ "moved": moved, "refused": refused, "left": left, "dry_run": false }));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::Value;
+use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, after};
 
 /// The time between two lines of progress, if standard error is no terminal.
@@ -63,7 +64,7 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "windlass: {}", printable(text));
 }
 
-/// Asks on standard error, because standard output may go to a file. Ctrl-C means no.
+/// Asks on standard error, because standard output may go to a file.
 pub(crate) async fn confirm(question: String) -> bool {
     let (sender, answer) = tokio::sync::oneshot::channel();
     // The program must be able to end while this thread still reads.
@@ -75,10 +76,21 @@ pub(crate) async fn confirm(question: String) -> bool {
                 && matches!(line.trim(), "y" | "yes"),
         )
     });
-    tokio::select! {
-        answer = answer => answer.unwrap_or(false),
-        () = windlass::shutdown_signal() => false,
-    }
+    answer.await.unwrap_or(false)
+}
+
+/// Returns a token that Ctrl-C or SIGTERM cancels. A second signal ends the program, in case it waits for a broker or a pipe.
+pub(crate) fn stop_signal() -> CancellationToken {
+    let stop = CancellationToken::new();
+    let stopping = stop.child_token();
+    tokio::spawn(async move {
+        windlass::shutdown_signal().await;
+        stop.cancel();
+        note("stopping; a second Ctrl-C ends the program at once");
+        windlass::shutdown_signal().await;
+        std::process::exit(Exit::Incomplete as i32);
+    });
+    stopping
 }
 
 /// A bar on a terminal, and otherwise a line now and then.

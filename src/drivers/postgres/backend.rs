@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
+use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
 use super::driver::PostgresDriver;
 use super::member::Watchers;
@@ -95,6 +96,7 @@ impl Backend for PostgresBackend {
                 queue: queue.to_owned(),
                 options: options.clone(),
                 lease: self.lease,
+                bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
             };
             Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
         })

@@ -5,8 +5,10 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use super::bookmark::{self, Bookmark, Position};
 use super::member::Member;
 use super::message::{Token, properties, read};
 use super::pool::{FETCHING, SETTLING};
@@ -26,11 +28,13 @@ use crate::source::{Capabilities, SourceOptions};
 ///
 /// Deliveries are counted from a random number. If the tables were created again, the numbers of the messages start
 /// again, too, and a late settlement must not find another message.
-const FETCH: &str = "
+macro_rules! fetch {
+    ($condition:literal, $column:literal) => {
+        concat!("
 WITH ready AS MATERIALIZED (
     SELECT number, sum(size) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
         SELECT number, due_at, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size
-        FROM windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
+        FROM windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
         ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
     ) AS due
 ), leased AS (
@@ -39,8 +43,16 @@ WITH ready AS MATERIALIZED (
         delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
     FROM ready WHERE message.number = ready.number AND bytes_before < $4 RETURNING message.*
 )
-SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text
-FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number";
+SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
+FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number")
+    };
+}
+
+const FETCH: &str = fetch!("", "");
+
+/// Starts behind the position `$5`, `$6`.
+const FETCH_AFTER: &str =
+    fetch!(" AND (due_at, number) > ($5::timestamptz, $6)", ", to_json(due_at) #>> '{}' AS position");
 
 /// Deletes the deliveries that are neither stale nor locked, and returns their numbers. Much cheaper than [`SETTLE`].
 const ACK: &str = "
@@ -100,6 +112,8 @@ pub(super) struct PostgresDriver {
     pub(super) queue: String,
     pub(super) options: SourceOptions,
     pub(super) lease: Duration,
+    /// Only for a dead-letter queue.
+    pub(super) bookmark: Option<Bookmark>,
 }
 
 /// The state of a delivery after a settlement.
@@ -115,6 +129,36 @@ enum State {
 }
 
 impl PostgresDriver {
+    async fn lease(&self, max: usize, bytes: usize, start: Option<&Position>) -> Result<Vec<Row>> {
+        let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+        let lease = self.lease.as_secs_f64();
+        let mut values = vec![
+            (&self.queue as _, Type::TEXT),
+            (&max as _, Type::INT8),
+            (&lease as _, Type::FLOAT8),
+            (&bytes as _, Type::INT8),
+        ];
+        if let Some((due_at, number)) = start {
+            values.extend([(due_at as _, Type::TEXT), (number as _, Type::INT8)]);
+        }
+        let statement = if start.is_some() { FETCH_AFTER } else { FETCH };
+        self.member.connection()?.query_frequent("receive", &FETCHING, statement, &values).await
+    }
+
+    /// Starts again at the beginning if no message follows the bookmark.
+    async fn lease_behind(&self, bookmark: &Bookmark, max: usize, bytes: usize) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for start in bookmark.get(SystemClock.now()).into_iter().chain([bookmark::start()]) {
+            rows = self.lease(max, bytes, Some(&start)).await?;
+            if let Some(last) = rows.last().and_then(bookmark::position_of) {
+                bookmark.advance(last, SystemClock.now());
+                break;
+            }
+            bookmark.clear();
+        }
+        Ok(rows)
+    }
+
     /// Returns the arguments of [`SETTLE`] for one action.
     fn change(&self, token: &Token, action: &Action, claimed: bool) -> Result<Value> {
         let mut change = match action {
@@ -263,16 +307,11 @@ impl Driver for PostgresDriver {
     }
 
     async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
-        let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-        let lease = self.lease.as_secs_f64();
-        let parameters = [
-            (&self.queue as _, Type::TEXT),
-            (&max as _, Type::INT8),
-            (&lease as _, Type::FLOAT8),
-            (&bytes as _, Type::INT8),
-        ];
         self.member.begin_fetch();
-        let rows = self.member.connection()?.query_frequent("receive", &FETCHING, FETCH, &parameters).await;
+        let rows = match &self.bookmark {
+            Some(bookmark) => self.lease_behind(bookmark, max, bytes).await,
+            None => self.lease(max, bytes, None).await,
+        };
         // All errors are transient here. The source had its permissions when it opened, so they may return.
         let rows = rows.map_err(|error| error.with_transient(true))?;
         let messages = read("receive", &rows, &self.queue)?;
@@ -283,7 +322,11 @@ impl Driver for PostgresDriver {
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        match self.settle_all(batch).await {
+        let settled = self.settle_all(batch).await;
+        if batch.iter().any(|(_, action)| matches!(action, Action::Requeue)) {
+            self.bookmark.iter().for_each(Bookmark::clear);
+        }
+        match settled {
             Err(error) if queues::is_missing(&error) && batch.iter().any(is_dead_letter) => {
                 Box::pin(self.settle_without_dead_letter_queue(batch)).await
             }

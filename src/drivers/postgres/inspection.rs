@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
+use super::bookmark;
 use super::connection::Connection;
 use super::message::read;
 use super::queues::{is_missing, name_missing};
@@ -24,7 +25,7 @@ const OLDEST: &str = "
 SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FROM windlass.messages
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
-/// Returns up to `$2` messages that follow the position `$3`, `$4`. As JSON, a time is exact with any `DateStyle`.
+/// Returns up to `$2` messages that follow the position `$3`, `$4`.
 const PAGE: &str = "
 SELECT number, delivery, attempt, unsettled, id, body, properties::text, to_json(due_at) #>> '{}' AS position
 FROM windlass.queues LEFT JOIN (
@@ -60,7 +61,7 @@ pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Resul
 }
 
 pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
-    let (mut due_at, mut number) = ("-infinity".to_owned(), i64::MIN);
+    let (mut due_at, mut number) = bookmark::start();
     loop {
         let wanted = visitor.wanted();
         let values = [
@@ -73,7 +74,8 @@ pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visi
         let messages = read("browse", &rows, queue)?;
         let is_full = messages.len() == wanted;
         messages.into_iter().for_each(|(message, _)| visitor.visit(message));
-        let Some(last) = rows.last().filter(|_| is_full && visitor.wanted() > 0) else { return Ok(()) };
-        (due_at, number) = (last.get("position"), last.get("number"));
+        let next = rows.last().filter(|_| is_full && visitor.wanted() > 0).and_then(bookmark::position_of);
+        let Some(next) = next else { return Ok(()) };
+        (due_at, number) = next;
     }
 }

@@ -91,12 +91,11 @@ pub(super) async fn plan_purge(State(app): State<Arc<App>>, Query(selection): Qu
 
 async fn plan(app: &App, action: Action, selection: Selection) -> Page {
     let (status, letters) = (app.status(&selection).await?, selection.letters(&app.overview));
-    let job = match app.jobs.running_on(&status) {
-        Some(running) => running,
-        None => {
-            app.jobs.plan(action, status, selection, letters).await.map_err(|error| app.failure(&error))?
-        }
-    };
+    if app.jobs.running_on(&status).is_some() {
+        let text = "A redrive or a purge is using these dead letters. Try again when it has ended.";
+        return Err(app.problem(StatusCode::CONFLICT, "Another run is in progress", text));
+    }
+    let job = app.jobs.plan(action, status, selection, letters).await.map_err(|error| app.failure(&error))?;
     Ok(Redirect::to(&job.url("job")).into_response())
 }
 

@@ -1,6 +1,6 @@
 //! Counts the queues while a page asks for them, and remembers the counts for the charts.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -116,13 +116,18 @@ impl Board {
             history.drain(..history.partition_point(|(time, _)| after(*time, HISTORY) < now));
             history.push_back((now, counts));
         };
+        let mut dead_letter_queues = HashSet::new();
         for status in &self.queues {
             let key = (status.queue.clone(), status.group.clone());
             let counts = status.counts.as_ref().ok().copied().filter(|_| self.failure.is_none());
             let mut history = earlier.remove(&key).unwrap_or_default();
             add(&mut history, counts);
             self.histories.insert(key, history);
-            total = total.into_iter().chain(counts).reduce(sum);
+            // Queues can share their dead-letter queue.
+            let mut is_first = || dead_letter_queues.insert(&status.dead_letter_queue);
+            let own = counts
+                .map(|counts| Counts { dead_letters: counts.dead_letters.filter(|_| is_first()), ..counts });
+            total = total.into_iter().chain(own).reduce(sum);
         }
         add(&mut self.totals, total);
     }

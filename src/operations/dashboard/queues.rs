@@ -68,6 +68,7 @@ struct Row {
 struct Queues {
     cards: Cards,
     rows: Vec<Row>,
+    uncounted: usize,
 }
 
 #[derive(Template)]
@@ -109,8 +110,9 @@ impl Queues {
                 job: app.jobs.running_on(status).map(|job| job.url("job")),
             }
         };
-        let rows = board.queues.iter().map(row).collect();
-        Self { rows, cards: Cards::new(board, &board.totals, outage, now) }
+        let rows: Vec<_> = board.queues.iter().map(row).collect();
+        let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
+        Self { rows, uncounted, cards: Cards::new(board, &board.totals, outage, now) }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -104,11 +104,25 @@ fn scalar_text(value: &HeaderValue) -> Option<Cow<'_, str>> {
 
 /// Returns a number that identifies a dead letter in this process. Several can have the same id.
 ///
-/// It leaves out the rest of the record, which can change with each delivery.
+/// It leaves out all that can differ in another delivery or in a copy: the attempts, the headers that a broker writes, and
+/// the time of a record that is written while the message is read.
 pub(crate) fn fingerprint(message: &Message) -> u64 {
-    let letter = DeadLetter::of(message);
-    let code = letter.as_ref().map(|letter| letter.cause.code());
-    BuildHasherDefault::<DefaultHasher>::default().hash_one((message.id(), code, message.body()))
+    let mut hasher = DefaultHasher::new();
+    (message.id(), message.body()).hash(&mut hasher);
+    if let Some(DeadLetter { cause, queue, at, .. }) = DeadLetter::of(message) {
+        let at = Some(at).filter(|_| !matches!(cause.code(), "invalid_properties" | "unreadable"));
+        (cause, queue, at).hash(&mut hasher);
+    }
+    let is_from_broker =
+        |name: &str| name.starts_with("x-") && (name.contains("-death") || name.ends_with("-count"));
+    for (name, value) in message.headers().iter() {
+        if let Some(text) =
+            scalar_text(value).filter(|_| !DeadLetter::HEADERS.contains(&name) && !is_from_broker(name))
+        {
+            (name, text).hash(&mut hasher);
+        }
+    }
+    hasher.finish()
 }
 
 /// A filter, with the facts of one command.

@@ -42,8 +42,7 @@ impl DeadLetters {
         self.plan(Action::Redrive).await
     }
 
-    /// Finds the dead letters that [`purge`](Self::purge) would take. If that is all messages of `<queue>.dlq`, this only
-    /// counts them, and the plan has no groups.
+    /// Finds the dead letters that [`purge`](Self::purge) would take.
     ///
     /// # Errors
     ///
@@ -53,23 +52,15 @@ impl DeadLetters {
     }
 
     pub(crate) async fn plan(&self, action: Action) -> Result<Plan> {
-        let (location, mut tally) = (self.find().await?, Tally::default());
         let mut letters = Self { now: Some(self.broker.clock().wall()), ..self.clone() };
-        let takes_all = self.filter.is_empty() && self.limit == usize::MAX && !location.may_be_shared;
-        let summary = if takes_all && action == Action::Delete {
-            let total = self.count_in(&location).await?;
-            Summary { total, done: total, ..Summary::default() }
-        } else {
-            let mut found = HashSet::new();
-            let note = |message| {
-                tally.add(&message);
-                found.insert(fingerprint(&message));
-                ControlFlow::Continue(())
-            };
-            let summary = letters.scan_for(&location, Some(action), note).await?;
-            letters.filter.fingerprints = Some(Arc::new(found));
-            summary
+        let (mut tally, mut found) = (Tally::default(), HashSet::new());
+        let note = |message| {
+            tally.add(&message);
+            found.insert(fingerprint(&message));
+            ControlFlow::Continue(())
         };
+        let summary = letters.scan_for(Some(action), note).await?;
+        letters.filter.fingerprints = Some(Arc::new(found));
         let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
         Ok(Plan { letters, action, breakdown: tally.finish(summary) })
     }

@@ -40,7 +40,7 @@ impl DeadLetters {
     ///
     /// The errors of [`Broker::browse`](crate::Broker::browse).
     pub async fn scan(&self, visit: impl FnMut(Message) -> ControlFlow<()> + Send) -> Result<Summary> {
-        self.scan_for(&self.find().await?, None, visit).await
+        self.scan_for(None, visit).await
     }
 
     /// Counts the selected dead letters by their cause and their last error.
@@ -61,10 +61,10 @@ impl DeadLetters {
     /// Visits the dead letters that `action` would take.
     pub(super) async fn scan_for(
         &self,
-        location: &Location,
         action: Option<Action>,
         visit: impl FnMut(Message) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
+        let location = &self.find().await?;
         let total = match self.count_in(location).await {
             // A user may be allowed to read, and not to count.
             Err(error) if error.kind() == ErrorKind::Refused => 0,
