@@ -50,6 +50,9 @@ struct Content {
     content_encoding: Option<String>,
     correlation_id: Option<String>,
     route: Option<Box<Route>>,
+    #[cfg_attr(not(any(feature = "nats", feature = "sqs")), allow(dead_code))]
+    // only these brokers drop duplicates
+    is_copy: bool,
 }
 
 impl Message {
@@ -77,6 +80,7 @@ impl Message {
             content_encoding: None,
             correlation_id: None,
             route: None,
+            is_copy: false,
         };
         Self {
             content: Arc::new(content),
@@ -95,9 +99,19 @@ impl Message {
         Self::identified(format!("{}{}", Self::UNNAMED, Uuid::new_v5(&Uuid::nil(), &body).simple()), body)
     }
 
-    /// Replaces the id of an unnamed dead letter, so that no handler takes the message for a duplicate.
-    pub(crate) fn with_own_id(self) -> Self {
-        if self.id().starts_with(Self::UNNAMED) { self.with_id(Uuid::new_v4().to_string()) } else { self }
+    pub(crate) fn is_unnamed(&self) -> bool {
+        self.id().starts_with(Self::UNNAMED)
+    }
+
+    /// Prepares a stored message for another publish, so that neither a broker nor a handler takes it for a duplicate.
+    pub(crate) fn into_copy(self) -> Self {
+        let message = if self.is_unnamed() { self.with_id(Uuid::new_v4().to_string()) } else { self };
+        message.edit(|content| content.is_copy = true)
+    }
+
+    #[cfg(any(feature = "nats", feature = "sqs"))]
+    pub(crate) fn is_copy(&self) -> bool {
+        self.content.is_copy
     }
 
     /// Returns the id.

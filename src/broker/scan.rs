@@ -10,10 +10,9 @@ use crate::error::Result;
 use crate::message::Message;
 use crate::source::SourceOptions;
 
-/// The limits for the number of messages in a page, and for its expected size.
+/// The limits for the number of messages in a page.
 const FIRST_PAGE: usize = 10;
 const LARGEST_PAGE: usize = 500;
-const PAGE_BYTES: usize = 8 << 20;
 
 /// Takes the messages of a [`Backend::scan`], and sets the size of its pages.
 pub struct Visitor<'a> {
@@ -25,6 +24,9 @@ pub struct Visitor<'a> {
 }
 
 impl<'a> Visitor<'a> {
+    /// The size at which a page should end.
+    pub(crate) const PAGE_BYTES: usize = 8 << 20;
+
     pub(crate) fn new(limit: usize, visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send)) -> Self {
         Self { visit, left: limit, seen: 0, typical_bytes: 1 }
     }
@@ -34,7 +36,7 @@ impl<'a> Visitor<'a> {
     /// Pages start small, and grow as far as the size of the messages allows.
     pub fn wanted(&self) -> usize {
         let page = self.seen.saturating_mul(4).clamp(FIRST_PAGE, LARGEST_PAGE);
-        page.min(PAGE_BYTES.div_ceil(self.typical_bytes)).min(self.left)
+        page.min(Self::PAGE_BYTES.div_ceil(self.typical_bytes)).min(self.left)
     }
 
     /// Takes a message. Ignores it if no more are [wanted](Self::wanted).

@@ -49,8 +49,8 @@
 //! nothing.
 //!
 //! Dead letters that a run does not select stay in the queue. Some move to its end, for example if there are more than
-//! 1,000. Those of other queues move only if there are more than 10,000. The run then ends early at one that names no queue,
-//! or that the broker itself has dead-lettered, because a copy would lose its origin.
+//! 1,000. Those of other queues move only if there are more than 10,000 or 32 MiB. One that names no queue, or that the broker
+//! itself has dead-lettered, never moves, because a copy would lose its origin. After 10,000, the run ends early at such a one.
 
 mod action;
 mod breakdown;

@@ -29,7 +29,7 @@
 //! | `route` | an object with `exchange` and `key` |
 //! | `amqp` | the properties `type`, `app_id`, `reply_to`, `priority` and `timestamp`, on RabbitMQ over `amqp://` |
 //! | `headers` | an object, which includes the record of a [dead letter](crate::source::DeadLetter) |
-//! | `body`, or `body_base64` | the body as text, or in Base64 if it is not UTF-8 |
+//! | `body`, or `body_base64` | the body as text, or in Base64 if it is binary |
 //!
 //! | header | JSON |
 //! |---|---|
@@ -107,7 +107,11 @@ struct Amqp {
 
 /// Returns a message as one line, without a line break. The line has no control characters.
 pub fn write(message: &Message) -> String {
-    let text = str::from_utf8(message.body()).ok();
+    // Each control character takes six bytes.
+    let is_compact = |text: &&str| {
+        text.matches(|c: char| c.is_control() && !c.is_whitespace()).count() <= 16 + text.len() / 16
+    };
+    let text = str::from_utf8(message.body()).ok().filter(is_compact);
     let line = Line {
         windlass_message: VERSION,
         id: Some(message.id().into()),
@@ -184,7 +188,7 @@ impl Line<'_> {
             }
         };
         let mut message = Message::new(body).with_headers(headers::read(self.headers)?);
-        message = self.id.into_iter().fold(message, Message::with_id).with_own_id();
+        message = self.id.into_iter().fold(message, Message::with_id).into_copy();
         message = self.content_type.into_iter().fold(message, Message::with_content_type);
         message = self.content_encoding.into_iter().fold(message, Message::with_content_encoding);
         message = self.correlation_id.into_iter().fold(message, Message::with_correlation_id);

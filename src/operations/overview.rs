@@ -196,7 +196,10 @@ impl Overview {
             _ => self.broker.backend("stats")?.age_of_oldest(&queue.name, options).await,
         };
         // The age can need a permission that the counts do not.
-        let oldest = if has_kind(&oldest, ErrorKind::Refused) { None } else { oldest? };
+        let oldest = unless_disconnected(oldest)?.unwrap_or_else(|error| {
+            tracing::debug!(target: "windlass::overview", error = %Chain(&error), "the age of the oldest message is unknown");
+            None
+        });
         Ok(Counts { ready, delayed, in_flight, dead_letters, oldest })
     }
 

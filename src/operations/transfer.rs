@@ -219,7 +219,7 @@ impl Transfer {
         deliveries: mpsc::Receiver<Delivery>,
         progress: &mut Progress,
     ) -> Result<()> {
-        let split = |Delivery { message, receipt }| (message.clone().with_own_id(), (message, receipt));
+        let split = |Delivery { message, receipt }| (message.clone().into_copy(), (message, receipt));
         let ack = |((message, receipt), copied): ((Message, Receipt), Result<()>)| match copied {
             Ok(()) => Either::Left(round.source.ack(receipt).map(Outcome::Copied)),
             Err(error) => {

@@ -157,3 +157,8 @@ async fn a_line_is_published_before_the_next_one_arrives() {
     drop(pipe);
     assert_eq!(running.await.unwrap().unwrap().published, 3);
 }
+
+#[test]
+fn a_body_of_zeros_does_not_grow_sixfold() {
+    assert!(write(&Message::new(vec![0; 30_000])).len() < 41_000);
+}

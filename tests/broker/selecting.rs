@@ -183,6 +183,28 @@ async fn a_plan_for_all_dead_letters_does_not_take_those_that_have_replaced_them
 }
 
 #[tokio::test]
+async fn a_scan_ends_although_its_dead_letters_keep_returning() {
+    for (seconds, expected) in [(u64::from(u32::MAX), (3, false)), (1, (10_006, true))] {
+        let (letters, queue) = with(["a", "b", "c"].map(|id| letter(id, "terminal", "")));
+        let at = HeaderValue::Timestamp(seconds);
+        let again = |message: Message| {
+            queue.publish(message.with_header("windlass-dead-lettered-at", at.clone()));
+            ControlFlow::Continue(())
+        };
+        let summary = letters.scan(again).await.unwrap();
+        assert_eq!((summary.done, summary.ended_early), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_run_counts_thousands_of_equal_dead_letters_without_an_id() {
+    let twins = (0..3_000).map(|_| letter("windlass-unnamed-0", "heartbeat", ""));
+    let (letters, _) = with(twins.chain([letter("a", "terminal", "")]));
+    let summary = letters.cause("terminal").purge().await.unwrap();
+    assert_eq!((summary.done, summary.kept, summary.ended_early), (1, 3_000, false));
+}
+
+#[tokio::test]
 async fn a_scan_says_if_it_was_stopped_or_could_not_read_all() {
     let (letters, queue) = with(["a", "b", "c"].map(|id| letter(id, "terminal", "")));
     let scan = async |letters: DeadLetters| {

@@ -53,3 +53,24 @@ async fn a_move_shows_its_progress_and_stops_without_duplicates() {
     from.program.run(&command).await.expect(0, &["moved"]);
     assert_eq!(count(&to).await, (2_000, 2_000));
 }
+
+#[tokio::test]
+async fn nats_drops_no_exported_message_as_a_duplicate_of_itself() {
+    let site = Site::nats().await;
+    site.fail("orders", vec![windlass::Message::new("{}").with_header("Nats-Msg-Id", "order-7")], |_| {
+        "test".into()
+    })
+    .await;
+    let exported = site.program.run("dlq export orders").await.output;
+    site.program.feed("publish orders", exported).await.expect(0, &["1 message published"]);
+    assert_eq!(site.broker.stats("orders").await.unwrap().ready, 1);
+}
+
+#[tokio::test]
+async fn a_scan_finds_large_dead_letters_behind_small_ones() {
+    for site in [Site::redis().await, Site::postgres().await] {
+        let large = (0..40).map(|_| windlass::Message::new(vec![0; 1 << 20]));
+        site.fill("orders.dlq", numbered(200).into_iter().chain(large).chain(numbered(1))).await;
+        assert_eq!(count(&site).await, (241, 240));
+    }
+}

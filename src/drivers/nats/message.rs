@@ -98,7 +98,8 @@ impl Block {
         }
         for (name, value) in message.headers().iter() {
             // The server would drop a received message as a duplicate of itself.
-            let may_be_native = !is_reserved(name) || name == DEDUPLICATION && received.is_none();
+            let may_be_native =
+                !is_reserved(name) || name == DEDUPLICATION && received.is_none() && !message.is_copy();
             let text = value.as_str().filter(|text| may_be_native && is_plain(name, text));
             if let Some(text) = text.filter(|_| rest.remove(name).is_some()) {
                 self = self.with(name, text);

@@ -25,14 +25,15 @@ const OLDEST: &str = "
 SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FROM windlass.messages
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
-/// Returns up to `$2` messages that follow the position `$3`, `$4`.
+/// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes.
 const PAGE: &str = "
 SELECT number, delivery, attempt, unsettled, id, body, properties::text, to_json(due_at) #>> '{}' AS position
 FROM windlass.queues LEFT JOIN (
-    SELECT * FROM windlass.messages
+    SELECT *, sum(octet_length(body)) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) AS bytes
+    FROM windlass.messages
     WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND due_at <= now() AND leased_until <= now()
     ORDER BY due_at, number LIMIT $2
-) AS message ON true WHERE name = $1 ORDER BY due_at, number";
+) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number";
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     match connection.query("list queues", LIST, &[]).await {
@@ -69,12 +70,12 @@ pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visi
             (&(wanted as i64) as _, Type::INT8),
             (&due_at as _, Type::TEXT),
             (&number as _, Type::INT8),
+            (&(Visitor::PAGE_BYTES as i64) as _, Type::INT8),
         ];
         let rows = connection.query("browse", PAGE, &values).await.map_err(name_missing(queue))?;
         let messages = read("browse", &rows, queue)?;
-        let is_full = messages.len() == wanted;
         messages.into_iter().for_each(|(message, _)| visitor.visit(message));
-        let next = rows.last().filter(|_| is_full && visitor.wanted() > 0).and_then(bookmark::position_of);
+        let next = rows.last().filter(|_| visitor.wanted() > 0).and_then(bookmark::position_of);
         let Some(next) = next else { return Ok(()) };
         (due_at, number) = next;
     }

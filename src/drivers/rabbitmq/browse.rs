@@ -13,7 +13,7 @@ use super::acks::SETTLING_TIME;
 use super::client::{Client, count, count_until, lacks_permission};
 use super::connection::classify;
 use super::inspect::inspect;
-use super::message::received;
+use super::message::{Properties, received};
 use super::profile::{Kind, is_requeued_as_copy};
 use crate::broker::Visitor;
 use crate::clock::{SystemClock, within};
@@ -42,10 +42,11 @@ pub(super) async fn scan(
     }
     // A limit that cannot be seen may be as low as 1.
     let is_hidden = profile.counts_requeues && profile.delivery_limit().is_none();
-    let mut safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
+    let safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
     let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
     let (reader, mut seen) = (Reader { client, channel: client.consuming.channel().await?, queue }, 0);
     let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
+    let mut worn = Vec::new();
     while let wanted @ 1.. = visitor.wanted().min(total - seen) {
         let page =
             reader.take(wanted, profile.kind).await.map_err(|error| error.with_context("queue", queue))?;
@@ -54,16 +55,20 @@ pub(super) async fn scan(
         if page.is_empty() {
             break;
         }
-        let worn: Vec<_> =
-            page.iter().filter(|(_, message)| is_requeued_as_copy(message, safe_requeues)).collect();
-        if let Err(error) = reader.replace(&worn).await {
-            tracing::warn!(target: LOG, queue, error = %Chain(&error), "a copy failed, so browsing counts towards the delivery limit");
-            safe_requeues = u32::MAX;
-        }
+        let is_worn = |(_, message): &&(u64, Message)| is_requeued_as_copy(message, safe_requeues);
+        worn.extend(page.iter().filter(is_worn).cloned());
+        // A copy with a priority would overtake the unread messages, so it waits for the end.
+        let has_priority = |(_, message): &(u64, Message)| {
+            message.metadata::<Properties>().is_some_and(|found| found.priority.is_some())
+        };
+        let plain;
+        (worn, plain) = worn.into_iter().partition(has_priority);
+        reader.replace(&plain).await;
         seen += page.len();
         page.into_iter().for_each(|(_, message)| visitor.visit(message));
     }
 
+    reader.replace(&worn).await;
     // Tag 0 stands for all that are left.
     reader.answer(reader.channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true })).await?;
     // The next command must find the messages. A quorum queue counts each fetch and each page as a consumer until its
@@ -122,15 +127,17 @@ impl Reader<'_> {
     }
 
     /// Replaces deliveries with copies at the end of their queue. Stops after a failure.
-    async fn replace(&self, deliveries: &[&(u64, Message)]) -> Result<()> {
+    async fn replace(&self, deliveries: &[(u64, Message)]) {
         let replace = async |(tag, message): &(u64, Message)| {
             self.client.publish(self.queue, message).await?;
             self.answer(self.channel.basic_ack(*tag, BasicAckOptions::default())).await
         };
         for part in deliveries.chunks(COPIES) {
-            join_all(part.iter().copied().map(replace)).await.into_iter().collect::<Result<()>>()?;
+            if let Err(error) = join_all(part.iter().map(replace)).await.into_iter().collect::<Result<()>>() {
+                let (queue, error) = (self.queue, Chain(&error));
+                return tracing::warn!(target: LOG, queue, %error, "a copy failed, so browsing counts towards the delivery limit");
+            }
         }
-        Ok(())
     }
 }
 

@@ -232,10 +232,10 @@ impl Queue {
             [(self.stream.key.clone(), last), (self.stream.retries(&self.group), last_retry)]
         {
             while let wanted @ 1.. = visitor.wanted() {
-                let mut range = cmd("XRANGE");
-                range.arg(&key).arg(format!("({last}")).arg("+").arg("COUNT").arg(wanted);
+                let mut range = cmd("EVAL");
+                range.arg(&*scripts::PAGE).arg(1).arg(&key).arg(&last).arg(wanted).arg(Visitor::PAGE_BYTES);
                 let page: Vec<Entry> = self.run("browse", &range).await?;
-                let next = page.get(wanted - 1).map(|(id, _)| id.clone());
+                let next = page.last().map(|(id, _)| id.clone());
                 page.into_iter().for_each(|entry| visitor.visit(read(entry)));
                 let Some(next) = next else { break };
                 last = next;

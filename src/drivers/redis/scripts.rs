@@ -20,6 +20,7 @@ scripts! {
     JOIN = "stream" "queue" "join";
     OLDEST = "stream" "now" "queue" "oldest";
     OWNER = "stream" "owner";
+    PAGE = "page";
     PROBE = "probe";
     PUBLISH_AFTER = "now" "signal" "publish_after";
     PUBLISH_ONCE = "publish_once";

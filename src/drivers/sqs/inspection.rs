@@ -55,10 +55,9 @@ async fn receive_all(
     let (lease, mut renewed_at, mut width) = (deliveries.receiver.lease, SystemClock.now(), 1);
     while visitor.wanted() > 0 {
         if SystemClock.now() - renewed_at > lease / 3 {
-            let now = SystemClock.now();
             deliveries.settle(held).await?.into_iter().collect::<Result<()>>()?;
             check_leases(SystemClock.now() - renewed_at, lease)?;
-            renewed_at = now;
+            renewed_at = SystemClock.now();
         }
         let wanted = visitor.wanted().min(width * BATCH);
         let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));

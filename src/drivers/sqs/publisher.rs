@@ -87,6 +87,7 @@ impl Publisher {
         let mut draft = self.draft(queue, message, Attributes::new(), is_dead_letter_queue(queue))?;
         draft.delay = Some(delay).filter(|delay| !delay.is_zero());
         match header(message, message::DEDUPLICATION) {
+            _ if message.is_copy() => {}
             Some(id) if is_fifo => draft.deduplication = Some(id),
             None if is_fifo && self.features.content_deduplication => {
                 match self.new.send(queue, Draft { deduplication: None, ..draft.clone() }).await {

@@ -30,7 +30,7 @@ impl Actor<'_> {
         match action {
             Action::Redrive => {
                 let headers = DeadLetter::remove_from(message.headers());
-                let published = broker.republish(queue, options, message.with_headers(headers).with_own_id());
+                let published = broker.republish(queue, options, message.with_headers(headers).into_copy());
                 published.await.map_err(|error| match error.kind() {
                     ErrorKind::Unroutable => error.with_message(format!(
                         "queue \"{queue}\" does not exist; if it is a topic, its dead letters cannot be redriven"

@@ -1,4 +1,4 @@
-//! Passes once through a dead-letter queue with a source, in bounded memory.
+//! Passes once through a dead-letter queue with a source.
 //!
 //! A requeued dead letter would arrive again at once. So those that stay are held, and the oldest of them make room by
 //! moving to the end of the queue. Those of other queues are held for as long as possible, because they have other readers.
@@ -26,15 +26,22 @@ const IDLE_LIMIT: Duration = Duration::from_secs(10);
 const CAUSES_OF_BROKERS: [&str; 6] =
     ["rejected", "expired", "maxlen", "delivery_limit", "max_receive_count", "unknown"];
 
+struct Held {
+    delivery: Delivery,
+    fingerprint: u64,
+    since: Instant,
+}
+
 pub(super) struct Pass<'a> {
     source: &'a dyn MessageSource,
     clock: &'a dyn Clock,
     total: u64,
     unseen: u64,
-    /// The dead letters that stay, each with the time of its arrival, and their total size.
-    held: VecDeque<(Delivery, Instant)>,
+    /// The dead letters that stay, oldest first, and their total size.
+    held: VecDeque<Held>,
     held_bytes: usize,
     neighbours: Vec<Delivery>,
+    neighbour_bytes: usize,
     renewed_at: Instant,
     /// The fingerprints of the dead letters that were moved to the end, and how many of them have just arrived in a row.
     moved: HashSet<u64>,
@@ -53,6 +60,7 @@ impl<'a> Pass<'a> {
             held: VecDeque::new(),
             held_bytes: 0,
             neighbours: Vec::new(),
+            neighbour_bytes: 0,
             renewed_at: clock.now(),
             moved: HashSet::new(),
             repeats: 0,
@@ -82,7 +90,8 @@ impl<'a> Pass<'a> {
 
     /// Keeps a dead letter in the queue. Returns false if the pass has seen it before.
     pub(super) fn keep(&mut self, delivery: Delivery) -> bool {
-        let is_new = self.moved.is_empty() || !self.moved.remove(&fingerprint(&delivery.message));
+        let fingerprint = fingerprint(&delivery.message);
+        let is_new = !self.moved.remove(&fingerprint);
         if is_new {
             self.count_taken();
         } else {
@@ -90,21 +99,22 @@ impl<'a> Pass<'a> {
             self.is_stuck = self.repeats > self.total;
         }
         self.held_bytes += delivery.message.size();
-        self.held.push_back((delivery, self.clock.now()));
+        self.held.push_back(Held { delivery, fingerprint, since: self.clock.now() });
         is_new
     }
 
     /// Like [`keep`](Self::keep), for a dead letter of another queue.
     pub(super) fn keep_neighbour(&mut self, delivery: Delivery) -> bool {
-        if self.neighbours.len() >= MAX_NEIGHBOURS {
+        if self.neighbours.len() >= MAX_NEIGHBOURS || self.neighbour_bytes >= MAX_HELD_BYTES {
             let is_copyable = |letter: DeadLetter| {
                 !letter.queue.is_empty() && !CAUSES_OF_BROKERS.contains(&letter.cause.code())
             };
             if DeadLetter::of(&delivery.message).is_some_and(is_copyable) {
                 return self.keep(delivery);
             }
-            self.is_stuck = true;
+            self.is_stuck = self.neighbours.len() >= MAX_NEIGHBOURS;
         }
+        self.neighbour_bytes += delivery.message.size();
         self.count_taken();
         self.neighbours.push(delivery);
         true
@@ -112,13 +122,18 @@ impl<'a> Pass<'a> {
 
     /// Returns a held dead letter that must move to the end of the queue now.
     pub(super) fn take_overdue(&mut self) -> Option<Delivery> {
-        let is_late = after(self.held.front()?.1, self.max_held_time()) <= self.clock.now();
+        let is_late = after(self.held.front()?.since, self.max_held_time()) <= self.clock.now();
         if !is_late && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
             return None;
         }
-        let (delivery, _) = self.held.pop_front()?;
+        let Held { mut delivery, fingerprint: mut moved, .. } = self.held.pop_front()?;
         self.held_bytes -= delivery.message.size();
-        self.moved.insert(fingerprint(&delivery.message));
+        // Equal dead letters without an id would be taken for the copy, so it gets an id of its own.
+        if delivery.message.is_unnamed() && self.held.iter().any(|other| other.fingerprint == moved) {
+            delivery.message = delivery.message.into_copy();
+            moved = fingerprint(&delivery.message);
+        }
+        self.moved.insert(moved);
         Some(delivery)
     }
 
@@ -139,7 +154,7 @@ impl<'a> Pass<'a> {
 
     /// Requeues the held dead letters. Fails if the connection was lost. Then they have arrived again, and others never did.
     pub(super) async fn finish(self) -> Result<()> {
-        let held = self.held.into_iter().map(|(delivery, _)| delivery).chain(self.neighbours);
+        let held = self.held.into_iter().map(|held| held.delivery).chain(self.neighbours);
         let requeued = held.map(|delivery| self.source.nack(delivery.receipt, Nack::requeue_now("kept")));
         join_all(requeued).await.into_iter().collect()
     }

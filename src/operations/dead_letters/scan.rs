@@ -12,9 +12,13 @@ use super::{DeadLetters, Location, Summary};
 use crate::broker::Visitor;
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
+use crate::source::DeadLetter;
+
+/// A scan ends early after twice the counted dead letters, and this many more.
+const UNCOUNTED: u64 = 10_000;
 
 impl DeadLetters {
-    /// Returns the selected dead letters, and leaves them in the queue. [`DeadLetter::of`](crate::source::DeadLetter::of)
+    /// Returns the selected dead letters, and leaves them in the queue. [`DeadLetter::of`]
     /// returns the reason of each.
     ///
     /// If there may be many, set a [limit](Self::limit), or use [`scan`](Self::scan).
@@ -28,7 +32,7 @@ impl DeadLetters {
             messages.push(message);
             ControlFlow::Continue(())
         };
-        quiet.look(&self.find().await?, 0, None, keep).await?;
+        quiet.look(&self.find().await?, None, None, keep).await?;
         Ok(messages)
     }
 
@@ -67,8 +71,8 @@ impl DeadLetters {
         let location = &self.find().await?;
         let total = match self.count_in(location).await {
             // A user may be allowed to read, and not to count.
-            Err(error) if error.kind() == ErrorKind::Refused => 0,
-            total => total?,
+            Err(error) if error.kind() == ErrorKind::Refused => None,
+            total => Some(total?),
         };
         self.look(location, total, action, visit).await
     }
@@ -76,14 +80,24 @@ impl DeadLetters {
     async fn look(
         &self,
         location: &Location,
-        total: u64,
+        counted: Option<u64>,
         action: Option<Action>,
         mut visit: impl FnMut(Message) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
+        let total = counted.unwrap_or(0);
         let (selector, mut summary) =
             (self.selector(location, action), Summary { total, ..Summary::default() });
         let mut is_satisfied = self.limit == 0;
         let mut judge = |message| {
+            // A count can lag, so it is not the end by itself. But a scan must not follow new dead letters for ever.
+            if counted.is_some_and(|counted| summary.seen() >= counted) {
+                let is_new = DeadLetter::of(&message).is_some_and(|letter| letter.at > selector.now);
+                if is_new || summary.seen() >= total.saturating_mul(2).saturating_add(UNCOUNTED) {
+                    summary.ended_early = !is_new;
+                    summary.total += u64::from(!is_new);
+                    return ControlFlow::Break(());
+                }
+            }
             match selector.judge(&message) {
                 Verdict::Selected => {
                     summary.done += 1;
