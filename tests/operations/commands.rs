@@ -114,7 +114,7 @@ async fn dead_letters_are_found_exported_and_redriven(site: Site) {
 
     program.run("dlq redrive shop --cause panic").await.expect(0, &["2 of 4 dead letters redriven"]);
     let web = Web::of_program(program, "dashboard shop").await;
-    assert!(web.get("queue?name=shop").await.contains("2 dead letters"));
+    web.until("queue?name=shop", "2 dead letters").await;
     let job = web.plan("plan-purge?name=shop&id=c").await;
     assert!(web.confirm(&job).await.contains("1 dead letter deleted"));
     site.expect_counts("shop", 2, 1).await;

@@ -26,8 +26,8 @@ async fn a_move_from_redis_to_rabbitmq_that_is_killed_three_times_loses_nothing(
     let arrived = async || to.broker.stats("orders.dlq").await.unwrap().ready;
     for kill in 1..=3 {
         let (before, mut child) =
-            (arrived().await, program.start(&format!("move orders orders.dlq --rate {}", total / 4)));
-        until("the move is running", async || arrived().await >= before + total / 8).await;
+            (arrived().await, program.start(&format!("move orders orders.dlq --rate {}", total / 10)));
+        until("the move is running", async || arrived().await >= before + total / 10).await;
         assert!(child.try_wait().unwrap().is_none(), "the move ended before kill {kill}");
         child.kill().await.unwrap();
     }

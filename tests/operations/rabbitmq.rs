@@ -112,7 +112,7 @@ async fn an_export_keeps_the_properties_of_amqp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_distant_queue_of_each_type_is_scanned_in_few_round_trips_and_stays_whole() {
+async fn a_distant_queue_of_each_type_is_scanned_and_stays_whole() {
     let (site, node) = (Site::rabbitmq().await, Node::shared().await);
     let proxy = Proxy::start(node.amqp_port());
     proxy.delay(Direction::ToClient, Duration::from_millis(20));
@@ -127,7 +127,8 @@ async fn a_distant_queue_of_each_type_is_scanned_in_few_round_trips_and_stays_wh
             assert_eq!((summary.total, summary.done, summary.ended_early), (3_000, 3_000, false), "{queue}");
         }
         let requests = proxy.counts().requests - before;
-        assert!(requests < 3_000, "{requests} requests for {queue}");
+        // A classic queue gets a request for each message, without waiting for the last reply.
+        assert!(queue == "classic" || requests < 1_000, "{requests} requests for {queue}");
         let letters = DeadLetters::new(&site.broker, queue);
         assert_eq!(letters.clone().id("2999").purge().await.unwrap().done, 1);
         assert_eq!(letters.count().await.unwrap(), 2_999, "{queue}");

@@ -65,7 +65,10 @@ impl Web {
 
     /// Waits until a page contains a text, and returns the page.
     pub(crate) async fn until(&self, path: &str, text: &str) -> String {
-        until_some(text, async || Some(self.get(path).await).filter(|page| page.contains(text))).await
+        until_some(text, async || {
+            self.send(Method::GET, path, &[]).await.text().await.ok().filter(|page| page.contains(text))
+        })
+        .await
     }
 
     /// Posts a form, and returns the page to which it leads.

@@ -128,7 +128,7 @@ impl<'a> Pass<'a> {
         }
         let Held { mut delivery, fingerprint: mut moved, .. } = self.held.pop_front()?;
         self.held_bytes -= delivery.message.size();
-        // Equal dead letters without an id would be taken for the copy, so it gets an id of its own.
+        // Equal dead letters without an id would be taken for the copy, so it gets a new id.
         if delivery.message.is_unnamed() && self.held.iter().any(|other| other.fingerprint == moved) {
             delivery.message = delivery.message.into_copy();
             moved = fingerprint(&delivery.message);
