@@ -47,7 +47,8 @@ pub(super) async fn scan(
     let (reader, mut seen) = (Reader { client, channel: client.consuming.channel().await?, queue }, 0);
     let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
     let mut worn = Vec::new();
-    while let wanted @ 1.. = visitor.wanted().min(total - seen) {
+    // Also asks an empty queue, which may refuse to be browsed.
+    while let wanted @ 1.. = visitor.wanted().min(total.max(1) - seen) {
         let page =
             reader.take(wanted, profile.kind).await.map_err(|error| error.with_context("queue", queue))?;
         let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, has_dead_letters));
