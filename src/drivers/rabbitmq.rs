@@ -80,6 +80,7 @@
 //! - Before RabbitMQ 4.3, each requeue counts towards that limit, and so does [`browse`](crate::Broker::browse). There, a
 //!   copy at the end of the queue replaces a message after at most 5 requeues. If the user may not publish, a source keeps
 //!   the message instead, and `browse` is refused. A limit that a source cannot see must be above 5.
+//! - `browse` and the commands for dead letters read pages of up to 500 messages. A page shrinks only after large ones have arrived.
 //! - Closing a single active consumer of a quorum queue counts towards that limit for its prefetched messages. After at
 //!   most 5 such stops, they are requeued instead, and the next consumer can receive later messages first.
 //! - Before RabbitMQ 3.10.13 and 3.11.5, a classic queue can crash when its single active consumer changes
