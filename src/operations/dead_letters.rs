@@ -28,7 +28,9 @@
 //! # Selecting
 //!
 //! All commands use the same filter, and search the whole queue. A dead letter must meet each kind of condition, with any
-//! of its values. Only a redrive takes fewer: it keeps the messages that name another queue or none.
+//! of its values. A redrive also keeps the messages that name another queue or none.
+//!
+//! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs. On SQS, it can then miss recent ones.
 //!
 //! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a [limit](DeadLetters::limit)
 //! can select different ones there. A [`Plan`] always acts on the dead letters that it has counted.
