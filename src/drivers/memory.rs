@@ -1,34 +1,4 @@
-//! Queues in this process, for tests.
-//!
-//! Tests run the same engine and consumer as production. With a [`ControlledClock`](crate::clock::ControlledClock),
-//! they need no sleep: delays, leases and time limits pass when the test advances the clock.
-//!
-//! ```
-//! # #[cfg(feature = "json")]
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> windlass::Result<()> {
-//! use std::time::Duration;
-//! use windlass::clock::ControlledClock;
-//! use windlass::memory::MemoryBroker;
-//! use windlass::{Context, HandlerError, QueueConsumer};
-//!
-//! async fn fail_once(_: u32, context: Context) -> Result<(), HandlerError> {
-//!     if context.attempt() == 1 { Err(HandlerError::failed("try again")) } else { Ok(()) }
-//! }
-//!
-//! let clock = ControlledClock::new();
-//! let orders = MemoryBroker::with_clock(clock.clone()).queue("orders");
-//! orders.publish("7");
-//!
-//! let consumer = QueueConsumer::new(orders.source(), fail_once).start()?;
-//! clock.advance(Duration::from_secs(1)).await; // the delay of the first retry
-//! assert_eq!(orders.acked(), 1);
-//! # consumer.stop().await;
-//! # Ok(())
-//! # }
-//! # #[cfg(not(feature = "json"))]
-//! # fn main() {}
-//! ```
+#![doc = include_str!("../guide/brokers/memory.md")]
 
 mod backend;
 mod driver;
