@@ -23,9 +23,6 @@ use super::processes::{Process, processes_of_group};
 use super::supervisor::Supervisor;
 use super::wait::{LIMIT, bounded, until, until_at_most};
 
-/// The commands may run in another root folder, which shares only `/tmp`.
-const PLACE: &str = "/tmp";
-
 /// The major and the minor version: `Series(4, 0)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Series(pub(crate) u16, pub(crate) u16);
@@ -82,7 +79,7 @@ impl Node {
 
     async fn try_start(options: Options) -> Result<Self, String> {
         let commands = env::var("RABBITMQ_BIN").map_err(
-            |_| "RABBITMQ_BIN is not set; run `export RABBITMQ_BIN=$(tests/servers/rabbitmq 4.3)`",
+            |_| "RABBITMQ_BIN is not set; run `export RABBITMQ_BIN=$(tests/servers/rabbitmq)`",
         )?;
         let mut attempts = 3;
         loop {
@@ -98,7 +95,7 @@ impl Node {
     async fn start_once(options: Options, commands: &Path) -> Result<Self, String> {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let name = format!("windlass-rabbit-{}-{number}", process::id());
-        let folder = Path::new(PLACE).join(&name);
+        let folder = env::temp_dir().join(&name);
         let ports = Ports::claim()?;
         let unusable = |error| format!("{} cannot be used: {error}", folder.display());
         // It will contain the secret that the node shares with its commands.

@@ -1,0 +1,122 @@
+# Installs programs in a cache of the user. The scripts of this folder source this file.
+#
+# Each program has its own folder there, and nothing outside the cache changes. So the cache can be deleted at any time.
+# shellcheck shell=bash
+
+if [[ -n ${BROKER_CACHE-} ]]; then
+    cache=$(realpath --canonicalize-missing "$BROKER_CACHE")
+elif ((EUID == 0)); then
+    # PostgreSQL then runs as `nobody`, who cannot read the home of root.
+    cache=/var/cache/windlass
+else
+    cache=${XDG_CACHE_HOME:-$HOME/.cache}/windlass
+fi
+
+fail() {
+    printf '%s: %s\n' "$0" "$1" >&2
+    exit 1
+}
+
+# once FOLDER COMMAND…: fills a folder of the cache with a command, unless that has succeeded before.
+once() {
+    local folder=$1
+    [[ ! -e $folder/.installed ]] || return 0
+    (
+        umask 022
+        mkdir -p "$cache"
+        exec 9>"$folder.lock"
+        flock 9
+        [[ ! -e $folder/.installed ]] || exit 0
+        echo "installing ${folder##*/} in $cache"
+        trap '(($? == 0)) || echo "$0: ${folder##*/} could not be installed; the cause is above"' EXIT
+        rm -rf "$folder"
+        "${@:2}"
+        touch "$folder/.installed"
+    ) >&2
+}
+
+conda_program() {
+    command -v micromamba || command -v mamba || command -v conda
+}
+
+# from_conda FOLDER PACKAGE…: creates an environment with packages of conda-forge.
+from_conda() {
+    local conda
+    conda=$(conda_program) || fail "micromamba is missing; see https://mamba.readthedocs.io, or install conda"
+    CONDA_PKGS_DIRS=$cache/downloads MAMBA_ROOT_PREFIX=$cache/downloads CONDA_REGISTER_ENVS=false \
+        "$conda" create --quiet --yes --override-channels --channel conda-forge --prefix "$@"
+}
+
+# from_debian FOLDER SUITE PACKAGE…: unpacks packages of Debian with the libraries that they need, on any Linux.
+#
+# The C library stays that of the machine. DEBIAN_MIRROR can name another mirror.
+from_debian() {
+    local folder=$1 mirror=${DEBIAN_MIRROR:-https://deb.debian.org/debian} architecture files file sum
+    local download=(curl --fail --silent --show-error --location --retry 3 --connect-timeout 30 --max-time 900)
+    architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
+    mkdir -p "$folder"
+    files=$("${download[@]}" "$mirror/dists/$2/main/binary-$architecture/Packages.xz" | xz --decompress |
+        awk -v wanted="${*:3}" -f "$(dirname "${BASH_SOURCE[0]}")/debian.awk")
+    while read -r file sum; do
+        "${download[@]}" --output "$folder/package.deb" "$mirror/$file"
+        sha256sum --check --quiet <<<"$sum  $folder/package.deb"
+        ar p "$folder/package.deb" data.tar.xz | tar --extract --xz --no-same-owner --directory "$folder"
+    done <<<"$files"
+    rm "$folder/package.deb"
+}
+
+# Prints the search path for the libraries that `from_debian` has unpacked in a folder.
+debian_libraries() {
+    local system
+    system=$(uname -m)-linux-gnu
+    echo "$1/usr/lib/$system:$1/lib/$system:$1/usr/lib/$system/pulseaudio"
+}
+
+# from_npm FOLDER PACKAGE…
+from_npm() {
+    npm install --prefix "$1" --no-audit --no-fund --loglevel=error "${@:2}"
+}
+
+# from_maven FOLDER GROUP:ARTIFACT:VERSION…: copies these artifacts and their dependencies to FOLDER/jars.
+from_maven() {
+    local dependency group artifact version
+    mkdir -p "$1"
+    {
+        echo '<project><modelVersion>4.0.0</modelVersion>'
+        echo '<groupId>windlass</groupId><artifactId>server</artifactId><version>1</version><dependencies>'
+        for dependency in "${@:2}"; do
+            IFS=: read -r group artifact version <<<"$dependency"
+            echo "<dependency><groupId>$group</groupId><artifactId>$artifact</artifactId><version>$version</version></dependency>"
+        done
+        echo '</dependencies></project>'
+    } >"$1/pom.xml"
+    mvn --quiet --batch-mode --file "$1/pom.xml" -DoutputDirectory="$1/jars" \
+        org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies
+}
+
+# Servers find these two if an installation has added them.
+PATH=$cache/node/bin:$cache/java/bin:$PATH
+
+# Installs Node, unless the machine has version 20 or later with npm.
+need_node() {
+    if ! hash node npm 2>/dev/null || (($(node --print 'parseInt(process.versions.node)') < 20)); then
+        once "$cache/node" from_conda "$cache/node" nodejs=22
+        hash -r
+    fi
+}
+
+# Installs a JDK and Maven, unless the machine has version 17 or later with Maven.
+need_java() {
+    if ! hash javac mvn 2>/dev/null || ! [[ $(javac -version 2>&1) =~ javac\ (1[7-9]|[2-9][0-9]) ]]; then
+        once "$cache/java" from_conda "$cache/java" openjdk=21 maven
+        hash -r
+    fi
+    [[ ! -d $cache/java ]] || export JAVA_HOME=$cache/java/lib/jvm
+}
+
+# Runs a program that refuses to run as root, in place of this script. It gets the current folder.
+exec_unprivileged() {
+    ((EUID == 0)) || exec "$@"
+    chown -R nobody: .
+    exec setpriv --reuid=nobody --regid="$(id -g nobody)" --clear-groups env HOME="$PWD" "$@"
+}
