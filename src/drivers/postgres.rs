@@ -46,7 +46,7 @@ pub(crate) const DIALECT: Dialect =
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `SELECT windlass.ack($1)`.
 ///
-/// From then on, only that statement deletes the message. See the [module](self) for an example.
+/// From then on, only that statement deletes the message. See the [module](self#exactly-once) for an example.
 ///
 /// # Errors
 ///
@@ -64,8 +64,8 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
 
 /// The options of a connection to PostgreSQL.
 ///
-/// The broker opens up to [4 connections](Self::source_connections) for its sources, one for counting messages, and one
-/// for everything else.
+/// The broker opens up to [4 connections](Self::source_connections) for its sources on each tokio runtime, one for counting
+/// messages, and one for everything else.
 #[must_use]
 pub struct Postgres {
     /// Has no functions of the user if it comes from a public constructor.
@@ -87,7 +87,7 @@ impl Postgres {
 
     /// Reads a URL such as `postgres://user:password@host-1,host-2:5433/database?sslmode=require`.
     ///
-    /// Special characters are percent-encoded. The [module](self#connecting) describes the parameters. A text such as
+    /// Special characters are percent-encoded. The [module](self#connect) describes the parameters. A text such as
     /// `host=localhost user=me` is read as a [`Config`].
     ///
     /// # Errors
@@ -106,7 +106,7 @@ impl Postgres {
         postgres.options().map(|_| postgres)
     }
 
-    /// Trusts the certificate authorities in this PEM file, besides those of the system.
+    /// Trusts the certificate authorities in this PEM file. Those of the system are trusted, too, except with `verify-ca`.
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         let file = file.into();
         match &mut self.endpoint.tls {
@@ -124,7 +124,7 @@ impl Postgres {
         self
     }
 
-    /// Sets the largest number of connections that the sources share. Default: 4. At least 1.
+    /// Sets the largest number of connections that the sources of one tokio runtime share. Default: 4. At least 1.
     ///
     /// The broker never opens more of them than it has sources. Raise the number for many busy queues on a large server.
     pub fn source_connections(mut self, count: usize) -> Self {
