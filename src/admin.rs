@@ -49,7 +49,8 @@
 //!
 //! | for | on the broker |
 //! |---|---|
-//! | the deployment | a virtual host, a user with permissions in it, and a direct exchange for dead letters |
+//! | the deployment | a virtual host and, if there are queues, a direct exchange for dead letters |
+//! | its `user` | a user with permissions in the virtual host |
 //! | the login of [`Admin`] | all permissions in the virtual host, if it has none there |
 //! | each topic | a durable fanout exchange |
 //! | each queue | a durable quorum queue, the quorum queue `<queue>.dlq`, and a policy for each of them |
@@ -60,8 +61,10 @@
 //!
 //! # Existing queues
 //!
-//! `apply` never deletes anything. It updates passwords, permissions and policies, so a new retention applies to
-//! existing queues too. RabbitMQ cannot change the arguments of a queue or an exchange. Such a difference is one of the
+//! `apply` deletes no queue, exchange or user. It updates passwords, permissions and policies, so a shorter retention
+//! also deletes existing dead letters. Its policies have the priority 100, and displace those with a lower one.
+//!
+//! RabbitMQ cannot change the arguments of a queue or an exchange. Such a difference is one of the
 //! [`conflicts`](Plan::conflicts).
 
 mod api;
