@@ -51,7 +51,8 @@ pub struct Settings {
     pub user: Option<String>,
     /// The password, without percent-encoding.
     pub password: Option<String>,
-    /// A file with the password. It is read again at each connect, and overrides `password`.
+    /// A file with the password. It is read again at each connect, and overrides `password`. On Kafka and SQS, a running
+    /// client reads it again only after a refused login.
     pub password_file: Option<PathBuf>,
     /// Encrypts the connection, also if the URL does not ask for it.
     pub tls: Option<Tls>,
@@ -62,7 +63,7 @@ pub struct Settings {
     /// confirms. Default: 5,000 ms, 8,000 ms on PostgreSQL, 9,000 ms on SQS, and 30,000 ms on Kafka.
     pub publish_timeout_ms: Option<u64>,
     /// The time after which the messages of a crashed consumer are delivered again, on brokers with leases. Default:
-    /// 30,000 ms, and 60,000 ms on SQS.
+    /// 30,000 ms, and 60,000 ms on SQS. On NATS, it applies only to new queues.
     pub lease_ms: Option<u64>,
 }
 

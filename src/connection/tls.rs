@@ -5,6 +5,9 @@ use std::path::PathBuf;
 /// Certificates for an encrypted connection. The files are read again at each connect.
 ///
 /// By default, the certificate of the broker is checked against the authorities of the system and `ca_file`.
+///
+/// Kafka differs. There, `ca_file` replaces the authorities of the system, and does not turn off the check of the host
+/// name. A running client reads the files again only after a refusal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
@@ -17,7 +20,7 @@ pub struct Tls {
     pub certificate_file: Option<PathBuf>,
     /// A PEM file with the private key of this client, not encrypted.
     pub key_file: Option<PathBuf>,
-    /// The name in the certificate of the broker, if it is not the host.
+    /// The name in the certificate of the broker, if it is not the host. Kafka and SQS refuse this setting.
     pub server_name: Option<String>,
     /// The checks of the broker's certificate. Default: `full`.
     pub verify: Option<Verify>,
