@@ -1,8 +1,10 @@
 //! The engine: turns a small [`Driver`] for one broker into a full [`MessageSource`].
 //!
-//! Prefetch, batched settlement, leases, reconnects and closing are written here, once for all brokers. To support
-//! another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
-//! [`conformance_tests!`](crate::conformance_tests).
+//! The engine prefetches, settles in batches, repeats failed calls and closes, the same way for all brokers. It renews
+//! only the leases of messages that wait inside it. The consumer renews the others, and the driver reconnects.
+//!
+//! To support another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
+//! `conformance_tests!`, from the feature `conformance`.
 
 // `fetch`, `settle`, `hold` and `release` are the tasks, which call the driver. They share a `State`, whose parts do no
 // I/O and take the time as an argument.

@@ -14,11 +14,12 @@ pub(super) const LATE_LIMIT: Duration = Duration::from_secs(600);
 
 /// Fetches and settles the messages of one queue, in batches. The contract for a new broker.
 ///
-/// A driver needs no buffer, no retries and no policy: [`Engine`](super::Engine) has them. Connect when a method is
+/// [`Engine`](super::Engine) buffers messages and repeats calls, so a driver does neither. Connect when a method is
 /// called, and again after a lost connection. Return the [`ErrorKind`](crate::ErrorKind) that describes each error.
 ///
-/// After `Disconnected`, the engine repeats a call once, and `settle` for about 5 s. So an action can arrive again
-/// after it succeeded. [`is_worth_repeating`](Self::is_worth_repeating) adds other errors.
+/// If a whole call fails with `Disconnected`, the engine repeats it once, and `settle` for about 5 s. So an action can
+/// arrive again after it succeeded. [`is_worth_repeating`](Self::is_worth_repeating) covers other errors, and those of
+/// single actions.
 pub trait Driver: Send + Sync + 'static {
     /// Identifies one delivery to the broker. The next delivery of the same message has another token.
     type Token: Clone + Send + Sync + 'static;
@@ -75,8 +76,9 @@ pub trait Driver: Send + Sync + 'static {
     /// If the broker cannot check that, return a lease in [`capabilities`](Self::capabilities). The engine then returns
     /// `Stale` itself when the lease has ended.
     ///
-    /// Return an error for the whole batch only if its outcome is unknown. The engine then requeues the messages. After
-    /// 10 s, it drops the call and does the same.
+    /// Return an error for the whole batch only if its outcome is unknown. After 10 s, the engine drops the call, and
+    /// each action fails. The engine requeues a message whose settlement has failed, except as [`Action::Retry`] and
+    /// [`Action::DeadLetter`] describe.
     ///
     /// The engine runs two calls at once: one for [`Action::Remove`], and one for all others. So an ack never waits for
     /// a slow retry, and a lease is never renewed after its message was retried.
@@ -164,12 +166,15 @@ pub trait Driver: Send + Sync + 'static {
     /// Waits until the broker has all settlements, so that a crash cannot undo them. Only drivers need it whose
     /// [`settle`](Self::settle) returns earlier.
     ///
-    /// The engine calls it as the last step of a release, after it has requeued its own buffer.
+    /// The engine calls it as the last step of a release, after it has requeued its own buffer. Closing a source
+    /// calls only [`close`](Self::close).
     fn flush(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
-    /// Disconnects. Only a call that exceeded its time limit can still be running.
+    /// Sends the remaining settlements, and disconnects.
+    ///
+    /// The engine first waits at most 4 s for its other calls, so a slow one can still be running.
     fn close(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
@@ -194,6 +199,9 @@ pub enum Action {
     },
     /// Moves the message to the dead-letter queue, which is the queue itself if its name ends with `.dlq`. This copy has
     /// the reason in its headers.
+    ///
+    /// If this fails, the engine sends a [`Retry`](Self::Retry) with a delay of 30 s and a mark in the headers. It
+    /// dead-letters a marked message as soon as it is fetched.
     DeadLetter(Message),
     /// Starts the lease again. Never sent to a driver without leases.
     Extend,

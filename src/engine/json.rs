@@ -14,7 +14,7 @@
 //! | header | JSON |
 //! |---|---|
 //! | null, boolean, text, list, table | the same |
-//! | integer | a number, read as `I64` |
+//! | integer | a number, read as `I64`, or as text if only a `u64` can hold it |
 //! | float, decimal | a number with a fraction, read as `F64` |
 //! | timestamp | `{"$timestamp": 1700000000}`, in seconds since the Unix epoch |
 //! | bytes, and text that is not UTF-8 | `{"$bytes": "AP8="}`, in Base64 |
