@@ -85,7 +85,7 @@ impl Broker {
     /// # Errors
     ///
     /// `NotFound` if the queue does not exist. `Unsupported` if it is of a kind that cannot work, such as a stream of
-    /// RabbitMQ.
+    /// RabbitMQ. `Refused` if the checks at the start find that a necessary permission is missing.
     pub async fn source(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         self.source_with(queue, &SourceOptions::default()).await
     }
@@ -220,7 +220,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the queue does not exist. `Unsupported` on brokers without [`publish_to`](Self::publish_to).
+    /// `NotFound` if the queue does not exist. `Unsupported` except on RabbitMQ and in memory.
     pub async fn bind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
         check_name("bind", exchange)?;
         self.backend("bind")?.bind(queue, exchange, pattern).await
@@ -230,7 +230,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// `Unsupported` on brokers without [`publish_to`](Self::publish_to).
+    /// `Unsupported` on brokers without [`bind`](Self::bind).
     pub async fn unbind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
         check_name("unbind", exchange)?;
         self.backend("unbind")?.unbind(queue, exchange, pattern).await

@@ -16,19 +16,20 @@ pub type BoxError = Box<dyn StdError + Send + Sync>;
 pub enum ErrorKind {
     /// There is no connection. If `publish` returns this, the message was not sent. Transient.
     Disconnected,
-    /// The broker refused the request, because of a full queue, a missing permission or a limit. Transient.
+    /// The broker refused the request, because of a full queue, a missing permission or a limit. Transient by default,
+    /// but a missing permission or an oversized message may not be: check [`Error::is_transient`].
     Refused,
-    /// The message was not published, because its queue does not exist.
+    /// The message was not published, because its queue does not exist, or no queue is bound for its key.
     Unroutable,
     /// The broker did not confirm the message. Publishing it again can create a duplicate.
     Unconfirmed,
-    /// The delivery belongs to a connection or a lease that is gone. The broker delivers the message again.
+    /// The delivery has ended with its connection, lease, partition or source. The broker delivers the message again.
     Stale,
     /// The source or the broker was closed by this program.
     Closed,
     /// The queue, the virtual host or the database does not exist. Transient, because another program may create it.
     NotFound,
-    /// The broker refused the credentials.
+    /// The broker refused the credentials. The error can be transient if the same settings have worked before.
     Unauthorized,
     /// The broker did not answer in time. Transient.
     Timeout,

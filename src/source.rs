@@ -78,14 +78,17 @@ pub trait MessageSource: Send + Sync + 'static {
     /// # Errors
     ///
     /// `Closed` after [`close`](Self::close). After a [transient](crate::Error::is_transient) error, call this again:
-    /// the source reconnects. After any other error, first correct the cause, such as a missing permission.
+    /// the source recovers by itself. Any other error ends a [`QueueConsumer`](crate::QueueConsumer).
+    ///
+    /// A missing permission is a transient `Refused` here, because it can be granted while the source is open. Only on
+    /// NATS is it not transient.
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>>;
 
     /// Waits for the next message, and returns it with those that are already there: at most `max`, and at least one.
     /// Cancel safe.
     ///
-    /// While this call waits, the source asks the broker for `max` messages at once. Default: calls
-    /// [`receive`](Self::receive) once.
+    /// While this call waits, the source asks the broker for `max` messages at once, as far as its [`Prefetch`] limits
+    /// allow. Default: calls [`receive`](Self::receive) once.
     ///
     /// # Errors
     ///
@@ -110,35 +113,38 @@ pub trait MessageSource: Send + Sync + 'static {
 
     /// Retries, dead-letters or requeues the message. Starts at once, like [`ack`](Self::ack).
     ///
-    /// Only a [`QueueConsumer`](crate::QueueConsumer) applies a retry policy. Here, a retry without a delay is
-    /// delivered again at once.
+    /// No retry policy applies here: see [`Nack::Retry`]. If a missing permission forbids a retry, this call succeeds,
+    /// and the message [waits in the process](crate::guide::existing_queues#few-permissions).
     ///
     /// # Errors
     ///
-    /// Like [`ack`](Self::ack).
+    /// Like [`ack`](Self::ack). But if the dead-letter queue refuses a message, the source keeps trying to move it
+    /// every 30 s, and does not deliver it again.
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>>;
 
     /// Renews the lease of a delivery. Starts at once, like [`ack`](Self::ack).
     ///
-    /// Without leases, only checks that the delivery is not stale.
+    /// A source does not renew the leases of received messages by itself. A [`QueueConsumer`](crate::QueueConsumer)
+    /// and the stream of [`deliveries`](crate::deliveries) do. Without leases, this call only checks that the delivery
+    /// is not stale.
     ///
     /// # Errors
     ///
-    /// `Stale` if the lease is over.
+    /// `Stale` as for [`ack`](Self::ack), or the error of the broker.
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>>;
 
-    /// Marks a received message as waiting, or as in use again. Before a [partition](Capabilities::partitioned) moves to
-    /// another source, it waits only for the messages in use.
+    /// Marks a received message as waiting, or as in use again. Only messages in use delay the move of a
+    /// [partition](Capabilities::partitioned) to another source.
     ///
-    /// Returns false if the partition is moving. Then do not handle the message, because the next owner does. A
-    /// [`QueueConsumer`](crate::QueueConsumer) calls this for messages that wait for their key. Default: true.
+    /// Returns false if the partition is moving or has moved. Then do not handle the message, because the next owner
+    /// does. A [`QueueConsumer`](crate::QueueConsumer) calls this for each message that has to wait. Default: true.
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
         let _ = (receipt, in_use);
         true
     }
 
-    /// Returns prefetched messages to the queue, so that other consumers get them. Completes the settlements that
-    /// have started. Cancel safe.
+    /// Returns prefetched messages to the queue, so that other consumers get them, unless the broker is
+    /// [partitioned](Capabilities::partitioned). Completes the settlements that have started. Cancel safe.
     ///
     /// Received messages are not affected. First end all calls of [`receive`](Self::receive), because they fetch again.
     ///

@@ -22,8 +22,8 @@ use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 )]
 #[non_exhaustive]
 pub struct SourceOptions {
-    /// The queue for dead letters, which must exist. Default: `<queue>.dlq`, or on SQS the target of the redrive policy.
-    /// BullMQ has only the default.
+    /// The queue for dead letters, which must exist. Default: `<queue>.dlq`. On SQS, the target of the redrive policy
+    /// replaces a missing default. On Kafka and NATS, each group has its own default. BullMQ has only the default.
     pub dead_letter_queue: Option<String>,
     /// True if dead letters follow the broker's own rule: the dead-letter exchange of a RabbitMQ queue. Then
     /// `dead_letter_queue` is the queue behind it. The broker can delete messages that the rule does not route, as the

@@ -19,7 +19,7 @@ pub struct Prefetch {
     /// The limit for the size of their ids, headers and bodies. Default: 64 MiB.
     pub bytes: usize,
     /// True if prefetched messages stay until they are received or the source is released. Default: false, so they
-    /// return to the queue after 10 s, and can lose their place.
+    /// return to the queue after 10 s or a quarter of their lease, whichever is shorter, and can lose their place.
     pub ordered: bool,
 }
 
