@@ -70,8 +70,8 @@ use crate::source::{MessageSource, Settlement};
 /// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::failures#outages), and slows down.
 /// By itself, it ends only after a broker error that is not [transient](crate::Error::is_transient).
 ///
-/// A message can arrive more than once, for example after a crash. After 20 crashes or lost connections, it is
-/// dead-lettered with the cause `too_many_deliveries`. Some [brokers](crate::guide::brokers) have another limit.
+/// A message can arrive more than once, for example after a crash. One that
+/// [keeps killing the process](crate::guide::failures#messages-that-kill-the-process) is dead-lettered.
 ///
 /// ```
 /// # #[cfg(feature = "json")]
@@ -219,8 +219,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Sets how long a shutdown waits for handlers. Default: 10 s.
     ///
-    /// Handlers that run longer are cancelled, see [`Context::cancellation`](crate::Context::cancellation). One second
-    /// later, they are dropped, and their messages are requeued. Closing the source takes at most 8 s more.
+    /// Handlers that run longer are [cancelled](crate::Context::cancellation) and then dropped, and their messages are
+    /// requeued. These [further steps](crate::guide::shutdown) take at most 10 s more.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout;
         self
@@ -228,8 +228,9 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Receives messages only while `ready` is true. Its value can be the result of a health check.
     ///
-    /// While it is false, failed messages are requeued as the same attempt (on SQS and NATS, as the next one). When it becomes
-    /// true again, one message must succeed before the others follow. Dropping the sender has the effect of `true`.
+    /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next
+    /// one). When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
+    /// most 30 s, in case a handler hangs. Dropping the sender has the effect of `true`.
     pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
         self.settings.readiness = Some(ready);
         self

@@ -61,8 +61,8 @@ use crate::error::BoxError;
 /// # }
 /// ```
 ///
-/// The error can have any type, including `anyhow::Error`. If it wraps a [`HandlerError`], it has the same effect.
-/// After any other error, the message is retried.
+/// The error can have any type that converts to a [`BoxError`], including `anyhow::Error`. If it wraps a
+/// [`HandlerError`], it has the same effect. After any other error, the message is retried.
 pub trait Handler<T>: Send + Sync + 'static {
     /// The result of a successful call.
     type Output: Send + 'static;

@@ -26,7 +26,7 @@
 //! |---|---|
 //! | `outcome` | `done`, `not_called`, `interrupted`, and those of [`HandlerError::name`](crate::HandlerError::name) |
 //! | `settlement` | `ack`, `retry`, `dead_letter`, `requeue`, `failed` |
-//! | `cause` | the [cause](crate::guide::failures) without the part after `:`, such as `retry_exhausted`, or `other` |
+//! | `cause` | the [cause](crate::guide::failures#dead-letters) without the part after `:`, such as `retry_exhausted`, or `other` |
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
 //! | `reason` | the [reason to hold back](crate::guide::failures#a-consumer-that-holds-back), such as `suspected_outage` |
 //!

@@ -22,7 +22,7 @@ use crate::source::{Cause, Nack, Settlement};
 ///
 /// The [`RetryPolicy`](super::RetryPolicy) sets the delay of each retry. If the last retry fails, the message is
 /// dead-lettered with the cause `retry_exhausted:<N>`, where `<N>` is the number of attempts. A requeue is not an
-/// attempt, except on SQS.
+/// attempt, except on SQS and NATS. There, only a [delayed one](crate::guide::failures#try-later) can keep its attempt.
 pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
     let Err(error) = result else { return Settlement::Ack };
     let cause = |code: String| match error.failure() {

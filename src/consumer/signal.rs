@@ -8,7 +8,8 @@ use super::status::ShutdownReport;
 
 /// Waits until the process is asked to stop, by Ctrl-C or SIGTERM.
 ///
-/// From the first call on, these signals do not end the process by themselves. So a second Ctrl-C has no effect.
+/// Once this future has been polled, these signals no longer end the process by themselves. So a second Ctrl-C has no
+/// effect.
 pub async fn shutdown_signal() {
     let interrupted = async {
         if tokio::signal::ctrl_c().await.is_err() {

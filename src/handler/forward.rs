@@ -15,6 +15,8 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d
 
 /// Messages that a handler returns, to be published before its own message is acked.
 ///
+/// Wrap the handler in [`Forward::with`]. Without that, a consumer acks the message and publishes nothing.
+///
 /// A crash at any moment can repeat messages, but never lose one. A repeated message has the same id if the handler
 /// returns its messages in the same order each time, and if the publisher of the handled message has set an id.
 ///
@@ -70,10 +72,10 @@ impl Forward {
         self
     }
 
-    /// Returns a handler that publishes what `handler` returns. It succeeds when the broker has confirmed all messages.
+    /// Returns a handler that publishes the output of `handler`. It succeeds when the broker has confirmed all messages.
     ///
     /// If a payload cannot be encoded, or the broker cannot take such a message, the handled message is dead-lettered.
-    /// After any other error, it is retried.
+    /// If the broker is closed, it is requeued. After any other error, it is retried.
     pub fn with<T: Send + 'static>(
         broker: Broker,
         handler: impl Handler<T, Output = Self>,
