@@ -45,14 +45,17 @@
 //! have seen as many as the queue had at the start. So a message that fails again at once is redriven only once. SQS
 //! updates its counts with a delay, so a run there can leave recent dead letters for the next one.
 //!
-//! They [end early](Summary::ended_early) if no dead letter arrives for 10 s, or for a quarter of the lease if that is
-//! shorter, because another consumer has the rest. They can be stopped at any time, and started again. A redriven
+//! They [end early](Summary::ended_early) if no dead letter arrives for 10 s, because another consumer has the rest.
+//! While they hold dead letters that stay, they wait for at most a quarter of the lease. They can be stopped at any time, and started again. A redriven
 //! message is published and confirmed before its dead letter is deleted, so a crash can leave a duplicate, but loses
 //! nothing.
 //!
 //! Dead letters that a run does not select stay in the queue. Some move to its end, for example if there are more than
-//! 1,000. Those of other queues move only if there are more than 10,000 or 32 MiB. One that names no queue, or that the broker
-//! itself has dead-lettered, never moves, because a copy would lose its origin. After 10,000, the run ends early at such a one.
+//! 1,000.
+//!
+//! In a shared dead-letter queue, those of other queues move only if there are more than 10,000 or 32 MiB. One of them
+//! never moves if it names no queue, or if the broker itself has dead-lettered it, because a copy would lose its
+//! origin. After 10,000, the run ends early at such a one.
 
 mod action;
 mod breakdown;

@@ -19,7 +19,7 @@ const MAX_BAD_LINES: u64 = 100;
 
 /// Publishes JSON Lines to a queue, in their order.
 ///
-/// Lines can end with CRLF, and start with a byte order mark. Empty lines are skipped. A bad line does not hold up the
+/// Lines can end with CRLF, and start with a byte order mark. Spaces around a line are removed, and empty lines are skipped. A bad line does not hold up the
 /// others: it is [reported](Self::on_bad_line) with its number, and left out.
 #[derive(Clone)]
 #[must_use = "nothing is published until the import runs"]
@@ -77,6 +77,8 @@ impl Import {
     ///
     /// An error of the input, or one of the broker that is not about a single message. `Invalid` after 100 bad lines in a
     /// row. The error names its line. All good lines before it are published, and some later ones may be.
+    ///
+    /// `Invalid` if the input is UTF-16.
     pub async fn run(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
         self.pass_through(input, |messages| self.broker.publish_stream(&self.queue, messages, usize::MAX))
             .await
@@ -86,7 +88,7 @@ impl Import {
     ///
     /// # Errors
     ///
-    /// An error of the input, and `Invalid` after 100 bad lines in a row.
+    /// An error of the input, and `Invalid` for UTF-16 or after 100 bad lines in a row.
     pub async fn check(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
         self.pass_through(input, |messages| messages.map(|(_, number)| (number, Ok(())))).await
     }
