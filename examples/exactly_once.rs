@@ -1,5 +1,5 @@
-//! Acks each message in the transaction that writes its results, on PostgreSQL. Each effect happens exactly once, even if the
-//! process dies between two steps.
+//! Acks each message in the transaction that writes its results, on PostgreSQL. Each effect happens exactly once, even
+//! if the process dies between two steps.
 //!
 //! ```sh
 //! BROKER_URL=postgres://postgres@localhost/postgres cargo run --example exactly_once --features postgres

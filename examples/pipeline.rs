@@ -1,7 +1,7 @@
 //! Two stages: the first one publishes its results to the queue of the second one, and loses none.
 //!
-//! The results are published before the message of the first stage is acked. If the process dies in between, they are published
-//! again, with the same ids.
+//! The results are published before the message of the first stage is acked. If the process dies in between, they are
+//! published again, with the same ids.
 
 #![allow(clippy::print_stdout)]
 

@@ -162,8 +162,9 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
     /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
     ///
-    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries. Their own
-    /// event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout` instead.
+    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
+    /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
+    /// instead.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.settings.timeout = Some(limit);
         self
@@ -176,8 +177,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
-    /// retries the message. During an [outage](crate::guide::failures#outages), a retryable failure is postponed instead
-    /// of being retried or dead-lettered.
+    /// retries the message. During an [outage](crate::guide::failures#outages), a retryable failure is postponed
+    /// instead of being retried or dead-lettered.
     ///
     /// ```
     /// # #[cfg(feature = "json")]
@@ -260,8 +261,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// ```
     ///
     /// A message that waits for its key occupies no worker. The consumer reads past it, up to
-    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#keys), unless you
-    /// add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other.
+    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#keys), unless
+    /// you add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other.
     pub fn ordered_by<K: Into<String>>(
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
@@ -272,8 +273,9 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Keeps the order of each key of [`ordered_by`](Self::ordered_by) through retries.
     ///
-    /// A failed message waits for its retry in the process, without a worker. Later messages of its key wait until it is
-    /// acked or dead-lettered. The broker does not count these attempts, so they start again after a pause or a restart.
+    /// A failed message waits for its retry in the process, without a worker. Later messages of its key wait until it
+    /// is acked or dead-lettered. The broker does not count these attempts, so they start again after a pause or a
+    /// restart.
     ///
     /// At a pause or a shutdown, waiting messages return to the queue when the running handlers have ended.
     ///

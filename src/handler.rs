@@ -86,8 +86,8 @@ pub trait Handler<T>: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the name of the handler in [events](CallEvent). Default: the name of its function or its type. A closure has
-    /// the name of the function around it.
+    /// Returns the name of the handler in [events](CallEvent). Default: the name of its function or its type. A closure
+    /// has the name of the function around it.
     fn handler_name(&self) -> &str {
         name::of::<Self>()
     }

@@ -1,6 +1,6 @@
 //! Metrics of consumers, for the [`metrics`](https://docs.rs/metrics) facade. Your program installs an exporter for
-//! `metrics` 0.24 or 0.25, such as `metrics-exporter-prometheus` 0.18 or 0.19. If it has one for each version, both get all
-//! metrics.
+//! `metrics` 0.24 or 0.25, such as `metrics-exporter-prometheus` 0.18 or 0.19. If it has one for each version, both get
+//! all metrics.
 //!
 //! ```
 //! # #[cfg(feature = "json")]
@@ -30,9 +30,9 @@
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
 //! | `reason` | the [reason to hold back](crate::guide::failures#a-consumer-that-holds-back), such as `suspected_outage` |
 //!
-//! Each consumer sets `windlass_consumers_holding_back` by itself, with the name of its queue. The other metrics need the
-//! recorder, and change only when a message is settled. If `windlass_messages_total` stays the same while the queue has
-//! messages, the consumer is paused or hangs.
+//! Each consumer sets `windlass_consumers_holding_back` by itself, with the name of its queue. The other metrics need
+//! the recorder, and change only when a message is settled. If `windlass_messages_total` stays the same while the queue
+//! has messages, the consumer is paused or hangs.
 
 mod versions;
 

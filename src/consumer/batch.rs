@@ -24,8 +24,8 @@ use crate::source::{MessageSource, Settlement};
 
 /// Runs a handler for [batches](crate::guide::batches) of messages, and settles each message by its result.
 ///
-/// A batch starts when it has 100 messages, or 100 ms after its first one arrived. Leases, retries, outages and shutdowns
-/// work as with a [`QueueConsumer`](super::QueueConsumer).
+/// A batch starts when it has 100 messages, or 100 ms after its first one arrived. Leases, retries, outages and
+/// shutdowns work as with a [`QueueConsumer`](super::QueueConsumer).
 ///
 /// ```
 /// # #[cfg(feature = "json")]
@@ -108,7 +108,8 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         self
     }
 
-    /// Like [`QueueConsumer::max_per_key`](super::QueueConsumer::max_per_key). It counts the messages in all running batches.
+    /// Like [`QueueConsumer::max_per_key`](super::QueueConsumer::max_per_key). It counts the messages in all running
+    /// batches.
     pub fn max_per_key<K: Into<String>>(
         mut self,
         max: usize,
@@ -118,7 +119,8 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         self
     }
 
-    /// Like [`QueueConsumer::ordered_by`](super::QueueConsumer::ordered_by). A batch has at most one message of each key.
+    /// Like [`QueueConsumer::ordered_by`](super::QueueConsumer::ordered_by). A batch has at most one message of each
+    /// key.
     pub fn ordered_by<K: Into<String>>(
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
@@ -178,8 +180,8 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         self
     }
 
-    /// Like [`QueueConsumer::circuit_breaker`](super::QueueConsumer::circuit_breaker). A batch is one call, which succeeds if one of its
-    /// messages does.
+    /// Like [`QueueConsumer::circuit_breaker`](super::QueueConsumer::circuit_breaker). A batch is one call, which
+    /// succeeds if one of its messages does.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         (self.settings.circuit_breaker, self.settings.watches_outages) = (breaker.into(), false);
         self
@@ -191,8 +193,8 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         self
     }
 
-    /// Like [`QueueConsumer::max_prefetch_bytes`](super::QueueConsumer::max_prefetch_bytes). A batch that exceeds this size starts
-    /// at once.
+    /// Like [`QueueConsumer::max_prefetch_bytes`](super::QueueConsumer::max_prefetch_bytes). A batch that exceeds this
+    /// size starts at once.
     pub fn max_prefetch_bytes(mut self, bytes: usize) -> Self {
         self.settings.max_prefetch_bytes = bytes;
         self

@@ -87,9 +87,10 @@ struct Review {
 
 /// The messages of a consumer, each as a `T`.
 ///
-/// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a key
-/// run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and no waiting message may start. Call
-/// [`advance`](Self::advance) after each change, and at the [`deadline`](Self::deadline).
+/// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a
+/// key run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and
+/// no waiting message may start. Call [`advance`](Self::advance) after each change, and at the
+/// [`deadline`](Self::deadline).
 pub(super) struct Scheduler<T> {
     rules: Rules,
     gate: Gate,

@@ -18,8 +18,8 @@ use crate::message::Message;
 /// | `Vec<Result<(), E>>` | one result for each message, in the order of the payloads |
 /// | `Result<Vec<Result<(), E>>, E2>` | one result for each message, or one error for all |
 ///
-/// Errors have the same effects as those of a [`Handler`](super::Handler). After a wrong number of results, all messages
-/// are retried.
+/// Errors have the same effects as those of a [`Handler`](super::Handler). After a wrong number of results, all
+/// messages are retried.
 pub trait BatchHandler<T>: Send + Sync + 'static {
     /// Handles at least one payload. A shutdown or a time limit can drop this future before it ends.
     fn handle_batch(

@@ -130,10 +130,10 @@ impl Context {
 
     /// Returns a token that is cancelled when the handler must stop.
     ///
-    /// This happens when a shutdown takes too long, when a [time limit](crate::QueueConsumer::timeout) is over, and when
-    /// the [lease](crate::source::Capabilities::lease) or the partition of the message is lost. Return
-    /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an
-    /// attempt, except on SQS and NATS.
+    /// This happens when a shutdown takes too long, when a [time limit](crate::QueueConsumer::timeout) is over, and
+    /// when the [lease](crate::source::Capabilities::lease) or the partition of the message is lost. Return
+    /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an attempt,
+    /// except on SQS and NATS.
     pub fn cancellation(&self) -> &CancellationToken {
         &self.cancellation
     }

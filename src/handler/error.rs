@@ -13,7 +13,8 @@ use crate::error::{BoxError, Error};
 ///
 /// Handlers create it with [`terminal`](Self::terminal), [`failed`](Self::failed), [`later`](Self::later) and
 /// [`invalid_input`](Self::invalid_input). The other variants come from the consumer and from
-/// [policies](super::WithPolicies). [`default_on_result`](crate::consumer::default_on_result) has a table of their effects.
+/// [policies](super::WithPolicies). [`default_on_result`](crate::consumer::default_on_result) has a table of their
+/// effects.
 ///
 /// `?` converts the errors of I/O, windlass and anyhow, and a [`BoxError`]. For other types, use
 /// `.map_err(HandlerError::failed)?`, or let the handler return `anyhow::Result`.
@@ -160,8 +161,8 @@ impl HandlerError {
         }
     }
 
-    /// Looks for a `HandlerError` in a chain. Returns its class if it has a [`Failure`] and wrappers, whose text is worth
-    /// keeping. Otherwise, returns the error itself.
+    /// Looks for a `HandlerError` in a chain. Returns its class if it has a [`Failure`] and wrappers, whose text is
+    /// worth keeping. Otherwise, returns the error itself.
     fn find(error: &(dyn StdError + 'static)) -> Result<Class, Option<Self>> {
         for (depth, link) in chain(error).enumerate() {
             if let Some(failure) = link.downcast_ref::<Failure>() {

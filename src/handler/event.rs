@@ -11,8 +11,8 @@ use crate::message::Message;
 
 /// The result of one call of a handler.
 ///
-/// [`WithPolicies::on_event`](super::WithPolicies::on_event) gets one for each call, from a queue or from a request. The
-/// event of a consumer [contains](crate::consumer::ConsumerEvent::call) it, too.
+/// [`WithPolicies::on_event`](super::WithPolicies::on_event) gets one for each call, from a queue or from a request.
+/// The event of a consumer [contains](crate::consumer::ConsumerEvent::call) it, too.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct CallEvent {
@@ -84,8 +84,8 @@ pub enum Outcome {
     Done,
     /// The handler failed, a policy refused the call, or the payload could not be decoded.
     Failed(HandlerError),
-    /// The handler was not called. The cause of the [`settlement`](crate::consumer::ConsumerEvent::settlement) says why, such as
-    /// `paused`, `lease_lost` or `too_many_deliveries`.
+    /// The handler was not called. The cause of the [`settlement`](crate::consumer::ConsumerEvent::settlement) says
+    /// why, such as `paused`, `lease_lost` or `too_many_deliveries`.
     NotCalled,
     /// The handler did not finish: it was dropped by a shutdown or by its caller, or it failed after a shutdown had
     /// cancelled it.

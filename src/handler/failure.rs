@@ -40,8 +40,8 @@ impl Failure {
     /// assert_eq!(cause.map(io::Error::kind), Some(io::ErrorKind::TimedOut));
     /// ```
     ///
-    /// An `anyhow::Error` hides its outermost type when it is boxed, as in `HandlerError::terminal(error)`. There, add a
-    /// `context` first. A handler that returns the error, or uses `?`, needs none.
+    /// An `anyhow::Error` hides its outermost type when it is boxed, as in `HandlerError::terminal(error)`. There, add
+    /// a `context` first. A handler that returns the error, or uses `?`, needs none.
     pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
         chain(self.error())
             .find_map(|link| link.downcast_ref::<Self>().map_or(link, |inner| inner.error()).downcast_ref())

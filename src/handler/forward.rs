@@ -72,7 +72,8 @@ impl Forward {
         self
     }
 
-    /// Returns a handler that publishes the output of `handler`. It succeeds when the broker has confirmed all messages.
+    /// Returns a handler that publishes the output of `handler`. It succeeds when the broker has confirmed all
+    /// messages.
     ///
     /// If a payload cannot be encoded, or the broker cannot take such a message, the handled message is dead-lettered.
     /// If the broker is closed, it is requeued. After any other error, it is retried.

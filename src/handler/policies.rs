@@ -13,8 +13,8 @@ type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 
 /// A handler with policies around it: validation, a concurrency limit, quick retries, a circuit breaker, a time limit.
 ///
-/// All policies are optional. Without a consumer, use [`call`](Self::call). To [share](crate::guide::http) the handler with
-/// an HTTP route, put it into an `Arc`.
+/// All policies are optional. Without a consumer, use [`call`](Self::call). To [share](crate::guide::http) the handler
+/// with an HTTP route, put it into an `Arc`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

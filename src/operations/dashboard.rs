@@ -1,4 +1,5 @@
-//! Queues and dead letters in a browser: live counts, dead letters by cause, and redrives and purges with a confirmation.
+//! Queues and dead letters in a browser: live counts, dead letters by cause, and redrives and purges with a
+//! confirmation.
 //!
 //! The command `windlass dashboard` serves it. In your own service, it is a router for axum 0.8:
 //!
@@ -25,15 +26,15 @@
 //! | [`token`](Dashboard::token) | it has the token, as the password of any user or after `Bearer` |
 //! | [`behind_own_login`](Dashboard::behind_own_login) | your middleware has passed it on |
 //!
-//! Requests that another site has caused are always refused, except for following a link. Without a setting, a router must
-//! know its clients, so serve it with `into_make_service_with_connect_info::<SocketAddr>()`. The dashboard does not encrypt,
-//! so put a proxy with TLS in front of a token.
+//! Requests that another site has caused are always refused, except for following a link. Without a setting, a router
+//! must know its clients, so serve it with `into_make_service_with_connect_info::<SocketAddr>()`. The dashboard does
+//! not encrypt, so put a proxy with TLS in front of a token.
 //!
 //! # Load on the broker
 //!
-//! While a page is open, the dashboard counts the queues every 2 s, or less often if counting would take more than a fifth
-//! of the time. Its charts show up to 15 minutes of that time. It reads dead letters only when you open a queue or a dead
-//! letter, because reading adds to their attempts on SQS, and can change their order on RabbitMQ.
+//! While a page is open, the dashboard counts the queues every 2 s, or less often if counting would take more than a
+//! fifth of the time. Its charts show up to 15 minutes of that time. It reads dead letters only when you open a queue
+//! or a dead letter, because reading adds to their attempts on SQS, and can change their order on RabbitMQ.
 
 mod access;
 mod actions;
@@ -121,7 +122,8 @@ impl Dashboard {
     ///
     /// # Errors
     ///
-    /// `Invalid` for a token of fewer than 16 bytes, and for a listener on another address than loopback without a token.
+    /// `Invalid` for a token of fewer than 16 bytes, and for a listener on another address than loopback without a
+    /// token.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) -> Result<()> {
         let failed = |error| Error::new(ErrorKind::Other, "serve dashboard").with_source(error);
         self.check(listener.local_addr().map_err(failed)?)?;

@@ -27,17 +27,19 @@
 //!
 //! # Selecting
 //!
-//! All commands use the same filter, and search the whole queue. A dead letter must meet each kind of condition, with any
-//! of its values. A redrive also keeps the messages that name another queue or none.
+//! All commands use the same filter, and search the whole queue. A dead letter must meet each kind of condition, with
+//! any of its values. A redrive also keeps the messages that name another queue or none.
 //!
-//! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs. On SQS, it can then miss recent ones.
+//! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs. On SQS, it can then miss
+//! recent ones.
 //!
-//! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a [limit](DeadLetters::limit)
-//! can select different ones there. A [`Plan`] always acts on the dead letters that it has counted.
+//! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a
+//! [limit](DeadLetters::limit) can select different ones there. A [`Plan`] always acts on the dead letters that it has
+//! counted.
 //!
-//! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other queues
-//! are [counted](DeadLetters::count), but not listed, redriven or deleted. A message that names no queue is listed, and is
-//! deleted only if its [id](DeadLetters::id) is selected.
+//! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other
+//! queues are [counted](DeadLetters::count), but not listed, redriven or deleted. A message that names no queue is
+//! listed, and is deleted only if its [id](DeadLetters::id) is selected.
 //!
 //! # Guarantees
 //!
@@ -46,9 +48,9 @@
 //! updates its counts with a delay, so a run there can leave recent dead letters for the next one.
 //!
 //! They [end early](Summary::ended_early) if no dead letter arrives for 10 s, because another consumer has the rest.
-//! While they hold dead letters that stay, they wait for at most a quarter of the lease. They can be stopped at any time, and started again. A redriven
-//! message is published and confirmed before its dead letter is deleted, so a crash can leave a duplicate, but loses
-//! nothing.
+//! While they hold dead letters that stay, they wait for at most a quarter of the lease. They can be stopped at any
+//! time, and started again. A redriven message is published and confirmed before its dead letter is deleted, so a crash
+//! can leave a duplicate, but loses nothing.
 //!
 //! Dead letters that a run does not select stay in the queue. Some move to its end, for example if there are more than
 //! 1,000.
@@ -201,7 +203,8 @@ impl DeadLetters {
         self
     }
 
-    /// Ends each command except `list` early when `stop` completes, such as [`shutdown_signal()`](crate::shutdown_signal).
+    /// Ends each command except `list` early when `stop` completes, such as
+    /// [`shutdown_signal()`](crate::shutdown_signal).
     ///
     /// Dropping the future of the run is safe, too, but can leave duplicates.
     pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'static) -> Self {

@@ -40,8 +40,8 @@
 //! | bytes, text that is not UTF-8 | `{"$bytes": "AP8="}`, `{"$raw_text": "AP8="}` |
 //! | a table with one name, which starts with `$` | `{"$table": {"$name": 1}}` |
 //!
-//! A line lacks the other [metadata](Message::metadata) of a broker: the options of a BullMQ job, the earlier values of a
-//! repeated Kafka header, and the further properties of AMQP 1.0.
+//! A line lacks the other [metadata](Message::metadata) of a broker: the options of a BullMQ job, the earlier values of
+//! a repeated Kafka header, and the further properties of AMQP 1.0.
 
 mod headers;
 mod import;

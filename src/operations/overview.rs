@@ -205,7 +205,8 @@ impl Overview {
 
     /// Combines the numbers of a management API with those of the connection, which are fresher.
     ///
-    /// Does not touch a queue without a dead-letter queue. It may be that of another program, and counting renews its expiry.
+    /// Does not touch a queue without a dead-letter queue. It may be that of another program, and counting renews its
+    /// expiry.
     async fn count_reported(
         &self,
         entry: &Entry,

@@ -18,8 +18,8 @@
 //! Each copy is confirmed before its original is acked. So a transfer can be killed and run again, and loses nothing. A
 //! kill can leave a few thousand duplicates, which have the same ids as their originals.
 //!
-//! A copy has the id, the body, the headers and the properties of its original, and starts with its first attempt. Copies
-//! keep the order in which they are received. Delayed messages move only if they are due during the transfer.
+//! A copy has the id, the body, the headers and the properties of its original, and starts with its first attempt.
+//! Copies keep the order in which they are received. Delayed messages move only if they are due during the transfer.
 //!
 //! A transfer is a consumer of its queue. So other groups keep their messages, and BullMQ marks each job as completed.
 
@@ -137,8 +137,8 @@ impl Transfer {
 
     /// Moves messages until the queue is empty, or no longer shrinks because of its publishers.
     ///
-    /// If another consumer holds the last messages, this waits until their lease is over. It ends early after 1,000 refused
-    /// messages.
+    /// If another consumer holds the last messages, this waits until their lease is over. It ends early after 1,000
+    /// refused messages.
     ///
     /// # Errors
     ///

@@ -104,8 +104,8 @@ fn scalar_text(value: &HeaderValue) -> Option<Cow<'_, str>> {
 
 /// Returns a number that identifies a dead letter in this process. Several can have the same id.
 ///
-/// It must be the same in each delivery and in a copy. So it leaves out the attempts, and the headers that a broker writes.
-/// Two causes get their time only when the message is read.
+/// It must be the same in each delivery and in a copy. So it leaves out the attempts, and the headers that a broker
+/// writes. Two causes get their time only when the message is read.
 pub(crate) fn fingerprint(message: &Message) -> u64 {
     let mut hasher = DefaultHasher::new();
     (message.id(), message.body()).hash(&mut hasher);

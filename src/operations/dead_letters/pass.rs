@@ -1,7 +1,8 @@
 //! Passes once through a dead-letter queue with a source.
 //!
 //! A requeued dead letter would arrive again at once. So those that stay are held, and the oldest of them make room by
-//! moving to the end of the queue. Those of other queues are held for as long as possible, because they have other readers.
+//! moving to the end of the queue. Those of other queues are held for as long as possible, because they have other
+//! readers.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -43,7 +44,8 @@ pub(super) struct Pass<'a> {
     neighbours: Vec<Delivery>,
     neighbour_bytes: usize,
     renewed_at: Instant,
-    /// The fingerprints of the dead letters that were moved to the end, and how many of them have just arrived in a row.
+    /// The fingerprints of the dead letters that were moved to the end, and how many of them have just arrived in a
+    /// row.
     moved: HashSet<u64>,
     repeats: u64,
     /// True if the unseen dead letters cannot be reached.
@@ -152,7 +154,8 @@ impl<'a> Pass<'a> {
         self.source.capabilities().lease.map_or(MAX_HELD_TIME, |lease| MAX_HELD_TIME.min(lease / 2))
     }
 
-    /// Requeues the held dead letters. Fails if the connection was lost. Then they have arrived again, and others never did.
+    /// Requeues the held dead letters. Fails if the connection was lost. Then they have arrived again, and others never
+    /// did.
     pub(super) async fn finish(self) -> Result<()> {
         let held = self.held.into_iter().map(|held| held.delivery).chain(self.neighbours);
         let requeued = held.map(|delivery| self.source.nack(delivery.receipt, Nack::requeue_now("kept")));

@@ -36,7 +36,8 @@ impl DeadLetters {
         Ok(messages)
     }
 
-    /// Passes each selected dead letter to `visit`, until that breaks, and leaves them in the queue. Reads them page by page.
+    /// Passes each selected dead letter to `visit`, until that breaks, and leaves them in the queue. Reads them page by
+    /// page.
     ///
     /// In the result, [`done`](Summary::done) is the number of calls.
     ///

@@ -19,8 +19,8 @@ const MAX_BAD_LINES: u64 = 100;
 
 /// Publishes JSON Lines to a queue, in their order.
 ///
-/// Lines can end with CRLF, and start with a byte order mark. Spaces around a line are removed, and empty lines are skipped. A bad line does not hold up the
-/// others: it is [reported](Self::on_bad_line) with its number, and left out.
+/// Lines can end with CRLF, and start with a byte order mark. Spaces around a line are removed, and empty lines are
+/// skipped. A bad line does not hold up the others: it is [reported](Self::on_bad_line) with its number, and left out.
 #[derive(Clone)]
 #[must_use = "nothing is published until the import runs"]
 pub struct Import {
@@ -75,8 +75,8 @@ impl Import {
     ///
     /// # Errors
     ///
-    /// An error of the input, or one of the broker that is not about a single message. `Invalid` after 100 bad lines in a
-    /// row. The error names its line. All good lines before it are published, and some later ones may be.
+    /// An error of the input, or one of the broker that is not about a single message. `Invalid` after 100 bad lines in
+    /// a row. The error names its line. All good lines before it are published, and some later ones may be.
     ///
     /// `Invalid` if the input is UTF-16.
     pub async fn run(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
