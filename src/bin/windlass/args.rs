@@ -217,6 +217,10 @@ pub(crate) enum Dlq {
         /// Count the dead letters that would be redriven, and change nothing
         #[arg(long)]
         dry_run: bool,
+
+        /// Deprecated: use `--newer-than`
+        #[arg(long, hide = true, value_name = "AGE", value_parser = humantime::parse_duration, conflicts_with = "newer_than")]
+        younger_than: Option<Duration>,
     },
     /// Delete dead letters
     Purge {
@@ -288,6 +292,15 @@ impl Dlq {
 }
 
 impl Cli {
+    /// Moves the value of a deprecated option to its new name. Returns a warning if there was one.
+    pub(crate) fn replace_deprecated(&mut self) -> Option<&'static str> {
+        let Command::Dlq(Dlq::Redrive { selection, younger_than, .. }) = &mut self.command else {
+            return None;
+        };
+        selection.newer_than = Some(younger_than.take()?);
+        Some("`--younger-than` is deprecated; use `--newer-than`")
+    }
+
     pub(crate) fn source_options(&self) -> SourceOptions {
         let mut options = SourceOptions::default().with_body(self.source.body.clone().unwrap_or_default());
         options.dead_letter_queue.clone_from(&self.source.dead_letter_queue);

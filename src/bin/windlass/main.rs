@@ -33,7 +33,10 @@ async fn main() {
                 .with_target("windlass::dashboard", Level::INFO),
         )
         .init();
-    let cli = Cli::parse();
+    let mut cli = Cli::parse();
+    if let Some(warning) = cli.replace_deprecated() {
+        note(warning);
+    }
     let output = Box::pin(run(&cli)).await.unwrap_or_else(|error| {
         let exit = match error.kind() {
             ErrorKind::Invalid => Exit::Invalid,
