@@ -28,6 +28,10 @@ pub use policies::WithPolicies;
 #[cfg(feature = "tower")]
 pub use tower::{service, service_with};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::renamed::Policies;
+
 pub(crate) use error::panic_text;
 pub(crate) use event::{Observer, OneLine, Record, emit};
 pub(crate) use guard::{caught, guarded};

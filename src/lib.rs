@@ -110,6 +110,7 @@ pub mod metrics;
 mod open;
 mod operations;
 pub mod queue;
+mod renamed;
 pub mod source;
 
 pub use broker::Broker;
@@ -141,6 +142,9 @@ pub use operations::dashboard;
 pub use operations::json_lines;
 pub use operations::{dead_letters, overview, transfer};
 pub use queue::{Queue, Topic};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use renamed::{NackReason, QueueFamily};
 pub use source::MessageSource;
 
 /// Runs the code of the README as a test.

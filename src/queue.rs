@@ -4,6 +4,10 @@ use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::renamed::QueueFamily;
+
 use crate::codec::{Codec, Json};
 use crate::error::{BoxError, Error, ErrorKind, Result};
 use crate::message::Message;

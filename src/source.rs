@@ -20,6 +20,10 @@ pub use options::{Body, SourceOptions};
 pub use prefetch::Prefetch;
 pub use settlement::{Cause, Nack, Settlement};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::renamed::NackReason;
+
 pub(crate) use lease::{Lease, Settled};
 
 use crate::clock::{Clock, SystemClock};

@@ -16,6 +16,10 @@ use tokio::sync::Notify;
 pub use history::{Ending, History, HistoryEntry};
 pub use store::Operation;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::renamed::FaultPoint;
+
 use self::backend::Connection;
 use self::driver::MemoryDriver;
 use self::store::{Queue, Store};

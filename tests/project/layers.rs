@@ -9,7 +9,7 @@ const LAYERS: [&[&str]; 7] = [
     &["engine"],
     &["common"],
     &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqs"],
-    &["admin", "conformance", "dead_letters", "json_lines", "open", "operations", "overview"],
+    &["admin", "conformance", "dead_letters", "json_lines", "open", "operations", "overview", "renamed"],
 ];
 
 /// The layer of the drivers.
@@ -50,7 +50,10 @@ fn modules_import_only_from_the_layers_above() {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
-        for (number, line) in text.lines().enumerate() {
+        // A module exports its deprecated names, but must not use them.
+        let lines =
+            text.lines().enumerate().filter(|(_, line)| !line.starts_with("pub use crate::renamed::"));
+        for (number, line) in lines {
             let wrong = imports(line).find(|import| {
                 !import.is_empty() && !import.starts_with("__") && !is_allowed(module, import)
             });

@@ -21,6 +21,7 @@ mod permissions;
 mod readme;
 #[cfg(all(unix, feature = "cli"))]
 mod release;
+mod renamed;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "json")]
