@@ -167,9 +167,9 @@ impl Config {
         ours.sort_by_key(|(name, _)| name != "URI");
         let mut config = Self::default();
         for (name, value) in ours {
-            let set = match &*name {
+            let set = match current_name(prefix, &name) {
                 "URI" => Self::from_uri(&value).map(|from_uri| config = from_uri),
-                _ => config.set(&name, &value),
+                name => config.set(name, &value),
             };
             set.map_err(|error| error.with_context("variable", format!("{prefix}_{name}")))?;
         }
@@ -266,6 +266,18 @@ impl fmt::Debug for Config {
     }
 }
 
+/// Returns the name that replaces a deprecated variable, and logs a warning. Other names stay.
+fn current_name<'a>(prefix: &str, name: &'a str) -> &'a str {
+    let current = match name {
+        "VHOST" => "VIRTUAL_HOST",
+        "CONNECTION_NAME" => "NAME",
+        "TLS_CERT_FILE" => "TLS_CERTIFICATE_FILE",
+        _ => return name,
+    };
+    tracing::warn!(target: super::LOG, "the variable {prefix}_{name} is deprecated; use {prefix}_{current}");
+    current
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -327,6 +339,13 @@ mod tests {
         assert!(error.contains("MQ_USR") && error.contains("unknown variable"), "{error}");
         assert!(read(&[("MQ_URI", "host")]).unwrap_err().to_string().contains("MQ_URI"));
         assert_eq!(read(&[("MQ_PORT", "7"), ("MQ_HOST", "a,b:8")]).unwrap().hosts, ["a:7", "b:8"]);
+        let old = read(&[("MQ_VHOST", "shop"), ("MQ_CONNECTION_NAME", "billing")]).unwrap();
+        assert_eq!((old.virtual_host.as_str(), old.name.as_str()), ("shop", "billing"));
+        let key = ("MQ_TLS_KEY_FILE", "own.key");
+        assert_eq!(
+            read(&[("MQ_TLS_CERT_FILE", "own.pem"), key]).unwrap(),
+            read(&[("MQ_TLS_CERTIFICATE_FILE", "own.pem"), key]).unwrap()
+        );
         let of_kubernetes =
             ["MQ_PORT", "MQ_PORT_5672_TCP_ADDR", "MQ_SERVICE_HOST"].map(|name| (name, "10.0.0.1"));
         assert_eq!(read(&of_kubernetes).unwrap(), Config::default());
