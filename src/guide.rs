@@ -17,7 +17,11 @@
 //! | [`performance`] | figures, and how they were measured |
 //! | [`writing_a_driver`] | another broker |
 //! | [`from_a_client_loop`] | replacing a loop over a client |
+//! | [`upgrading`] | the promises of compatibility, and earlier versions |
+//! | [`architecture`] | layers, the states of a message, and the reasons for the design |
 
+#[doc = include_str!("guide/architecture.md")]
+pub mod architecture {}
 #[doc = include_str!("guide/batches.md")]
 pub mod batches {}
 #[doc = include_str!("guide/brokers.md")]
@@ -46,5 +50,7 @@ pub mod prefetch {}
 pub mod shutdown {}
 #[doc = include_str!("guide/testing.md")]
 pub mod testing {}
+#[doc = include_str!("guide/upgrading.md")]
+pub mod upgrading {}
 #[doc = include_str!("guide/writing_a_driver.md")]
 pub mod writing_a_driver {}

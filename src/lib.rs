@@ -38,16 +38,7 @@
 //! # fn main() {}
 //! ```
 //!
-//! # Guides
-//!
-//! Each is one page:
-//! [your first consumer](guide::first_consumer), [failures, retries and dead letters](guide::failures),
-//! [limits](guide::limits), [batches](guide::batches), [one handler behind HTTP, too](guide::http),
-//! [testing without a broker](guide::testing), [running on each broker](guide::brokers),
-//! [connecting](guide::connecting), [existing queues](guide::existing_queues),
-//! [on call](guide::on_call), [shutdown and Kubernetes](guide::shutdown), [prefetch, keys and `max_concurrent`](guide::prefetch),
-//! [performance](guide::performance), [writing a driver](guide::writing_a_driver),
-//! and [moving from a plain client loop](guide::from_a_client_loop).
+//! Start with [your first consumer](guide::first_consumer). [`guide`] lists all guides.
 //!
 //! # Modules
 //!
