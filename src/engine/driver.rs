@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Cause, Prefetch, Settlement};
+use crate::source::{Capabilities, Prefetch, Settlement};
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -85,14 +85,8 @@ pub trait Driver: Send + Sync + 'static {
     fn settle(&self, batch: &[(Self::Token, Action)])
     -> impl Future<Output = Result<Vec<Result<()>>>> + Send;
 
-    /// Notes why an attempt has failed, before its [`Action::Retry`]. Only brokers that show the reason need it. Must not
-    /// block.
-    fn note_failure(&self, token: &Self::Token, cause: &Cause) {
-        let _ = (token, cause);
-    }
-
-    /// Notes the ack or nack that the program has asked for, before its [`Action`]. Only brokers that keep a history need
-    /// it. Must not block.
+    /// Notes the ack or nack that the program has asked for, before its [`Action`]. Only brokers that show the cause of a
+    /// retry, or keep a history, need it. Must not block.
     ///
     /// `attempt` includes the retries within this delivery. An action without a note is the engine's own, such as the
     /// requeue of a prefetched message.

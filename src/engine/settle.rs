@@ -43,9 +43,6 @@ impl<D: Driver> Shared<D> {
     ) -> Started {
         self.with(|state| match state.buffer.remove(receipt).filter(|held| self.owns(&held.claim)) {
             Some(Held { message, claim, .. }) => {
-                if let Settlement::Nack(Nack::Retry { cause, .. }) = &settlement {
-                    self.driver.note_failure(&claim.token, cause);
-                }
                 let attempt = message.attempt().saturating_add(receipt.retries());
                 self.driver.note_settlement(&claim.token, attempt, &settlement);
                 let action = self.action(state, message.with_attempt(attempt), settlement);

@@ -18,7 +18,7 @@ impl Connector {
     /// [`connect`](Self::connect) first creates the virtual host and the user of the deployment.
     /// [`create_queues`](crate::Broker::create_queues) and `create_queue` add their queues to the deployment, and create
     /// the missing ones. Queues and users that exist stay as they are. Their differences are logged as warnings, and
-    /// [`Admin::apply`] updates them.
+    /// [`Admin::apply`] updates them. This call includes [`management_api`](Self::management_api).
     ///
     /// ```no_run
     /// # async fn deploy(url: String, admin_password: String) -> windlass::Result<()> {
@@ -36,10 +36,11 @@ impl Connector {
     ///
     /// A deployment in the default virtual host `/` takes the one of the URL. If it names another one than the URL,
     /// `connect` returns `Invalid`. `connect` also has the errors of [`Admin::apply`].
-    pub fn admin(mut self, admin: Admin, deployment: Deployment) -> Self {
-        self.prepare =
+    pub fn admin(self, admin: Admin, deployment: Deployment) -> Self {
+        let mut connector = self.management_api(admin.clone());
+        connector.prepare =
             Some(Arc::new(move |endpoint| Box::pin(prepare(admin.clone(), deployment.clone(), endpoint))));
-        self
+        connector
     }
 
     /// Lets [`list_queues`](crate::Broker::list_queues) use the management API of RabbitMQ, because AMQP cannot list

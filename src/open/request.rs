@@ -30,7 +30,7 @@ const SECRETS: [&str; 5] = ["password", "pwd", "secret", "token", "key"];
 /// windlass::register_scheme("jobs", |request: windlass::ConnectRequest| async move {
 ///     assert_eq!(request.hosts(7000), [("jobs-1".to_owned(), 7000)]);
 ///     assert_eq!(request.path(), "shop");
-///     assert_eq!(request.login().await?.password(), Some("a#b"));
+///     assert_eq!(request.credentials().await?.password(), Some("a#b"));
 ///     // Connect here.
 /// #   Ok(windlass::memory::MemoryBroker::new().broker())
 /// })?;
@@ -103,7 +103,7 @@ impl ConnectRequest {
     /// # Errors
     ///
     /// The error of the credentials function, `Timeout` if it takes over 10 s, and `Invalid` if the file cannot be read.
-    pub async fn login(&self) -> Result<Credentials> {
+    pub async fn credentials(&self) -> Result<Credentials> {
         let login = self.0.endpoint.login().await?;
         if let Some(password) = &login.password {
             let mut logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner);

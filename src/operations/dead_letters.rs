@@ -74,7 +74,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::{BoxFuture, FutureExt, Shared};
 
-pub use breakdown::{Breakdown, Group};
+pub use breakdown::{Breakdown, CauseGroup};
 pub use plan::Plan;
 
 pub(super) use action::Action;
@@ -141,9 +141,9 @@ impl DeadLetters {
         self
     }
 
-    /// Selects dead letters whose [last error](Group::error) contains this text. Call it again to add another text.
+    /// Selects dead letters whose [last error](CauseGroup::error) contains this text. Call it again to add another text.
     ///
-    /// The error of a [`Group`] works, too, with its `#` for words with digits.
+    /// The error of a [`CauseGroup`] works, too, with its `#` for words with digits.
     pub fn error_contains(mut self, text: impl Into<String>) -> Self {
         self.filter.errors.push(text.into());
         self
@@ -171,7 +171,7 @@ impl DeadLetters {
         self
     }
 
-    /// Selects one [`Group`], and the dead letters with one [`fingerprint`].
+    /// Selects one [`CauseGroup`], and the dead letters with one [`fingerprint`].
     #[cfg(feature = "dashboard")]
     pub(super) fn exactly(mut self, group: Option<u64>, fingerprint: Option<u64>) -> Self {
         self.filter.group = group;

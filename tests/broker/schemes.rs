@@ -58,7 +58,7 @@ async fn the_driver_gets_the_url_with_the_other_settings() {
         [7, 9].map(|ms| Some(Duration::from_millis(ms)))
     );
     assert!(request.tls().is_some());
-    let login = request.login().await.unwrap();
+    let login = request.credentials().await.unwrap();
     assert_eq!((login.user(), login.password()), (Some("me"), Some("a#b")));
     assert_eq!(format!("{request:?}"), r#"ConnectRequest { scheme: "parts", .. }"#);
 }
@@ -72,7 +72,7 @@ async fn the_driver_uses_the_credentials_and_the_observer_of_the_connector() {
         .on_event(move |event| seen.lock().unwrap().push(event.to_string()));
     let request = request_of("observed", connector).await;
     for token in ["token-0", "token-1"] {
-        assert_eq!(request.login().await.unwrap(), Credentials::new(token).with_user("me"));
+        assert_eq!(request.credentials().await.unwrap(), Credentials::new(token).with_user("me"));
     }
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
@@ -125,7 +125,7 @@ async fn the_error_for_an_unknown_url_lists_the_registered_schemes() {
 #[tokio::test]
 async fn an_error_of_the_driver_loses_its_passwords() {
     register_scheme("leaky", |request: ConnectRequest| async move {
-        let password = request.login().await?.password().map(str::to_owned);
+        let password = request.credentials().await?.password().map(str::to_owned);
         let cause = std::io::Error::other(format!("{} refused {password:?}", request.url()));
         Err(Error::new(ErrorKind::Unauthorized, "connect").with_source(cause))
     })
@@ -152,7 +152,7 @@ async fn an_error_of_the_driver_loses_its_passwords() {
 #[tokio::test]
 async fn an_error_of_the_driver_loses_an_earlier_password() {
     register_scheme("rotating", |request: ConnectRequest| async move {
-        let (first, _second) = (request.login().await?, request.login().await?);
+        let (first, _second) = (request.credentials().await?, request.credentials().await?);
         Err(Error::new(ErrorKind::Unauthorized, "connect")
             .with_message(format!("bad {:?}", first.password())))
     })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use windlass::Message;
 use windlass::clock::{Clock, ControlledClock};
-use windlass::dead_letters::{DeadLetters, Group};
+use windlass::dead_letters::{CauseGroup, DeadLetters};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::message::HeaderValue;
 use windlass::source::SourceOptions;
@@ -115,7 +115,7 @@ async fn a_panic_is_found_after_the_retries_of_a_consumer_and_of_a_handler() {
     }
 }
 
-fn describe(group: &Group) -> (u64, Option<&str>, Option<&str>, bool) {
+fn describe(group: &CauseGroup) -> (u64, Option<&str>, Option<&str>, bool) {
     (group.count, group.cause.as_deref(), group.error.as_deref(), group.is_rest)
 }
 

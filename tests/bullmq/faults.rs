@@ -97,7 +97,7 @@ async fn a_job_cannot_report_after_its_delivery() {
     let source = broker.source("orders").await.unwrap();
     let message = receive(&source).await.message;
     end_leases(&server).await;
-    let job = windlass::bullmq::Job::of(&message).unwrap();
+    let job = message.metadata::<windlass::bullmq::Job>().unwrap();
     assert_eq!(job.set_progress(&50).await.unwrap_err().kind(), ErrorKind::Stale);
     assert_eq!(job.log("late").await.unwrap_err().kind(), ErrorKind::Stale);
 }

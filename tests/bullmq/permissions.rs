@@ -45,7 +45,7 @@ async fn the_documented_rules_are_enough() {
     let source = consumer.source("orders").await.unwrap();
     let late = receive(&source).await;
     source.extend(&late.receipt).await.unwrap();
-    Job::of(&late.message).unwrap().log("line").await.unwrap();
+    late.message.metadata::<Job>().unwrap().log("line").await.unwrap();
     source.release().await.unwrap();
     end_leases(&shop.server).await;
     for nack in [Nack::requeue_now("test"), Nack::retry_after(Duration::from_millis(1), "test")] {

@@ -51,7 +51,12 @@ async fn both_kinds_of_worker_share_a_queue_and_its_retries(mut shop: Shop) {
     }, { concurrency: 16 });";
     shop.node.run(&format!("{work} {ADD_5000} await until(() => kept.calls === 16)")).await;
     let handle = |_: u32, context: Context| async move {
-        Job::of(context.message()).unwrap().set_result(&context.attempt()).map_err(HandlerError::terminal)
+        context
+            .message()
+            .metadata::<Job>()
+            .unwrap()
+            .set_result(&context.attempt())
+            .map_err(HandlerError::terminal)
     };
     let consumer = QueueConsumer::new(shop.source().await, handle).max_concurrent(16).start().unwrap();
     until("windlass has joined", async || consumer.stats().acked > 0).await;
@@ -67,7 +72,7 @@ async fn both_kinds_of_worker_share_a_queue_and_its_retries(mut shop: Shop) {
 
 async fn node_waits_for_results_and_failures(mut shop: Shop) {
     let handle = |data: Value, context: Context| async move {
-        let (message, job) = (context.message(), Job::of(context.message()).unwrap());
+        let (message, job) = (context.message(), context.message().metadata::<Job>().unwrap());
         match job_name(message) {
             "echo" => job.set_result(&json!([job.id(), message.id(), data])).map_err(HandlerError::terminal),
             name => Err(HandlerError::failed(format!("{name} is unknown"))),

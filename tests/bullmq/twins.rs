@@ -22,7 +22,7 @@ struct Script {
 }
 
 async fn perform(script: Script, context: Context) -> Result<(), HandlerError> {
-    let job = Job::of(context.message()).unwrap();
+    let job = context.message().metadata::<Job>().unwrap();
     if let Some(progress) = &script.progress {
         job.set_progress(progress).await.unwrap();
     }

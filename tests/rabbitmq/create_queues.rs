@@ -68,6 +68,7 @@ async fn the_queues_are_those_of_the_deployment() {
         assert_eq!(admin(node).plan(&whole).await.unwrap().to_string(), "nothing to change\n");
         assert_eq!(policy(node, &vhost, "orders.dlq").await["max-length"], 7);
         assert_eq!(policy(node, &vhost, "parcels").await["max-length"], 5);
+        assert!(broker.list_queues().await.unwrap().iter().any(|queue| queue.name == "mails"));
         assert_eq!(receive(&broker.source("orders").await.unwrap()).await.message.body(), "lamp");
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::{Codec, Lz4, Raw};
-use windlass::dead_letters::{Breakdown, Group};
+use windlass::dead_letters::{Breakdown, CauseGroup};
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 
@@ -52,7 +52,7 @@ pub(crate) fn breakdown(Breakdown { groups, summary, .. }: &Breakdown) -> Output
     Output::new(text, json!({ "total": summary.total, "selected": summary.done, "groups": groups }))
 }
 
-pub(crate) fn groups(groups: &[Group]) -> String {
+pub(crate) fn groups(groups: &[CauseGroup]) -> String {
     let (shown, others) = groups.split_at(groups.len().min(MAX_GROUPS));
     let rows = shown.iter().map(|group| {
         let unknown = if group.is_rest { "(various)" } else { "-" };
@@ -77,7 +77,7 @@ fn age_of(time: Option<SystemTime>) -> String {
     time.map_or("-".into(), |time| age(SystemClock.wall().duration_since(time).unwrap_or_default()))
 }
 
-pub(crate) fn group_to_json(group: &Group) -> Value {
+pub(crate) fn group_to_json(group: &CauseGroup) -> Value {
     let time =
         |at: Option<SystemTime>| Some(time(at?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()));
     json!({

@@ -151,7 +151,7 @@ impl Backend for BullBackend {
         message: Message,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            match Job::of(&message) {
+            match message.metadata::<Job>() {
                 Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
                 Some(job) => failed::redrive(job).await,
                 None => self.publish(name, message).await,

@@ -27,7 +27,7 @@ use crate::drivers::common::redis::lua::milliseconds;
 use crate::engine::{Action, Driver};
 use crate::error::{Chain, Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Cause, DeadLetter};
+use crate::source::{Capabilities, DeadLetter, Nack, Settlement};
 
 /// The delay of a scheduled run whose successor cannot be planned.
 const UNPLANNED_DELAY: Duration = Duration::from_secs(10);
@@ -195,8 +195,10 @@ impl Driver for BullDriver {
         Ok(deliveries)
     }
 
-    fn note_failure(&self, job: &Job, cause: &Cause) {
-        job.notes().failure = Some(cause.clone());
+    fn note_settlement(&self, job: &Job, _: u32, settlement: &Settlement) {
+        if let Settlement::Nack(Nack::Retry { cause, .. }) = settlement {
+            job.notes().failure = Some(cause.clone());
+        }
     }
 
     async fn settle(&self, batch: &[(Job, Action)]) -> Result<Vec<Result<()>>> {

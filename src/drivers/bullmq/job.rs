@@ -35,7 +35,7 @@ pub fn job_name(message: &Message) -> &str {
 /// use windlass::{Context, HandlerError};
 ///
 /// async fn resize(widths: Vec<u32>, context: Context) -> Result<(), HandlerError> {
-///     if let Some(job) = Job::of(context.message()) {
+///     if let Some(job) = context.message().metadata::<Job>() {
 ///         job.set_result(&widths.len()).map_err(HandlerError::terminal)?;
 ///     }
 ///     Ok(())
@@ -70,11 +70,6 @@ pub(super) struct Notes {
 }
 
 impl Job {
-    /// Returns the job of a message. `None` on other brokers.
-    pub fn of(message: &Message) -> Option<&Self> {
-        message.metadata()
-    }
-
     /// Returns the id in BullMQ. It is also the id of the message, unless windlass has published that.
     pub fn id(&self) -> &str {
         &self.0.text_id

@@ -15,7 +15,7 @@ use super::page::{Failure, Frame, Page, render};
 use super::queues::Cards;
 use super::selection::Selection;
 use super::text::{self, Body, ago, number, start};
-use crate::dead_letters::{Breakdown, DeadLetters, Group, Summary, Tally, fingerprint};
+use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally, fingerprint};
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::operations::body::readable;
@@ -242,7 +242,7 @@ impl Groups {
         selection: Option<&Selection>,
         now: SystemTime,
     ) -> Self {
-        let row = |group: &Group| GroupRow {
+        let row = |group: &CauseGroup| GroupRow {
             url: selection.zip(group.key()).map(|(selection, key)| {
                 Selection { kind: Some(key), skip: 0, ..selection.clone() }.url("queue")
             }),

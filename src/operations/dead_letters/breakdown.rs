@@ -21,7 +21,7 @@ const MAX_PATTERNS: usize = 1_000;
 #[non_exhaustive]
 pub struct Breakdown {
     /// The groups, the largest first.
-    pub groups: Vec<Group>,
+    pub groups: Vec<CauseGroup>,
     /// The totals. [`done`](Summary::done) is the number of selected dead letters.
     pub summary: Summary,
 }
@@ -29,7 +29,7 @@ pub struct Breakdown {
 /// Dead letters with the same cause and a similar last error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Group {
+pub struct CauseGroup {
     /// The [code](Cause::code) of the cause. `None` for messages without a readable reason.
     pub cause: Option<String>,
     /// The last error, which is the [detail](Cause::detail) of the cause. If more than four errors differ only in words
@@ -46,7 +46,7 @@ pub struct Group {
     pub last_at: Option<SystemTime>,
 }
 
-impl Group {
+impl CauseGroup {
     fn new(cause: Option<&str>, error: Option<&str>, is_rest: bool) -> Self {
         let (cause, error) = (cause.map(str::to_owned), error.map(str::to_owned));
         Self { cause, error, is_rest, count: 0, first_at: None, last_at: None }
@@ -92,7 +92,7 @@ pub(super) fn pattern(mut error: &str) -> String {
 
 /// Has, for each pattern, its group and the groups of its first few errors.
 #[derive(Default)]
-pub(crate) struct Tally(HashMap<u64, (Group, Vec<Group>)>);
+pub(crate) struct Tally(HashMap<u64, (CauseGroup, Vec<CauseGroup>)>);
 
 impl Tally {
     pub(crate) fn add(&mut self, message: &Message) {
@@ -106,12 +106,12 @@ impl Tally {
             pattern if fits(key(code, pattern, false), MAX_PATTERNS) => (code, pattern, false),
             _ => (code.filter(|_| fits(key(code, None, true), 2 * MAX_PATTERNS)), None, true),
         };
-        let new = || (Group::new(code, pattern, is_rest), Vec::new());
+        let new = || (CauseGroup::new(code, pattern, is_rest), Vec::new());
         let (all, variants) = self.0.entry(key(code, pattern, is_rest)).or_insert_with(new);
         all.add(at);
         if variants.len() <= MAX_VARIANTS && variants.iter().all(|variant| variant.error.as_deref() != error)
         {
-            variants.push(Group::new(code, error, false));
+            variants.push(CauseGroup::new(code, error, false));
         }
         variants
             .iter_mut()
@@ -120,10 +120,11 @@ impl Tally {
     }
 
     pub(crate) fn finish(self, summary: Summary) -> Breakdown {
-        let choose = |(all, variants): (Group, Vec<_>)| match all.is_rest || variants.len() > MAX_VARIANTS {
-            true => vec![all],
-            false => variants,
-        };
+        let choose =
+            |(all, variants): (CauseGroup, Vec<_>)| match all.is_rest || variants.len() > MAX_VARIANTS {
+                true => vec![all],
+                false => variants,
+            };
         let mut groups: Vec<_> = self.0.into_values().flat_map(choose).collect();
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone(), group.error.clone()));
         Breakdown { groups, summary }

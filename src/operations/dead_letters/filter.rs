@@ -24,7 +24,7 @@ pub(super) struct Filter {
     pub(super) texts: Vec<String>,
     pub(super) older_than: Duration,
     pub(super) newer_than: Option<Duration>,
-    /// The key of a [`Group`](super::Group).
+    /// The key of a [`CauseGroup`](super::CauseGroup).
     pub(super) group: Option<u64>,
     pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
 }

@@ -73,7 +73,8 @@ impl Plan {
     }
 
     /// Changes the [rate](DeadLetters::rate) of the run.
-    pub fn rate(self, per_second: u32) -> Self {
+    #[cfg(feature = "dashboard")]
+    pub(crate) fn rate(self, per_second: u32) -> Self {
         Self { letters: self.letters.rate(per_second), ..self }
     }
 
