@@ -12,22 +12,22 @@ jobs:
   tests:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    container:
-      image: rust:1.95-bookworm # the crate `public-api` must be able to read the JSON of this rustdoc
-      options: --privileged # the test servers are installed in folders of their own, with chroot
     steps:
       - uses: actions/checkout@v5
+      # The crate `public-api` must be able to read the JSON of this rustdoc.
+      - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
       - uses: Swatinem/rust-cache@v2
-      - run: rustup component add clippy rustfmt
-      - run: apt-get update
-      - run: ./tests/run
+      - run: ./tests/run # with the conda of the runner
 
   oldest-rust:
     runs-on: ubuntu-latest
     container: rust:1.89-bookworm # `rust-version` in Cargo.toml
     steps:
       - uses: actions/checkout@v5
-      - run: cargo check --locked --all-features
+      # The client of RabbitMQ needs 1.91, so this leaves out the features that turn on `rabbitmq`.
+      - run: >
+          cargo check --locked --features
+          admin,amqp10,bullmq,conformance,dashboard,kafka,metrics,nats,otel,postgres,redis,schemars,sqs,tower
 
   dependencies:
     runs-on: ubuntu-latest

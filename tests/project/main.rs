@@ -12,6 +12,8 @@ mod errors;
 #[cfg(all(unix, feature = "json"))]
 mod examples;
 mod layers;
+#[cfg(unix)]
+mod package;
 #[cfg(feature = "cli")]
 mod passwords;
 #[cfg(feature = "cli")]

@@ -78,9 +78,8 @@ impl Node {
     }
 
     async fn try_start(options: Options) -> Result<Self, String> {
-        let commands = env::var("RABBITMQ_BIN").map_err(
-            |_| "RABBITMQ_BIN is not set; run `export RABBITMQ_BIN=$(tests/servers/rabbitmq)`",
-        )?;
+        let commands = env::var("RABBITMQ_BIN")
+            .map_err(|_| "RABBITMQ_BIN is not set; run `export RABBITMQ_BIN=$(tests/servers/rabbitmq)`")?;
         let mut attempts = 3;
         loop {
             attempts -= 1;
