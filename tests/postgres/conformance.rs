@@ -11,7 +11,7 @@ use windlass::postgres::Postgres;
 use windlass::source::Capabilities;
 use windlass::{Broker, Message, MessageSource, Result};
 
-use crate::{set_up, shared_server, url};
+use crate::{end_sessions, set_up, shared_server, url};
 
 /// A lease that never ends by itself during a test. `pass` ends it with a change of the table.
 const LONG_LEASE: Duration = Duration::from_secs(60);
@@ -53,10 +53,7 @@ impl Harness for OnPostgres {
 
     async fn cut_connections(&self) -> Result<()> {
         let name = &self.queue[self.queue.len().saturating_sub(63)..];
-        let cut = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = $1";
-        let cut = self.client.query(cut, &[&name]).await.unwrap();
-        // A source that was closed before may just be leaving.
-        assert!(cut.iter().any(|row| row.get(0)), "no connection was cut");
+        assert!(end_sessions(&self.client, "application_name", name).await, "no connection was cut");
         Ok(())
     }
 

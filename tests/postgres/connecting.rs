@@ -9,10 +9,10 @@ use windlass::connection::{Credentials, Settings};
 use windlass::postgres::{Config, Postgres};
 use windlass::{Connector, ErrorKind};
 
-use crate::secured::Secured;
+use crate::secured::{Secured, has_abstract_sockets};
 use crate::support::child::{self, Child};
 use crate::support::{Identity, until, until_some};
-use crate::{assert_fails, shared_server, url};
+use crate::{assert_fails, end_sessions, shared_server, url};
 
 async fn assert_opens(url: &str) {
     windlass::open(url).await.unwrap_or_else(|error| panic!("{url}: {error:?}")).close().await.unwrap();
@@ -105,7 +105,9 @@ async fn variables_files_and_sockets_work_as_in_libpq() {
     let encoded = folder.replace('/', "%2F").replace(':', "%3A");
     assert_opens(&format!("postgres://by_socket:secret@{encoded}:{port}/postgres")).await;
     assert_opens(&server.url("by_socket:secret", "host=~&sslmode=require")).await;
-    assert_opens(&server.url("by_socket:secret", "host=%40windlass-tests")).await;
+    if has_abstract_sockets() {
+        assert_opens(&server.url("by_socket:secret", "host=%40windlass-tests")).await;
+    }
 }
 
 #[tokio::test]
@@ -250,9 +252,7 @@ async fn consuming_continues_with_a_changed_password() {
         let broker = connector.connect().await.unwrap();
         let source = broker.source("orders").await.unwrap();
         server.run(&format!("ALTER ROLE over_tls PASSWORD '{next}'")).await;
-        server
-            .run("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'over_tls'")
-            .await;
+        end_sessions(&server.client, "usename", "over_tls").await;
         let refused = until_some("the old password is refused", async || {
             source.receive().await.err().filter(|error| error.kind() == ErrorKind::Unauthorized)
         });

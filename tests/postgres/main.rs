@@ -27,7 +27,7 @@ use tokio_postgres::{Client, NoTls};
 use windlass::postgres::SCHEMA;
 use windlass::{Broker, Error, ErrorKind, Result};
 
-use support::{Server, until_some};
+use support::{Server, until, until_some};
 
 /// Starts a server that does not wait for the disk. It still keeps its data when it is killed.
 async fn start_server() -> Server {
@@ -53,6 +53,18 @@ async fn connect(url: &str) -> Client {
     let (client, connection) = connected.await;
     tokio::spawn(connection);
     client
+}
+
+/// Ends the sessions with this value in a column of `pg_stat_activity`, and waits until they are gone. Returns false if
+/// there was none.
+async fn end_sessions(client: &Client, column: &str, value: &str) -> bool {
+    let end = format!("SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity WHERE {column} = $1");
+    let ended = client.query(&end, &[&value]).await.unwrap();
+    let pids: Vec<i32> = ended.iter().map(|row| row.get(0)).collect();
+    let left = "SELECT FROM pg_stat_activity WHERE pid = ANY($1)";
+    until("the sessions have ended", async || client.query(left, &[&pids]).await.unwrap().is_empty()).await;
+    // A session that was closed before may just be leaving.
+    ended.iter().any(|row| row.get(1))
 }
 
 /// Returns a connection and a client of the shared server, and the name of a new queue.

@@ -8,7 +8,7 @@ use windlass::postgres::SCHEMA;
 use windlass::{Broker, ErrorKind};
 
 use crate::support::{bounded, receive, until};
-use crate::{connect, migrate, new_database};
+use crate::{connect, end_sessions, migrate, new_database};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_services_can_create_the_schema_at_once() {
@@ -90,8 +90,7 @@ async fn an_ack_waits_until_the_server_has_a_free_connection() {
     let source = broker.source("orders").await.unwrap();
     let delivery = receive(&source).await;
     owner.batch_execute("ALTER ROLE crowded CONNECTION LIMIT 0").await.unwrap();
-    let cut = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'crowded'";
-    owner.batch_execute(cut).await.unwrap();
+    assert!(end_sessions(&owner, "usename", "crowded").await);
     let mut acked = std::pin::pin!(source.ack(delivery.receipt));
     assert!(within(&SystemClock, Duration::from_millis(500), &mut acked).await.is_none());
     owner.batch_execute("ALTER ROLE crowded CONNECTION LIMIT -1").await.unwrap();

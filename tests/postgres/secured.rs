@@ -15,6 +15,11 @@ hostnossl all in_plain all scram-sha-256
 hostssl all by_certificate all cert
 local all by_socket scram-sha-256";
 
+/// Returns false before PostgreSQL 14.
+pub(crate) fn has_abstract_sockets() -> bool {
+    !std::env::var("POSTGRES_VERSION").is_ok_and(|version| version.starts_with("13"))
+}
+
 /// A server with the queue `orders`. Each user has the password `secret`.
 pub(crate) struct Secured {
     server: Server,
@@ -33,7 +38,8 @@ impl Secured {
         let folder = format!("{}/windlass:files:p{}", std::env::temp_dir().display(), ports.plain);
         fs::create_dir_all(format!("{folder}/.postgresql")).unwrap();
         fs::set_permissions(&folder, Permissions::from_mode(0o1777)).unwrap();
-        let sockets = format!("{folder},@windlass-tests");
+        let sockets =
+            if has_abstract_sockets() { format!("{folder},@windlass-tests") } else { folder.clone() };
         let server = Server::start("POSTGRES_SERVER", &["-c", "fsync=off", "-k", &sockets]).await;
         let (client, authority) = (migrate(&url(&server)).await, Authority::new("windlass tests"));
         let secured = Self { server, client, authority, folder, _ports: ports };

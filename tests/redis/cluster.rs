@@ -10,7 +10,7 @@ use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::permissions::rules;
-use crate::support::redis::cluster;
+use crate::support::redis::{add_slots, cluster, meet};
 use crate::support::{Direction, Ports, Proxy, Server, bounded, until};
 use crate::{ack_next, fail_in_each_way, group, plain, run, start, url};
 
@@ -67,7 +67,7 @@ async fn a_lost_connection_to_a_cluster_duplicates_no_message() {
     let server = start(&[&options[..], &[&ports.plain.to_string()]].concat()).await;
     let (redis, proxy) = (plain(&server).await, Proxy::start(server.port()));
     run::<()>(&redis, &format!("CONFIG SET cluster-announce-port {}", proxy.port())).await;
-    run::<()>(&redis, "CLUSTER ADDSLOTSRANGE 0 16383").await;
+    add_slots(&redis, 0..=16383).await;
     until("the cluster is ready", async || {
         run::<String>(&redis, "CLUSTER INFO").await.contains("cluster_state:ok")
     })
@@ -92,9 +92,8 @@ async fn a_cluster_is_reached_without_the_server_in_the_url() {
     let start = |bus| async move { start(&["--cluster-enabled", "yes", "--cluster-port", bus]).await };
     let (named, other) = (start(&buses[0]).await, start(&buses[1]).await);
     // Only this server has slots, so the cluster goes on without the first one.
-    run::<()>(&plain(&other).await, "CLUSTER ADDSLOTSRANGE 0 16383").await;
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", named.port(), buses[0]);
-    run::<()>(&plain(&other).await, &meet).await;
+    add_slots(&plain(&other).await, 0..=16383).await;
+    meet(&plain(&other).await, &named, named.port()).await;
     for server in [&named, &other] {
         let redis = plain(server).await;
         until("the cluster is ready", async || {
@@ -209,8 +208,8 @@ async fn a_source_follows_a_failover_in_a_cluster() {
     };
     let (primary, replica) = (start(&buses[0]).await, start(&buses[1]).await);
     let (old, new) = (plain(&primary).await, plain(&replica).await);
-    run::<()>(&old, "CLUSTER ADDSLOTSRANGE 0 16383").await;
-    run::<()>(&new, &format!("CLUSTER MEET 127.0.0.1 {} {}", primary.port(), buses[0])).await;
+    add_slots(&old, 0..=16383).await;
+    meet(&new, &primary, primary.port()).await;
     for redis in [&old, &new] {
         let is_ready = async || run::<String>(redis, "CLUSTER INFO").await.contains("cluster_state:ok");
         until("the cluster is ready", is_ready).await;

@@ -3,7 +3,7 @@
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use windlass::redis::Redis;
 
-use crate::support::redis::{encrypted, write};
+use crate::support::redis::{add_slots, encrypted, meet, write};
 use crate::support::{Authority, Identity, Ports, until};
 use crate::{assert_works, plain, run};
 
@@ -66,8 +66,8 @@ async fn each_server_of_a_cluster_gets_the_same_certificates() {
     };
     let (named, other) = (start(ports.plain).await, start(ports.tls).await);
     let redis = plain(&other.server).await;
-    run::<()>(&redis, "CLUSTER ADDSLOTSRANGE 0 16383").await;
-    run::<()>(&redis, &format!("CLUSTER MEET 127.0.0.1 {} {}", named.ports.tls, ports.plain)).await;
+    add_slots(&redis, 0..=16383).await;
+    meet(&redis, &named.server, named.ports.tls).await;
     for redis in [redis, plain(&named.server).await] {
         let is_ready = async || run::<String>(&redis, "CLUSTER INFO").await.contains("cluster_state:ok");
         until("the cluster is ready", is_ready).await;

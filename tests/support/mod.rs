@@ -30,6 +30,7 @@ pub(crate) mod nats;
 #[cfg(unix)]
 pub(crate) mod outages;
 mod ports;
+mod processes;
 mod proxy;
 mod pump;
 #[cfg(feature = "rabbitmq")]

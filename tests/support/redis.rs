@@ -1,5 +1,6 @@
 //! Redis servers for tests, and a plain client.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use futures::future::join_all;
@@ -28,18 +29,31 @@ pub(crate) async fn run<T: FromRedisValue>(redis: &MultiplexedConnection, comman
     cmd(name).arg(arguments).query_async(&mut redis.clone()).await.unwrap()
 }
 
+/// Gives these slots of a cluster to a server. Redis 6 has no command for a range.
+pub(crate) async fn add_slots(redis: &MultiplexedConnection, slots: RangeInclusive<u16>) {
+    let slots = Vec::from_iter(slots);
+    cmd("CLUSTER").arg("ADDSLOTS").arg(slots).exec_async(&mut redis.clone()).await.unwrap();
+}
+
+/// Joins the cluster of `other`, whose clients use `port`. The server names the port of its bus, because Redis 6 chooses it.
+pub(crate) async fn meet(redis: &MultiplexedConnection, other: &Server, port: u16) {
+    let nodes: String = run(&plain(other).await, "CLUSTER NODES").await;
+    let own = nodes.lines().find(|line| line.contains("myself")).unwrap();
+    let bus = own.split(['@', ',', ' ']).nth(2).unwrap();
+    run::<()>(redis, &format!("CLUSTER MEET 127.0.0.1 {port} {bus}")).await;
+}
+
 /// Starts three servers that share the slots.
 pub(crate) async fn cluster() -> (Ports, Vec<Server>) {
     let ports = Ports::claim().unwrap();
     let buses = [ports.plain, ports.tls, ports.management].map(|port| port.to_string());
     let start = |bus| async move { start(&["--cluster-enabled", "yes", "--cluster-port", bus]).await };
     let servers = join_all(buses.iter().map(|bus| start(bus))).await;
-    let slots = ["0 5460", "5461 10922", "10923 16383"];
+    let slots = [0..=5460, 5461..=10922, 10923..=16383];
     for (server, slots) in servers.iter().zip(slots) {
         let redis = plain(server).await;
-        run::<()>(&redis, &format!("CLUSTER ADDSLOTSRANGE {slots}")).await;
-        let first = format!("CLUSTER MEET 127.0.0.1 {} {}", servers[0].port(), buses[0]);
-        run::<()>(&redis, &first).await;
+        add_slots(&redis, slots).await;
+        meet(&redis, &servers[0], servers[0].port()).await;
     }
     for server in &servers {
         let redis = plain(server).await;

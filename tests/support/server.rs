@@ -9,6 +9,7 @@ use tokio::net::TcpStream;
 use windlass::clock::{Clock, SystemClock, within};
 
 use super::ports::Ports;
+use super::processes::Process;
 use super::supervisor::Supervisor;
 
 /// A running server. It can be killed, frozen and started again with its data.
@@ -57,9 +58,13 @@ impl Server {
 
     /// Starts the server again, and waits until it accepts connections.
     pub(crate) async fn restart(&self) {
-        self.lock().start();
+        let pid = self.lock().start();
         let accepts = async {
             while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port())).await.is_err() {
+                if Process::alive(pid).is_none() {
+                    let log = std::fs::read(folder(self.port()).join("log/startup")).expect("its log");
+                    panic!("the server ended while it started:\n{}", String::from_utf8_lossy(&log));
+                }
                 SystemClock.sleep(Duration::from_millis(20)).await;
             }
         };

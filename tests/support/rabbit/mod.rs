@@ -6,11 +6,10 @@ pub(crate) mod counts;
 mod management;
 mod node;
 mod options;
-mod processes;
 mod raw;
 pub(crate) mod stored;
 
-use super::{certificates, ports, supervisor, wait};
+use super::{certificates, ports, processes, supervisor, wait};
 
 pub(crate) use management::{Management, segment};
 pub(crate) use node::{Node, Series};

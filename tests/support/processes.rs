@@ -1,4 +1,4 @@
-//! The processes of a node.
+//! The processes of a server.
 
 use std::fs;
 
