@@ -53,7 +53,7 @@ fn read(found: &[Value], now: Duration) -> Vec<ListedQueue> {
         ListedQueue {
             stats: ready.map(|ready| QueueStats { ready, delayed, in_flight }),
             oldest: published.and_then(|published| now.checked_sub(published)),
-            ..ListedQueue::new(name, None)
+            ..ListedQueue::new(name)
         }
     };
     queues.into_iter().map(describe).collect()

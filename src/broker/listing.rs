@@ -25,8 +25,14 @@ pub struct ListedQueue {
 
 impl ListedQueue {
     /// Creates an entry. For authors of a [`Backend`](super::Backend).
-    pub fn new(name: impl Into<String>, group: Option<String>) -> Self {
-        Self { name: name.into(), group, stats: None, oldest: None }
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), group: None, stats: None, oldest: None }
+    }
+
+    /// Sets [`group`](Self::group).
+    #[must_use]
+    pub fn with_group(self, group: impl Into<String>) -> Self {
+        Self { group: Some(group.into()), ..self }
     }
 }
 

@@ -144,8 +144,7 @@ impl Overview {
         let with_group = |queue: ListedQueue| ListedQueue { group: wanted.clone().or(queue.group), ..queue };
         if !self.names.is_empty() {
             let find = |name: &String| listed.iter().find(|queue| queue.name == *name).cloned();
-            let named =
-                self.names.iter().map(|name| find(name).unwrap_or_else(|| ListedQueue::new(name, None)));
+            let named = self.names.iter().map(|name| find(name).unwrap_or_else(|| ListedQueue::new(name)));
             return named.map(with_group).collect();
         }
         // If the list has no groups at all, the broker cannot list them, and any group may read any queue.

@@ -25,7 +25,7 @@ pub(super) async fn list(
     let names =
         keys.iter().filter_map(|key| key.strip_prefix(prefix)?.strip_prefix(':')?.strip_suffix(":meta"));
     // A name with a colon belongs to a longer prefix, or to a job with the id `meta`.
-    Ok(names.filter(|name| !name.contains(':')).map(|name| ListedQueue::new(name, None)).collect())
+    Ok(names.filter(|name| !name.contains(':')).map(ListedQueue::new).collect())
 }
 
 pub(super) async fn age_of_oldest(queue: &Queue) -> Result<Option<Duration>> {

@@ -235,7 +235,7 @@ impl Backend for Kafka {
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
         self.run(async move {
             let queues = self.cluster.options.names.queues_among(&self.publisher.list_topics().await?);
-            Ok(queues.into_iter().map(|queue| ListedQueue::new(queue, None)).collect())
+            Ok(queues.into_iter().map(ListedQueue::new).collect())
         })
     }
 

@@ -152,7 +152,7 @@ impl Backend for Connection {
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        self.with(|store| Ok(store.names().into_iter().map(|name| ListedQueue::new(name, None)).collect()))
+        self.with(|store| Ok(store.names().into_iter().map(ListedQueue::new).collect()))
     }
 
     fn age_of_oldest<'a>(

@@ -27,7 +27,7 @@ pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
         let durable =
             configs.filter(|config| !config.durable_name.is_empty() && config.deliver_subject.is_empty());
         let groups = durable.map(|config| Some(config.durable_name).filter(|group| group != DEFAULT_GROUP));
-        Ok::<_, Error>(groups.map(|group| ListedQueue::new(&queue, group)).collect())
+        Ok::<_, Error>(groups.map(|group| ListedQueue { group, ..ListedQueue::new(&queue) }).collect())
     };
     let mut queues: Vec<_> =
         stream::iter(api.stream_names().await?).map(entries).buffered(16).try_concat().await?;

@@ -39,7 +39,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     match connection.query("list queues", LIST, &[]).await {
         // The first queue creates the schema.
         Err(error) if is_missing(&error) => Ok(Vec::new()),
-        rows => Ok(rows?.iter().map(|row| ListedQueue::new(row.get::<_, &str>(0), None)).collect()),
+        rows => Ok(rows?.iter().map(|row| ListedQueue::new(row.get::<_, &str>(0))).collect()),
     }
 }
 

@@ -31,8 +31,8 @@ async fn entries(connection: &Connection, key: &str, name: String) -> Result<Vec
     };
     // BullMQ keeps its logs in such streams.
     if groups.is_empty() && !key.ends_with(":events") {
-        return Ok(vec![ListedQueue::new(name, None)]);
+        return Ok(vec![ListedQueue::new(name)]);
     }
     let groups = groups.into_iter().map(|group| Some(group.name).filter(|group| group != DEFAULT_GROUP));
-    Ok(groups.map(|group| ListedQueue::new(&name, group)).collect())
+    Ok(groups.map(|group| ListedQueue { group, ..ListedQueue::new(&name) }).collect())
 }

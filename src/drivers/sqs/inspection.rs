@@ -31,7 +31,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
         queues.extend(listed.queue_urls().iter().map(|url| {
             let native = Name::new(url).native();
             let origin = Name::new(&native).native_origin();
-            ListedQueue::new(origin.map_or(native, |origin| dead_letter_queue(&origin)), None)
+            ListedQueue::new(origin.map_or(native, |origin| dead_letter_queue(&origin)))
         }));
         page = listed.next_token.filter(|token| !token.is_empty());
         if page.is_none() {
