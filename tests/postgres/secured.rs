@@ -35,12 +35,16 @@ impl Secured {
     /// Starts a server with a certificate for `localhost`.
     pub(crate) async fn start() -> Self {
         let ports = Ports::claim().unwrap();
-        let folder = format!("{}/windlass:files:p{}", std::env::temp_dir().display(), ports.plain);
+        let folder = format!("{}:files:p1", Server::folder(ports.plain).display());
         fs::create_dir_all(format!("{folder}/.postgresql")).unwrap();
         fs::set_permissions(&folder, Permissions::from_mode(0o1777)).unwrap();
         let sockets =
             if has_abstract_sockets() { format!("{folder},@windlass-tests") } else { folder.clone() };
-        let server = Server::start("POSTGRES_SERVER", &["-c", "fsync=off", "-k", &sockets]).await;
+        let server = Server::start(
+            "POSTGRES_SERVER",
+            &["-c", "fsync=off", "-c", "password_encryption=scram-sha-256", "-k", &sockets],
+        )
+        .await;
         let (client, authority) = (migrate(&url(&server)).await, Authority::new("windlass tests"));
         let secured = Self { server, client, authority, folder, _ports: ports };
         for user in ["over_tls", "in_plain", "by_certificate", "by_socket"] {

@@ -22,13 +22,7 @@ struct Workshop(PathBuf);
 impl Workshop {
     fn new(name: &str) -> Self {
         let workshop = Self(env::temp_dir().join(format!("windlass-{name}-{}", std::process::id())));
-        // Cargo keeps its clones in its home. This one shares only the registry and the settings.
-        let home =
-            env::var_os("CARGO_HOME").map_or_else(|| env::home_dir().unwrap().join(".cargo"), PathBuf::from);
-        fs::create_dir_all(workshop.0.join("home")).unwrap();
-        for shared in ["registry", "config.toml"].into_iter().filter(|shared| home.join(shared).exists()) {
-            std::os::unix::fs::symlink(home.join(shared), workshop.0.join("home").join(shared)).unwrap();
-        }
+        fs::create_dir(&workshop.0).unwrap();
         run(workshop.cargo("new --vcs none shop").current_dir(&workshop.0));
         fs::copy(Path::new(CHECKOUT).join("Cargo.lock"), workshop.0.join("shop/Cargo.lock")).unwrap();
         let program = README.split_once("```rust,no_run\n").unwrap().1.split_once("```").unwrap().0;
@@ -45,7 +39,7 @@ impl Workshop {
                 cargo.env_remove(name);
             }
         }
-        cargo.env("CARGO_HOME", self.0.join("home")).env("CARGO_TARGET_DIR", target());
+        cargo.env("CARGO_HOME", cargo_home()).env("CARGO_TARGET_DIR", target());
         cargo
     }
 
@@ -78,6 +72,20 @@ impl Drop for Workshop {
 
 fn target() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("package")
+}
+
+/// Returns a home for cargo with the registry and the settings of the user. The clones of this test stay out of the real one.
+fn cargo_home() -> PathBuf {
+    let real =
+        env::var_os("CARGO_HOME").map_or_else(|| env::home_dir().unwrap().join(".cargo"), PathBuf::from);
+    let home = target().join("home");
+    fs::create_dir_all(&home).unwrap();
+    for shared in ["registry", "config.toml"] {
+        if real.join(shared).exists() && !home.join(shared).is_symlink() {
+            std::os::unix::fs::symlink(real.join(shared), home.join(shared)).unwrap();
+        }
+    }
+    home
 }
 
 /// Returns the output of a command that succeeds.

@@ -8,7 +8,7 @@ use windlass::error::Chain;
 use windlass::redis::Redis;
 use windlass::{Connector, ErrorKind};
 
-use crate::support::{Logs, Ports, log_to, until};
+use crate::support::{Logs, Ports, Server, log_to, until};
 use crate::{after, assert_works, plain, run, start, url};
 
 #[tokio::test]
@@ -112,9 +112,10 @@ async fn a_database_in_a_parameter_causes_a_warning_and_hides_no_stored_message(
 #[tokio::test]
 async fn a_unix_socket_works() {
     let ports = Ports::claim().unwrap();
-    let socket = std::env::temp_dir().join(format!("windlass-{}.sock", ports.plain));
+    let socket = Server::folder(ports.plain).join("redis.sock");
     let socket = socket.to_str().unwrap();
-    let server = start(&["--unixsocket", socket, "--requirepass", "a b"]).await;
+    let server =
+        Server::start_on(ports, "REDIS_SERVER", &["--unixsocket", socket, "--requirepass", "a b"]).await;
     for url in [
         format!("unix://{socket}?pass=a+b&db=1"),
         format!("redis+unix:{socket}?user=default&pass=a%20b"),

@@ -1,6 +1,6 @@
 # Installs programs in a cache of the user. The scripts of this folder source this file.
 #
-# Each program has its own folder there, and nothing outside the cache changes. So the cache can be deleted at any time.
+# Each program has its own folder there. Nothing is mounted, so the cache can be deleted between runs.
 # shellcheck shell=bash
 
 if [[ -n ${BROKER_CACHE-} ]]; then
@@ -16,6 +16,8 @@ fail() {
     printf '%s: %s\n' "$0" "$1" >&2
     exit 1
 }
+
+[[ $cache != *[[:space:]]* ]] || fail "RabbitMQ cannot run in \"$cache\"; set BROKER_CACHE to a path without spaces"
 
 # once FOLDER COMMAND…: fills a folder of the cache with a command, unless that has succeeded before.
 once() {
@@ -43,7 +45,7 @@ conda_program() {
 from_conda() {
     local conda
     conda=$(conda_program) || fail "micromamba is missing; see https://mamba.readthedocs.io, or install conda"
-    CONDA_PKGS_DIRS=$cache/downloads MAMBA_ROOT_PREFIX=$cache/downloads CONDA_REGISTER_ENVS=false \
+    CONDA_PKGS_DIRS=$cache/downloads MAMBA_ROOT_PREFIX=$cache/downloads \
         "$conda" create --quiet --yes --override-channels --channel conda-forge --prefix "$@"
 }
 
@@ -63,6 +65,12 @@ from_debian() {
         ar p "$folder/package.deb" data.tar.xz | tar --extract --xz --no-same-owner --directory "$folder"
     done <<<"$files"
     rm "$folder/package.deb"
+}
+
+# check_series SERIES TEXT: warns if TEXT names another series, because Debian testing moves on.
+check_series() {
+    echo "$2"
+    [[ $2 == *[-v]"$1".* ]] || echo "$0: Debian has $2 in place of $1; update this script and the README"
 }
 
 # Prints the search path for the libraries that `from_debian` has unpacked in a folder.
@@ -99,7 +107,7 @@ PATH=$cache/node/bin:$cache/java/bin:$PATH
 
 # Installs Node, unless the machine has version 20 or later with npm.
 need_node() {
-    if ! hash node npm 2>/dev/null || (($(node --print 'parseInt(process.versions.node)') < 20)); then
+    if [[ -d $cache/node ]] || ! hash node npm 2>/dev/null || (($(node --print 'parseInt(process.versions.node)') < 20)); then
         once "$cache/node" from_conda "$cache/node" nodejs=22
         hash -r
     fi
@@ -107,16 +115,17 @@ need_node() {
 
 # Installs a JDK and Maven, unless the machine has version 17 or later with Maven.
 need_java() {
-    if ! hash javac mvn 2>/dev/null || ! [[ $(javac -version 2>&1) =~ javac\ (1[7-9]|[2-9][0-9]) ]]; then
+    if [[ -d $cache/java ]] || ! hash javac mvn 2>/dev/null || ! [[ $(javac -version 2>&1) =~ javac\ (1[7-9]|[2-9][0-9]) ]]; then
         once "$cache/java" from_conda "$cache/java" openjdk=21 maven
         hash -r
+        export JAVA_HOME=$cache/java/lib/jvm
     fi
-    [[ ! -d $cache/java ]] || export JAVA_HOME=$cache/java/lib/jvm
 }
 
 # Runs a program that refuses to run as root, in place of this script. It gets the current folder.
 exec_unprivileged() {
     ((EUID == 0)) || exec "$@"
     chown -R nobody: .
+    chmod o+x ..
     exec setpriv --reuid=nobody --regid="$(id -g nobody)" --clear-groups env HOME="$PWD" "$@"
 }

@@ -30,7 +30,7 @@ impl Server {
             let script = variable.trim_end_matches("_SERVER").to_lowercase();
             panic!("{variable} is not set; run `export {variable}=$(tests/servers/{script})`")
         });
-        let folder = folder(ports.plain);
+        let folder = Self::folder(ports.plain);
         // An earlier run may have left its data.
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir_all(folder.join("log")).expect("create a folder for the server");
@@ -42,13 +42,18 @@ impl Server {
         server
     }
 
+    /// Returns the folder of the server on this port, which is deleted with it. Another user's run has other names.
+    pub(crate) fn folder(port: u16) -> PathBuf {
+        std::env::temp_dir().join(format!("windlass-{}-{port}", std::process::id()))
+    }
+
     pub(crate) fn port(&self) -> u16 {
         self.ports.plain
     }
 
     /// Returns the folder in which the server stores its data.
     pub(crate) fn data(&self) -> PathBuf {
-        folder(self.port()).join("data")
+        Self::folder(self.port()).join("data")
     }
 
     /// Kills the server, as `kill -9` does.
@@ -62,7 +67,7 @@ impl Server {
         let accepts = async {
             while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port())).await.is_err() {
                 if Process::alive(pid).is_none() {
-                    let log = std::fs::read(folder(self.port()).join("log/startup")).expect("its log");
+                    let log = std::fs::read(Self::folder(self.port()).join("log/startup")).expect("its log");
                     panic!("the server ended while it started:\n{}", String::from_utf8_lossy(&log));
                 }
                 SystemClock.sleep(Duration::from_millis(20)).await;
@@ -85,8 +90,4 @@ impl Server {
     fn lock(&self) -> MutexGuard<'_, Supervisor> {
         self.supervisor.lock().expect("no call panicked")
     }
-}
-
-fn folder(port: u16) -> PathBuf {
-    std::env::temp_dir().join(format!("windlass-{port}"))
 }
