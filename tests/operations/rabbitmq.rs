@@ -9,7 +9,7 @@ use windlass::dead_letters::DeadLetters;
 
 use crate::program::Program;
 use crate::sites::{Site, numbered};
-use crate::support::rabbit::{Node, QueueType, Raw};
+use crate::support::rabbit::{Node, QueueType, Raw, Series};
 use crate::support::{Direction, Proxy, receive, until};
 
 async fn raw(site: &Site) -> Raw {
@@ -72,7 +72,11 @@ async fn the_management_api_adds_delayed_messages_those_in_flight_and_other_queu
 
 #[tokio::test]
 async fn a_dead_letter_without_an_id_is_selected_by_the_listed_one() {
-    for site in [Site::rabbitmq().await, Site::amqp10().await] {
+    let mut sites = vec![Site::rabbitmq().await];
+    if Node::shared().await.series() >= Series(4, 3) {
+        sites.push(Site::amqp10().await);
+    }
+    for site in sites {
         site.broker.create_queue("orders").await.unwrap();
         let raw = raw(&site).await;
         let mut record = FieldTable::default();
