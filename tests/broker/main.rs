@@ -13,6 +13,8 @@ mod overview;
 mod routing;
 mod schemes;
 mod selecting;
+#[cfg(feature = "json")]
+mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 mod transfer;

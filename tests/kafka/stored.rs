@@ -1,8 +1,9 @@
-//! The [stored format](crate::support::stored): records, copies, names and commits.
+//! The records, copies, names and commits of [format 3](crate::support::stored).
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use windlass::Message;
+use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::DeadLetters;
 use windlass::kafka::{KEY, Record, TOMBSTONE};
 use windlass::source::Nack;
@@ -67,7 +68,7 @@ fn number_in(record: &Raw, header: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_records_retries_and_dead_letters_are_read() {
+async fn records_retries_and_dead_letters_of_format_3_are_read() {
     const ORIGIN: &str = "3:41:1700000000000";
     let broker = Kafka::shared().await.open("readers").await;
     broker.create_queue("old").await.unwrap();
@@ -93,7 +94,7 @@ async fn stored_records_retries_and_dead_letters_are_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_retries_and_dead_letters_are_written_in_the_stored_format() {
+async fn records_retries_and_dead_letters_are_written_as_in_format_3() {
     let kafka = Kafka::shared().await;
     let broker = kafka.open("writers").await;
     broker.create_queue("new.v1").await.unwrap();
@@ -125,7 +126,7 @@ async fn records_retries_and_dead_letters_are_written_in_the_stored_format() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tombstones_typed_headers_and_escaped_names_are_written_in_the_stored_format() {
+async fn tombstones_typed_headers_and_escaped_names_are_written_as_in_format_3() {
     let broker = Kafka::shared().await.open("my%20group:2").await;
     broker.create_queue("typed").await.unwrap();
     let message = Message::new("").with_id("m").with_header(TOMBSTONE, true).with_header("shard", 3_i32);
@@ -146,7 +147,7 @@ async fn tombstones_typed_headers_and_escaped_names_are_written_in_the_stored_fo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commits_are_read_and_written_in_the_stored_format() {
+async fn commits_are_read_and_written_as_in_format_3() {
     let kafka = Kafka::shared().await;
     let broker = kafka.queue("marks", 1).await;
     kafka.fill("marks", 0..40, 1).await;
@@ -159,4 +160,58 @@ async fn commits_are_read_and_written_in_the_stored_format() {
     until("a crash would count", async || commit().await == (7, "windlass1:7:d1G".into())).await;
     source.close().await.unwrap();
     assert_eq!(commit().await, (7, "windlass1:7:c1G".into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tombstones_and_typed_headers_of_format_3_are_read() {
+    let broker = Kafka::shared().await.open("my%20group:2").await;
+    broker.create_queue("old-typed").await.unwrap();
+    let common = |record: Raw| record.header("shard", "3").header("windlass-id", "m");
+    let letter = common(Raw::new("").key(COPY))
+        .header("windlass-json-headers", r#"["shard","windlass-tombstone"]"#)
+        .header("windlass-tombstone", "true")
+        .header("windlass-owner", "my group:2")
+        .header("windlass-attempt", "1");
+    java::send("old-typed", &[common(Raw::default()).header("windlass-json-headers", r#"["shard"]"#)]).await;
+    java::send("old-typed.my-group-2-84a8ef5a.dlq", &[letter]).await;
+    for queue in ["old-typed", "old-typed.dlq"] {
+        let message = broker.browse(queue, 1).await.unwrap().remove(0);
+        assert_eq!(message.headers().get("shard"), Some(&3_i64.into()), "{queue}");
+        assert_eq!(message.headers().get(TOMBSTONE), Some(&true.into()), "{queue}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_retry_of_format_3_arrives_when_it_is_due() {
+    const ORIGIN: &str = "3:41:1700000000000";
+    let broker = Kafka::shared().await.queue("waits", 1).await;
+    let source = broker.source("waits").await.unwrap();
+    let due = SystemClock.wall().duration_since(UNIX_EPOCH).unwrap().as_secs() + 5;
+    java::send("waits.waits.retry", &[retry(copy(COPY, "waits@waits", ORIGIN), due * 1_000)]).await;
+    assert_order(&receive(&source).await.message, (2, 0));
+    assert!(SystemClock.wall() >= UNIX_EPOCH + Duration::from_secs(due));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrives_and_deletions_are_written_and_read_as_in_format_3() {
+    const ORIGIN: &str = "3:41:1700000000000";
+    let broker = Kafka::shared().await.queue("again", 1).await;
+    let redriven = |key| copy(key, "again@again", ORIGIN).header("windlass-attempt", "1");
+    java::send("again.again.dlq", &[dead_letter(copy(COPY, "again", ORIGIN), "again", "3", AT)]).await;
+    assert_eq!(DeadLetters::new(&broker, "again").redrive().await.unwrap().done, 1);
+    let found = sorted(java::read("again.again.retry").await.remove(0));
+    assert_eq!(found, sorted(redriven(key_of(&found))));
+
+    java::send("again.again.retry", &[redriven(COPY)]).await;
+    let source = broker.source("again").await.unwrap();
+    ack_all(&source, 2).await.iter().for_each(|message| assert_order(message, (1, 0)));
+
+    // The offset identifies the record of another program.
+    java::send("again.again.dlq", &[Raw::new("foreign").key("a")]).await;
+    ack_all(&broker.source("again.dlq").await.unwrap(), 1).await;
+    let deletion = Raw::new("").key("windlass:00000000-0000-0000-0000-000000000002");
+    assert_eq!(
+        java::read("again.again.dlq").await[1..],
+        [Raw::tombstone(COPY), Raw::new("foreign").key("a"), deletion]
+    );
 }

@@ -1,8 +1,8 @@
 //! The message that the modules `stored` write and read.
 //!
-//! These modules have the literal data of two formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
-//! is that of commit 64a41b3. Queues outlive upgrades, and old and new processes share them. So never change a literal
-//! to make a test pass.
+//! These modules have the literal data of three formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
+//! is that of 0.1.0, commit 64a41b3. Format 3 is that of 0.1.1, commit c85670a, and adds Kafka, NATS, BullMQ and JSON
+//! Lines. Queues outlive upgrades, and old and new processes share them. So never change a literal to make a test pass.
 
 use std::time::{Duration, SystemTime};
 
