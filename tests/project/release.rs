@@ -79,8 +79,8 @@ async fn share(url: &str, [creator, guest]: [Version; 2]) {
     for (one, other) in [(&creator, &guest), (&guest, &creator)] {
         exchange_retries(one, other).await;
         exchange_a_dead_letter(one, other).await;
-        // The release has no `publish_after` over AMQP 1.0.
-        if !url.starts_with("amqp10:") {
+        // The release has no `publish_after` over AMQP 1.0 and on Kafka.
+        if !url.starts_with("amqp10:") && !url.starts_with("kafka:") {
             exchange_a_delayed_message(one, other).await;
         }
         // A service creates its queues at each start.
@@ -169,6 +169,24 @@ async fn virtual_host(scheme: &str, creator: Version) -> String {
     format!("{scheme}://guest:guest@127.0.0.1:{}/{name}", node.amqp_port())
 }
 
+async fn bullmq(versions: [Version; 2]) {
+    let server = Server::start("REDIS_SERVER", &[]).await;
+    share(&format!("bullmq://127.0.0.1:{}", server.port()), versions).await;
+}
+
+#[cfg(feature = "kafka")]
+async fn kafka(versions: [Version; 2]) {
+    use crate::support::{Ports, kafka::Kafka};
+    // Each process needs a partition.
+    let kafka = Kafka::start(Ports::claim().unwrap(), &["num.partitions=2"]).await;
+    share(&kafka.url("billing"), versions).await;
+}
+
+async fn nats(versions: [Version; 2]) {
+    let server = Server::start("NATS_SERVER", &[]).await;
+    share(&format!("nats://127.0.0.1:{}", server.port()), versions).await;
+}
+
 async fn postgres(versions: [Version; 2]) {
     let server = Server::start("POSTGRES_SERVER", &["-c", "fsync=off"]).await;
     share(&format!("postgres://postgres@127.0.0.1:{}/postgres", server.port()), versions).await;
@@ -204,4 +222,6 @@ macro_rules! on_brokers {
     )+};
 }
 
-on_brokers!(amqp, amqp10, postgres, redis, sqs);
+on_brokers!(amqp, amqp10, bullmq, nats, postgres, redis, sqs);
+#[cfg(feature = "kafka")]
+on_brokers!(kafka);

@@ -115,6 +115,8 @@ impl Peer {
     async fn receive(&self, outcome: Outcome) -> Result<Value> {
         let source = self.broker.source(QUEUE).await?;
         let delivery = source.receive().await?;
+        // Otherwise the source could prefetch the next attempt, which NATS would count.
+        source.release().await?;
         let (receipt, cause) = (delivery.receipt, Cause::new("declined").with_detail("no funds"));
         let settled = match outcome {
             Outcome::Ack => source.ack(receipt),
