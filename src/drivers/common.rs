@@ -18,6 +18,8 @@ pub(crate) mod reconnect;
 #[cfg(any(feature = "bullmq", feature = "redis"))]
 pub(crate) mod redis;
 #[cfg(feature = "_network")]
+pub(crate) mod size;
+#[cfg(feature = "_network")]
 pub(crate) mod socket;
 #[cfg(feature = "_network")]
 pub(crate) mod tls;

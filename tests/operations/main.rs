@@ -10,6 +10,7 @@ mod moving;
 mod program;
 mod rabbitmq;
 mod sites;
+mod sizes;
 mod stopping;
 #[path = "../support/mod.rs"]
 mod support;

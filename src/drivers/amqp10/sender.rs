@@ -19,6 +19,7 @@ use super::wire::{Session, sending};
 use crate::clock::{SystemClock, within};
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect;
+use crate::drivers::common::size::check_size;
 use crate::drivers::common::window::Place;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -43,7 +44,7 @@ impl Outgoing {
 /// A link on which each message names its address. A task writes the frames, so no caller can interrupt a message.
 pub(super) struct Sender {
     messages: mpsc::Sender<Outgoing>,
-    max_size: u64,
+    max_size: usize,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -68,16 +69,14 @@ impl Sender {
             is_permitted: false,
         };
         let task = tokio::spawn(transfers.run(server.dialer.connected("publish", &host)));
-        let max_size = attached.max_message_size.filter(|size| *size > 0).unwrap_or(u64::MAX);
+        let max_size = attached.max_message_size.filter(|size| *size > 0);
+        let max_size = max_size.and_then(|size| size.try_into().ok()).unwrap_or(usize::MAX);
         Ok(Self { messages, max_size, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the permit to send a message of this size.
     pub(super) async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
-        if size as u64 > self.max_size {
-            let text = format!("the message has {size} bytes, and `max_message_size` is {}", self.max_size);
-            return Err(Error::new(ErrorKind::Refused, "publish").with_message(text).with_transient(false));
-        }
+        check_size("publish", size, self.max_size, "send less, or raise `max_message_size` of the broker")?;
         self.messages
             .clone()
             .reserve_owned()

@@ -1,5 +1,6 @@
 //! The connection to Redis, for the drivers that keep their queues there.
 
+mod argument_limit;
 pub(crate) mod connection;
 mod digest;
 pub(crate) mod errors;

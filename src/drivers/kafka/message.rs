@@ -61,6 +61,13 @@ impl Outgoing {
         Ok(Self { key: Some(write_identity(Uuid::new_v4())), value: Some(message.body().clone()), headers })
     }
 
+    /// Returns the bytes of the key, the value and the headers.
+    pub(super) fn size(&self) -> usize {
+        let length = |field: &Option<Bytes>| field.as_ref().map_or(0, Bytes::len);
+        let headers = self.headers.iter().map(|(name, value)| name.len() + length(value));
+        length(&self.key) + length(&self.value) + headers.sum::<usize>()
+    }
+
     /// Creates the record that deletes a dead letter.
     pub(super) fn deletion(identity: Uuid) -> Self {
         // A record of another program has another key. Compaction would keep that record, and remove a tombstone.

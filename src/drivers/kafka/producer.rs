@@ -19,6 +19,7 @@ use super::names::Role;
 use super::threads::{TICK, Thread, end_here, lock};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::reconnect::{Link, Reconnecting};
+use crate::drivers::common::size::check_size;
 use crate::drivers::common::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -45,6 +46,8 @@ pub(super) struct Producer {
     connection: Reconnecting<Connection>,
     window: Window,
     limit: Duration,
+    /// The `message.max.bytes` of the client. The limit of a topic applies after compression, so the broker checks that.
+    max_bytes: usize,
 }
 
 /// A client, and the thread that polls it. The thread owns the client, because its end blocks.
@@ -86,9 +89,17 @@ impl Producer {
         mut config: ClientConfig,
     ) -> Self {
         config.set("message.timeout.ms", limit.as_millis().clamp(2, i32::MAX as u128).to_string());
+        // The client refuses an invalid value when it connects.
+        let max_bytes =
+            config.get("message.max.bytes").and_then(|text| text.parse().ok()).unwrap_or(usize::MAX);
         let shared = Arc::clone(cluster);
         let connect = move || Connection::open(Arc::clone(&shared), config.clone(), purpose);
-        Self { connection: Reconnecting::new(&cluster.dialer, connect), window: Window::new(WINDOW), limit }
+        Self {
+            connection: Reconnecting::new(&cluster.dialer, connect),
+            window: Window::new(WINDOW),
+            limit,
+            max_bytes,
+        }
     }
 
     pub(super) async fn connect(&self) -> Result<()> {
@@ -103,6 +114,11 @@ impl Producer {
         record: &Outgoing,
         choose: impl FnOnce(i32) -> Option<i32>,
     ) -> Result<()> {
+        // The setting in the URL does not apply to copies.
+        let fix =
+            if role == Role::Main { "send less, or raise your `message.max.bytes`" } else { "send less" };
+        check_size("publish", record.size(), self.max_bytes, fix)
+            .map_err(|error| error.with_context("topic", topic))?;
         let request = Request::new("publish", "Write", topic, role);
         let prepare = async {
             let connection = self.connection.get().await?;

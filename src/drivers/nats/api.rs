@@ -15,6 +15,7 @@ use super::names;
 use super::session::{LIMIT, Session};
 use super::wire::Frame;
 use crate::clock::{SystemClock, within};
+use crate::drivers::common::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The settings of a stream. A limit of 0 or less means no limit.
@@ -153,14 +154,7 @@ impl Api<'_> {
             seq: u64,
         }
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
-        // The server would end the connection.
-        if size > limit {
-            let text = format!(
-                "the message has {size} bytes with its headers, at most {limit} are allowed; send less, or raise \
-                 `max_payload` of the server"
-            );
-            return Err(self.error(ErrorKind::Refused, text).with_transient(false));
-        }
+        check_size(self.operation, size, limit, "send less, or raise `max_payload` of the server")?;
         Ok(self.request::<Confirmation>(subject, headers, body).await?.seq)
     }
 

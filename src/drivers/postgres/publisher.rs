@@ -14,6 +14,7 @@ use super::session::{Profile, Session};
 use super::waiters::Waiters;
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::batcher::{Item, Limits, Outlet};
+use crate::drivers::common::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
@@ -21,6 +22,9 @@ use crate::message::Message;
 const INSERT: &str = "
 INSERT INTO windlass.messages (queue, body, id, properties, due_at)
 SELECT unnest($1), unnest($2), unnest($3), unnest($4)::json, now() + make_interval(secs => unnest($5))";
+
+/// The server closes the connection at a larger request, and has no setting for that.
+const MAX_BYTES: usize = 1 << 30;
 
 /// A message for a queue.
 pub(super) struct NewRow {
@@ -32,8 +36,11 @@ pub(super) struct NewRow {
 
 impl NewRow {
     pub(super) fn new(queue: &str, message: Message, delay: Duration) -> Result<Self> {
-        let (queue, delay) = (queue.to_owned(), delay.min(LONGEST_WAIT));
-        Ok(Self { queue, properties: properties(&message)?, message, delay })
+        let properties = properties(&message)?;
+        let size = message.body().len() + message.id().len() + properties.as_ref().map_or(0, String::len);
+        check_size("publish", size, MAX_BYTES, "send less, because no setting of PostgreSQL allows more")
+            .map_err(|error| error.with_context("queue", queue))?;
+        Ok(Self { queue: queue.to_owned(), properties, message, delay: delay.min(LONGEST_WAIT) })
     }
 }
 

@@ -15,6 +15,7 @@ use super::connection::{CLOSE_LIMIT, Connection, classify, is_forbidden};
 use super::message::{frame_size, invalid, properties, short};
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::common::size::check_size;
 use crate::drivers::common::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -28,6 +29,9 @@ const UNIT: usize = 40 * 1_024;
 /// A message of this size gets its own channel. If it exceeds the limit of the broker, the broker closes the channel,
 /// and other messages there would stay unconfirmed.
 const LARGE: usize = 1_024 * 1_024;
+
+/// The highest `max_message_size` that RabbitMQ applies. The protocol does not reveal the actual setting.
+const MAX_BODY: usize = 512 << 20;
 
 /// The limit for open channels.
 const MAX_CHANNELS: usize = 200;
@@ -111,6 +115,12 @@ impl Publisher {
     /// [`Broker::publish`](crate::Broker::publish) for the errors.
     pub(super) async fn publish(&self, target: Target<'_>, message: &Message) -> Result<()> {
         let (lane, (exchange, key), size) = (target.lane()?, target.exchange_and_key(), message.body().len());
+        let name_target = |error: Error| match target {
+            Target::Queue(name) | Target::Topic(name) => error.with_context("queue", name),
+            Target::Exchange { .. } => error.with_context("exchange", exchange),
+        };
+        check_size("publish", size, MAX_BODY, "send less, because no setting of RabbitMQ allows more")
+            .map_err(name_target)?;
         let (route, properties) =
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
@@ -134,10 +144,7 @@ impl Publisher {
         };
         let (limit, weight) =
             (self.connection.publish_timeout(), u32::try_from(size / UNIT).unwrap_or(u32::MAX));
-        self.window(&lane).publish(limit, weight, ready, send).await.map_err(|error| match target {
-            Target::Queue(name) | Target::Topic(name) => error.with_context("queue", name),
-            Target::Exchange { .. } => error.with_context("exchange", exchange),
-        })
+        self.window(&lane).publish(limit, weight, ready, send).await.map_err(name_target)
     }
 
     /// Waits until a message with headers and a body of these sizes can be sent. Returns its channel.

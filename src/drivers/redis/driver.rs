@@ -178,21 +178,23 @@ impl RedisDriver {
 
     async fn act(&self, steps: &[&Step], with_copies: bool) -> Result<Vec<Result<()>>> {
         let mut script = self.queue.script(&scripts::SETTLE);
+        let mut written = Vec::with_capacity(steps.len());
         for step in steps {
-            self.write(&mut script, step, with_copies)?;
+            written.push(self.write(&mut script, step, with_copies).await);
         }
         let results: Vec<String> = self.queue.run("settle", &script).await?;
-        let results = results.iter().map(|result| match result.as_str() {
+        let mut results = results.iter().map(|result| match result.as_str() {
             "1" => Ok(()),
             "0" => Err(self.stale()),
             "-1" => Err(self.missing_dead_letter_queue()),
             reply => Err(self.queue.explain(Reply::new(reply).into_error("settle"))),
         });
-        Ok(results.collect())
+        let result = |written: Result<()>| if written.is_ok() { results.next() } else { Some(written) };
+        Ok(written.into_iter().map_while(result).collect())
     }
 
-    /// Adds the arguments of one action for `settle.lua`.
-    fn write(&self, script: &mut Cmd, (token, action): &Step, with_copy: bool) -> Result<()> {
+    /// Adds the arguments of one action for `settle.lua`. Adds none if it fails, so that the other actions can run.
+    async fn write(&self, script: &mut Cmd, (token, action): &Step, with_copy: bool) -> Result<()> {
         let Token { entry, is_retry, message: held } = token;
         let copy = |lost| {
             message::pack(entry, held, held.attempt(), held.unsettled_deliveries().saturating_add(lost))
@@ -208,8 +210,9 @@ impl RedisDriver {
                 ("dead-letter", 0, message::pack(entry, &self.label(letter), 1, 0)?)
             }
         };
-        script.arg(name).arg(is_retry).arg(entry).arg(delay).arg(changes);
-        script.arg(if with_copy { copy(1)? } else { Vec::new() });
+        let copy = if with_copy { copy(1)? } else { Vec::new() };
+        self.queue.check_argument("settle", changes.len().max(copy.len())).await?;
+        script.arg(name).arg(is_retry).arg(entry).arg(delay).arg(changes).arg(copy);
         Ok(())
     }
 
@@ -234,8 +237,10 @@ impl RedisDriver {
     /// Moves a dead letter in separate steps. The first one checks that the delivery has not ended.
     async fn move_distant(&self, token: &Token, letter: &Message, target: &Queue) -> Result<()> {
         self.settle_one(token, Action::Extend).await?;
-        let mut add = cmd("XADD");
-        add.arg(&target.stream.key).arg("NOMKSTREAM").arg("*").arg(message::copy(&self.label(letter), 1, 0)?);
+        let fields = message::copy(&self.label(letter), 1, 0)?;
+        let largest = fields.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
+        target.check_argument("dead-letter", largest).await?;
+        let add = cmd("XADD").arg(&target.stream.key).arg("NOMKSTREAM").arg("*").arg(fields).take();
         let entry: Option<String> = target.run("dead-letter", &add).await?;
         entry.ok_or_else(|| self.missing_dead_letter_queue())?;
         self.settle_one(token, Action::Remove).await

@@ -9,9 +9,13 @@ use super::queue::Queue;
 use super::{message, scripts};
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::drivers::common::redis::sender::{Addition, Sender};
+use crate::drivers::common::size::check_size;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::Message;
+
+/// The limit for the fields of an entry in a stream. No setting raises it.
+const MAX_ENTRY_BYTES: usize = 1 << 30;
 
 pub(super) struct Publisher {
     sender: Sender,
@@ -24,6 +28,10 @@ impl Publisher {
     }
 
     pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
+        let properties = json::write(message)?;
+        let size = message.body().len() + message.id().len() + properties.as_ref().map_or(0, String::len);
+        check_size("publish", size, MAX_ENTRY_BYTES, "send less, because a stream has no larger entries")
+            .map_err(|error| queue.explain(error))?;
         let (stream, mut add) = (&queue.stream, Cmd::new());
         if !delay.is_zero() {
             add.arg("EVAL").arg(&*scripts::PUBLISH_AFTER).arg(3).arg(&stream.key).arg(stream.delayed());
@@ -35,7 +43,7 @@ impl Publisher {
             add.arg("XADD").arg(&stream.key).arg("NOMKSTREAM").arg("*");
         }
         add.arg("id").arg(message.id()).arg("body").arg(&message.body()[..]);
-        if let Some(properties) = json::write(message)? {
+        if let Some(properties) = properties {
             add.arg("properties").arg(properties);
         }
         self.add(queue, &add, self.in_cluster && delay.is_zero()).await

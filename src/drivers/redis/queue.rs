@@ -71,6 +71,14 @@ impl Queue {
         self.connection.run(operation, &self.stream.key, command).await.map_err(|error| self.explain(error))
     }
 
+    /// Refuses an argument of `size` bytes if the server reports a lower limit.
+    pub(super) async fn check_argument(&self, operation: &'static str, size: usize) -> Result<()> {
+        self.connection
+            .check_argument(operation, &self.stream.key, size)
+            .await
+            .map_err(|error| self.explain(error))
+    }
+
     /// Adds the queue to an error.
     pub(super) fn explain(&self, error: Error) -> Error {
         let Stream { key, prefix, .. } = &self.stream;

@@ -11,7 +11,8 @@ use super::connection::{Connection, LIMIT};
 use super::message::{self, Attributes, Original};
 use super::name::Name;
 use super::sender::{Draft, Sender};
-use crate::drivers::common::batcher::Batcher;
+use crate::drivers::common::batcher::{Batcher, Item as _};
+use crate::drivers::common::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 use crate::queue::{is_dead_letter_queue, missing};
@@ -19,6 +20,9 @@ use crate::source::DeadLetter;
 
 /// The longest delay of a new message.
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
+
+/// The limit for the body and the attributes of a message. A queue can only lower it.
+const MAX_BYTES: usize = 1 << 20;
 
 /// The features of SQS that the user has turned on.
 #[derive(Clone, Copy, Default)]
@@ -59,6 +63,10 @@ impl Lane {
     }
 
     async fn send(&self, queue: &str, draft: Draft) -> Result<()> {
+        let fix =
+            "send less, because SQS also counts the id and the headers, and a binary body grows by a third";
+        check_size("publish", draft.bytes(), MAX_BYTES, fix)
+            .map_err(|error| error.with_context("queue", queue))?;
         self.batcher(queue).publish(draft).await.map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
             _ => error,
@@ -168,7 +176,7 @@ impl Publisher {
 }
 
 fn may_be_too_long(error: &Error) -> bool {
-    error.kind() == ErrorKind::Invalid && !error.is_transient()
+    error.is_about_message() && !error.is_transient()
 }
 
 fn header(message: &Message, name: &str) -> Option<String> {

@@ -52,7 +52,7 @@ impl Link {
         Ok(Self { session, watch, replaced, _monitor: AbortOnDropHandle::new(monitor) })
     }
 
-    async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
+    pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         self.session.send(request).await.inspect_err(|error| {
             // A token can expire.
             if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized)
@@ -124,6 +124,15 @@ impl Connection {
         command: &Cmd,
     ) -> Result<T> {
         self.send(self.link(key).await?, key, Request::new(operation, command)).await
+    }
+
+    /// Refuses an argument of `size` bytes if the server of `key` reports a lower limit.
+    pub(crate) async fn check_argument(&self, operation: &'static str, key: &str, size: usize) -> Result<()> {
+        let limit = &self.servers.argument_limit;
+        if limit.allows(size) {
+            return Ok(());
+        }
+        Box::pin(async { limit.check(operation, &*self.link(key).await?, size).await }).await
     }
 
     /// Returns the digest that can replace the script of a command.

@@ -95,6 +95,8 @@ pub(crate) fn is_denial(error: &Error) -> bool {
 /// forbidden settlement.
 pub(crate) fn may_pass(error: &Error) -> bool {
     let can_be_repaired = match error.kind() {
+        // The message is too large, and was not sent.
+        ErrorKind::Refused if error.operation() == "publish" && Reply::of(error).is_none() => false,
         ErrorKind::Refused => !matches!(error.operation(), "open" | "settle" | "dead-letter"),
         kind => kind == ErrorKind::Unauthorized,
     };

@@ -32,11 +32,16 @@ pub(crate) struct Addition<'a> {
 }
 
 impl Addition<'_> {
+    fn argument_sizes(&self) -> impl Iterator<Item = usize> {
+        self.command
+            .args_iter()
+            .map(|argument| if let Arg::Simple(bytes) = argument { bytes.len() } else { 0 })
+    }
+
     /// Returns the number of places that the command takes in the window.
     fn places(&self, connection: &Connection) -> u32 {
-        let size = |argument: Arg<&[u8]>| if let Arg::Simple(bytes) = argument { bytes.len() } else { 0 };
         let unsent = if connection.digest(self.command).is_some() { 2 } else { 0 };
-        let bytes: usize = self.command.args_iter().skip(unsent).map(size).sum();
+        let bytes: usize = self.argument_sizes().skip(unsent).sum();
         let limit = WINDOW as usize / LARGE_MESSAGES * (1 + bytes / LARGE_BYTES);
         u32::try_from(bytes.div_ceil(PLACE_BYTES).min(limit)).unwrap_or(WINDOW)
     }
@@ -64,7 +69,12 @@ impl Sender {
                 }
             })
         };
-        let published = self.window.publish(self.limit, places, connection.link(addition.key), send).await;
+        let largest = addition.argument_sizes().max().unwrap_or(0);
+        let prepare = async {
+            connection.check_argument("publish", addition.key, largest).await?;
+            connection.link(addition.key).await
+        };
+        let published = self.window.publish(self.limit, places, prepare, send).await;
         published.map_err(|error| {
             // The refusal of a replica ends the connection, too, but its outcome is known.
             let error = refusal.get().cloned().unwrap_or(error);

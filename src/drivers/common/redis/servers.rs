@@ -7,6 +7,7 @@ use std::time::Duration;
 use redis::{Value, cmd};
 
 use super::LOG;
+use super::argument_limit::ArgumentLimit;
 use super::digest::Digests;
 use super::errors::optional;
 use super::options::{Options, Sentinel};
@@ -27,6 +28,7 @@ pub(crate) struct Servers {
     pub(crate) dialer: Arc<Dialer>,
     /// Set by the first connection.
     pub(super) digests: OnceLock<Digests>,
+    pub(super) argument_limit: ArgumentLimit,
     /// The hosts of the URL, and the other known servers of a cluster.
     hosts: Mutex<Vec<Address>>,
 }
@@ -40,7 +42,13 @@ struct Access {
 impl Servers {
     pub(crate) fn new(options: Options, log: Log) -> Arc<Self> {
         let dialer = Dialer::new(&options.endpoint, log);
-        Arc::new(Self { hosts: Mutex::new(options.hosts.clone()), options, dialer, digests: OnceLock::new() })
+        Arc::new(Self {
+            hosts: Mutex::new(options.hosts.clone()),
+            options,
+            dialer,
+            digests: OnceLock::new(),
+            argument_limit: ArgumentLimit::unknown(),
+        })
     }
 
     fn hosts(&self) -> MutexGuard<'_, Vec<Address>> {

@@ -75,6 +75,7 @@ async fn inspect(servers: &Servers, connection: &Connection, scripts: &[&'static
         hosts.for_each(|host| servers.add(host));
     }
     let digests = Digests::ask(session, scripts).await.inspect_err(|error| link.watch.lose(error.clone()))?;
+    servers.argument_limit.read("connect", &link).await?;
     servers.digests.get_or_init(|| digests);
     Ok(Profile { in_cluster: mode == "cluster", info })
 }
