@@ -24,7 +24,7 @@ pub(crate) use scan::browse_by_scan;
 use self::sources::OpenSources;
 use crate::clock::Clock;
 use crate::codec::Codec;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
 use crate::queue::{Queue, Topic, check_name, missing};
 use crate::source::{MessageSource, SourceOptions};
@@ -382,7 +382,7 @@ impl Broker {
         if let Err(error) = &sent {
             span.record("error.type", error.kind().name());
             span.record("otel.status_code", "ERROR");
-            tracing::debug!(parent: &span, error = %Chain(error), "could not publish the message");
+            tracing::debug!(parent: &span, error = %Escaped(Chain(error)), "could not publish the message");
         }
         sent
     }

@@ -15,23 +15,30 @@ mod call;
 mod callee;
 mod consumers;
 mod control;
+mod decision;
 mod drain;
 mod duty;
 mod event;
 mod handle;
 mod in_flight;
 mod journal;
+mod keys;
 mod limits;
+pub(crate) mod log;
+mod notes;
 mod on_result;
+mod progress;
 mod recall;
 mod reporter;
 mod retry_policy;
+mod running;
 mod scheduler;
 mod settings;
 mod signal;
 mod span;
 mod status;
 mod supervisor;
+mod watchdog;
 mod worker;
 
 use std::fmt;
@@ -45,7 +52,9 @@ pub use consumers::Consumers;
 pub use event::ConsumerEvent;
 pub use handle::ConsumerHandle;
 pub use journal::Journal;
+pub use keys::header_key;
 pub use on_result::default_on_result;
+pub use progress::{Progress, Stall, StallReason};
 pub use retry_policy::RetryPolicy;
 pub use signal::{run, shutdown_signal};
 pub use status::{PauseReason, ShutdownReport, Stats, Status, ThrottleReason};
@@ -57,8 +66,9 @@ pub use crate::renamed::Report;
 
 use self::call::Decode;
 use self::callee::OneByOne;
+use self::keys::KeyOf;
 use self::scheduler::RateLimit;
-use self::settings::{Settings, key_of};
+use self::settings::Settings;
 use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::error::Result;
@@ -71,7 +81,8 @@ use crate::source::{MessageSource, Settlement};
 ///
 /// By default, it handles one message at a time, retries failed messages after 1 s, 2 s and 4 s, and then dead-letters
 /// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::failures#outages), and slows down.
-/// By itself, it ends only after a broker error that is not [transient](crate::Error::is_transient).
+/// By itself, it ends only after a broker error that is not [transient](crate::Error::is_transient), or a panic from
+/// which its source cannot recover.
 ///
 /// A message can arrive more than once, for example after a crash. One that
 /// [keeps killing the process](crate::guide::failures#messages-that-kill-the-process) is dead-lettered.
@@ -148,6 +159,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 
     /// Handles at most `max` messages with the same key at once. Messages without a key do not wait.
+    /// [`header_key`] takes the key from a header.
     ///
     /// A message that waits for its key occupies no worker, and keys take turns. The limit
     /// [holds per process](crate::guide::limits). [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
@@ -156,7 +168,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         max: usize,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        self.settings.per_key.push((max, key_of(key)));
+        self.settings.per_key.push((max, KeyOf::new(key)));
         self
     }
 
@@ -180,8 +192,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
-    /// retries the message. During an [outage](crate::guide::failures#outages), a retryable failure is postponed
-    /// instead of being retried or dead-lettered.
+    /// retries the message. An ack, a dead letter or a delay that `decide` chooses holds even during an
+    /// [outage](crate::guide::failures#outages).
     ///
     /// ```
     /// # #[cfg(feature = "json")]
@@ -205,7 +217,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     where
         F: Fn(&Result<H::Output, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     {
-        self.settings.on_result = Arc::new(decide);
+        self.settings.on_result = Some(Arc::new(decide));
         self
     }
 
@@ -233,7 +245,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// Receives messages only while `ready` is true. Its value can be the result of a health check.
     ///
     /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next
-    /// one). When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
+    /// one), if an [outage](crate::guide::failures#outages) could postpone it. When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
     /// most 30 s, in case a handler hangs. Dropping the sender has the effect of `true`.
     pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
         self.settings.readiness = Some(ready);
@@ -257,9 +269,9 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// # fn consumer(source: std::sync::Arc<dyn windlass::MessageSource>) {
     /// # use windlass::{Context, HandlerError, QueueConsumer};
     /// # async fn ship(_: u32, _: Context) -> Result<(), HandlerError> { Ok(()) }
-    /// let consumer = QueueConsumer::new(source, ship)
-    ///     .max_concurrent(16)
-    ///     .ordered_by(|message| Some(message.headers().get("customer")?.as_str()?.to_owned()));
+    /// use windlass::consumer::header_key;
+    ///
+    /// let consumer = QueueConsumer::new(source, ship).max_concurrent(16).ordered_by(header_key("customer"));
     /// # }
     /// ```
     ///
@@ -270,7 +282,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        self.settings.ordered_by = Some(key_of(key));
+        self.settings.ordered_by = Some(KeyOf::new(key));
         self
     }
 

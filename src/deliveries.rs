@@ -2,26 +2,26 @@
 //!
 //! Call [`deliveries`](crate::MessageSource#method.deliveries) on a source, or
 //! [`payloads`](crate::MessageSource#method.payloads) to decode them.
+//!
+//! [`StreamDelivery::settle`] acks, retries or dead-letters a message by the result of your work. A message that
+//! [keeps killing the process](crate::guide::failures#messages-that-kill-the-process) is dead-lettered by the stream.
+//! After the loop, [close](MessageSource::close) the source, as in [this guide](crate::guide::from_a_client_loop).
 
-use std::fmt;
+mod delivery;
+mod receiver;
+mod tracker;
+
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
+pub use delivery::StreamDelivery;
+
+use self::receiver::Receiver;
 use crate::codec::Codec;
-use crate::consumer::default_on_result;
-use crate::error::{BoxError, Chain, Result};
-use crate::handler::HandlerError;
+use crate::error::{BoxError, Result};
 use crate::message::Message;
-use crate::queue::is_dead_letter_queue;
-use crate::source::{Delivery, Lease, MessageSource, Nack, Settled, Settlement};
-
-/// The pause after an error.
-const PAUSE: Duration = Duration::from_millis(100);
-
-/// The largest number of invalid messages that are being dead-lettered at once.
-const MAX_REJECTING: usize = 1_000;
+use crate::source::MessageSource;
 
 impl dyn MessageSource {
     /// Returns the messages of this source as a stream.
@@ -49,22 +49,7 @@ impl dyn MessageSource {
     /// # }
     /// ```
     pub fn deliveries(self: Arc<Self>) -> Deliveries {
-        let next = |source: Option<Arc<Self>>| async move {
-            let source = source?;
-            loop {
-                match source.receive().await {
-                    Ok(Delivery { message, receipt }) => {
-                        let mut lease = Lease::new(receipt, Arc::clone(&source), source.clock().now());
-                        lease.renew_in_background();
-                        let delivery = StreamDelivery { message, lease };
-                        return Some((Ok(delivery), Some(source)));
-                    }
-                    Err(error) if error.is_transient() => source.clock().sleep(PAUSE).await,
-                    Err(error) => return Some((Err(error), None)),
-                }
-            }
-        };
-        stream::unfold(Some(self), next).boxed()
+        decoded(self, |_| Ok(())).map_ok(|((), delivery)| delivery).boxed()
     }
 
     /// Returns the JSON payloads of this source as a stream, each with its [delivery](#method.deliveries).
@@ -105,52 +90,13 @@ fn decoded<T: Send + 'static>(
     source: Arc<dyn MessageSource>,
     decode: impl Fn(&Message) -> Result<T, BoxError> + Send + 'static,
 ) -> Payloads<T> {
-    let decoder = Decoder {
-        deliveries: Arc::clone(&source).deliveries(),
-        source,
-        decode,
-        rejecting: FuturesUnordered::new(),
+    let next = |state: Option<(Receiver, _)>| async move {
+        let (mut receiver, mut decode) = state?;
+        let item = receiver.next(&mut decode).await;
+        let state = item.is_ok().then_some((receiver, decode));
+        Some((item, state))
     };
-    stream::unfold(decoder, async |mut decoder| Some((decoder.next().await?, decoder))).boxed()
-}
-
-struct Decoder<F> {
-    source: Arc<dyn MessageSource>,
-    deliveries: Deliveries,
-    decode: F,
-    /// The settlements of invalid messages. Valid ones do not wait for them.
-    rejecting: FuturesUnordered<Settled>,
-}
-
-impl<T, F: Fn(&Message) -> Result<T, BoxError>> Decoder<F> {
-    async fn next(&mut self) -> Option<Result<(T, StreamDelivery)>> {
-        let queue = self.source.queue_name();
-        loop {
-            let delivery = tokio::select! {
-                biased;
-                Some(rejected) = self.rejecting.next() => {
-                    if let Err(error) = rejected {
-                        tracing::warn!(queue, error = %Chain(&error), "could not dead-letter an invalid message");
-                    }
-                    continue;
-                }
-                delivery = self.deliveries.next(), if self.rejecting.len() < MAX_REJECTING => match delivery? {
-                    Ok(delivery) => delivery,
-                    Err(error) => return Some(Err(error)),
-                },
-            };
-            let settlement = match (self.decode)(&delivery.message) {
-                Ok(payload) => return Some(Ok((payload, delivery))),
-                Err(error) => default_on_result::<()>(&Err(HandlerError::invalid_input(error))),
-            };
-            tracing::warn!(queue, id = delivery.message.id(), %settlement, "a message is invalid");
-            self.rejecting.push(delivery.lease.settle(&settlement));
-            // Dead letters of a dead-letter queue stay in it, and come back at once.
-            if is_dead_letter_queue(queue) {
-                self.source.clock().sleep(PAUSE).await;
-            }
-        }
-    }
+    stream::unfold(Some((Receiver::new(source), decode)), next).boxed()
 }
 
 /// The messages of a source as a stream.
@@ -161,56 +107,3 @@ pub type Deliveries = BoxStream<'static, Result<StreamDelivery>>;
 
 /// The payloads of a source as a stream. Treats errors like [`Deliveries`].
 pub type Payloads<T> = BoxStream<'static, Result<(T, StreamDelivery)>>;
-
-/// A message of a [`Deliveries`] stream. If it is dropped without a settlement, the message is requeued.
-#[must_use = "a delivery that is dropped is requeued"]
-pub struct StreamDelivery {
-    message: Message,
-    lease: Lease,
-}
-
-impl StreamDelivery {
-    /// Returns the message.
-    pub fn message(&self) -> &Message {
-        &self.message
-    }
-
-    /// Deletes the message from the queue.
-    ///
-    /// # Errors
-    ///
-    /// Like [`MessageSource::ack`].
-    pub async fn ack(self) -> Result<()> {
-        self.lease.settle(&Settlement::Ack).await
-    }
-
-    /// Retries, dead-letters or requeues the message. A retry without a delay is immediate, and retries have no limit.
-    ///
-    /// # Errors
-    ///
-    /// Like [`MessageSource::nack`].
-    pub async fn nack(self, nack: Nack) -> Result<()> {
-        self.lease.settle(&nack.into()).await
-    }
-
-    /// Renews the lease now, which shows whether the message is still in flight.
-    ///
-    /// # Errors
-    ///
-    /// Like [`MessageSource::extend`].
-    pub async fn extend(&self) -> Result<()> {
-        self.lease.extend().await
-    }
-}
-
-impl Drop for StreamDelivery {
-    fn drop(&mut self) {
-        self.lease.requeue("dropped");
-    }
-}
-
-impl fmt::Debug for StreamDelivery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StreamDelivery").field("message", &self.message).finish_non_exhaustive()
-    }
-}

@@ -9,11 +9,11 @@
 // `fetch`, `settle`, `hold` and `release` are the tasks, which call the driver. They share a `State`, whose parts do no
 // I/O and take the time as an argument.
 
-mod attempts;
 mod batches;
 mod budget;
 mod buffer;
 mod driver;
+mod dropped;
 mod fetch;
 mod hold;
 #[cfg(any(
@@ -46,7 +46,9 @@ use crate::clock::Clock;
 use crate::error::{Chain, Result};
 use crate::source::{Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Receipt, Settlement};
 
-/// A [`MessageSource`] on top of a [`Driver`]. Dropping it closes it in the background.
+/// A [`MessageSource`] on top of a [`Driver`].
+///
+/// Dropping it closes it in the background. In `main` of a multi-threaded runtime, the drop waits up to 2 s for that.
 ///
 /// Its tasks run on the tokio runtime of the first `receive`, which must not end before the source is closed.
 pub struct Engine<D: Driver>(Arc<Shared<D>>);
@@ -54,7 +56,7 @@ pub struct Engine<D: Driver>(Arc<Shared<D>>);
 impl<D: Driver> Engine<D> {
     /// Creates a source. All waits and timestamps come from `clock`.
     pub fn new(driver: D, clock: Arc<dyn Clock>) -> Self {
-        Self(Arc::new(Shared::new(driver, clock)))
+        Self(Shared::new(driver, clock))
     }
 }
 
@@ -139,9 +141,6 @@ impl<D: Driver> fmt::Debug for Engine<D> {
 
 impl<D: Driver> Drop for Engine<D> {
     fn drop(&mut self) {
-        let shared = Arc::clone(&self.0);
-        if let Some(runtime) = shared.runtime().filter(|_| !shared.closed.initialized()) {
-            runtime.spawn(async move { shared.close().await });
-        }
+        dropped::close(&self.0);
     }
 }

@@ -1,8 +1,14 @@
 //! The error of sources and brokers.
 
+mod escaped;
+mod panic;
+
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+
+pub(crate) use escaped::{Escaped, OneLine};
+pub(crate) use panic::{catch, catch_async, panic_text};
 
 /// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -32,8 +32,7 @@ pub use tower::{service, service_with};
 #[allow(deprecated)]
 pub use crate::renamed::Policies;
 
-pub(crate) use error::panic_text;
-pub(crate) use event::{Observer, OneLine, Record, emit};
+pub(crate) use event::{Observer, Record, emit};
 pub(crate) use guard::{caught, guarded};
 
 use crate::error::BoxError;

@@ -1,6 +1,7 @@
 //! Messages and their headers.
 
 mod headers;
+mod recent;
 mod route;
 pub(crate) mod trace;
 
@@ -17,6 +18,8 @@ use crate::backoff::RetryRule;
 pub use headers::{HeaderValue, Headers};
 pub use route::Route;
 pub use trace::TraceParent;
+
+pub(crate) use recent::RecentMessages;
 
 /// A message: its id, body, headers and properties, and how it was delivered.
 ///
@@ -38,6 +41,16 @@ pub struct Message {
     received_at: SystemTime,
     attempt: u32,
     unsettled_deliveries: u32,
+    id_origin: IdOrigin,
+}
+
+/// The origin of an id. If the publisher has set none, each delivery from RabbitMQ gets a random one.
+#[derive(Clone, Copy, PartialEq)]
+enum IdOrigin {
+    Stored,
+    FirstDelivery,
+    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
+    Redelivery,
 }
 
 /// The part of a message that its publisher sets.
@@ -89,7 +102,15 @@ impl Message {
             received_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             unsettled_deliveries: 0,
+            id_origin: IdOrigin::Stored,
         }
+    }
+
+    /// Creates a delivery of a message that its publisher gave no id.
+    #[cfg(any(test, feature = "amqp10", feature = "rabbitmq"))]
+    pub(crate) fn without_id(body: Bytes, is_redelivered: bool) -> Self {
+        let id_origin = if is_redelivered { IdOrigin::Redelivery } else { IdOrigin::FirstDelivery };
+        Self { id_origin, ..Self::new(body) }
     }
 
     /// Creates a dead letter that its publisher gave no id. It gets the same one with each delivery, so that it can be
@@ -186,7 +207,7 @@ impl Message {
 
     /// Returns the number of deliveries of this attempt that ended with a crash or a lost connection.
     ///
-    /// After 20 of them, a consumer dead-letters the message, because it may be the cause. Always 0 on brokers that do
+    /// After 20 of them, a consumer or a stream dead-letters the message, because it may be the cause. Always 0 on brokers that do
     /// not count them.
     pub fn unsettled_deliveries(&self) -> u32 {
         self.unsettled_deliveries
@@ -209,7 +230,7 @@ impl Message {
     /// Sets the id.
     #[must_use]
     pub fn with_id(self, id: impl Into<String>) -> Self {
-        self.edit(|content| content.id = id.into())
+        Self { id_origin: IdOrigin::Stored, ..self }.edit(|content| content.id = id.into())
     }
 
     /// Sets the body.
@@ -299,6 +320,7 @@ impl Message {
             received_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             unsettled_deliveries: 0,
+            id_origin: IdOrigin::Stored,
         }
     }
 

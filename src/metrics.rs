@@ -21,6 +21,7 @@
 //! | `windlass_settle_duration_seconds` | histogram | `queue` | from the end of the handler to the settlement |
 //! | `windlass_last_success_timestamp_seconds` | gauge | `queue` | Unix time of the last ack |
 //! | `windlass_consumers_holding_back` | gauge | `queue`, `reason` | consumers that are paused or throttled |
+//! | `windlass_consumers_stalled` | gauge | `queue`, `reason` | consumers that make no progress |
 //!
 //! | label | values |
 //! |---|---|
@@ -28,11 +29,10 @@
 //! | `settlement` | `ack`, `retry`, `dead_letter`, `requeue`, `failed` |
 //! | `cause` | the [cause](crate::guide::failures#dead-letters) without the part after `:`, such as `retry_exhausted`, or `other` |
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
-//! | `reason` | the [reason to hold back](crate::guide::failures#a-consumer-that-holds-back), such as `suspected_outage` |
+//! | `reason` | the [reason for a stall](crate::guide::failures#stalls), such as `workers_busy` |
 //!
-//! Each consumer sets `windlass_consumers_holding_back` by itself, with the name of its queue. The other metrics need
-//! the recorder, and change only when a message is settled. If `windlass_messages_total` stays the same while the queue
-//! has messages, the consumer is paused or hangs.
+//! Each consumer sets the last two gauges by itself, with the name of its queue. The other metrics need the recorder,
+//! and change only when a message is settled.
 
 mod versions;
 
@@ -51,6 +51,7 @@ const HANDLER_DURATION: &str = "windlass_handler_duration_seconds";
 const SETTLE_DURATION: &str = "windlass_settle_duration_seconds";
 const LAST_SUCCESS: &str = "windlass_last_success_timestamp_seconds";
 const HOLDING_BACK: &str = "windlass_consumers_holding_back";
+const STALLED: &str = "windlass_consumers_stalled";
 
 /// Suggested buckets for the histograms, from 100 µs to a minute.
 pub const SECONDS_BUCKETS: [f64; 14] =
@@ -67,12 +68,23 @@ pub fn recorder(queue: impl Into<String>) -> impl Fn(&ConsumerEvent) + Send + Sy
     move |event| record(&queue, event)
 }
 
-/// Counts a consumer that begins or ceases to hold back for this reason.
-pub(crate) fn count_holding_back(queue: &str, reason: &'static str, begins: bool) {
+/// A gauge that consumers set by themselves.
+#[derive(Clone, Copy)]
+pub(crate) enum Gauge {
+    HoldingBack,
+    Stalled,
+}
+
+/// Counts a consumer that enters or leaves the state of a gauge for this reason.
+pub(crate) fn count(gauge: Gauge, queue: &str, reason: &'static str, enters: bool) {
+    let (name, description) = match gauge {
+        Gauge::HoldingBack => (HOLDING_BACK, "consumers that are paused or throttled, by reason"),
+        Gauge::Stalled => (STALLED, "consumers that make no progress, by reason"),
+    };
     for_each_version!(|facade| {
-        facade::describe_gauge!(HOLDING_BACK, "consumers that are paused or throttled, by reason");
-        let gauge = facade::gauge!(HOLDING_BACK, "queue" => queue.to_owned(), "reason" => reason);
-        if begins { gauge.increment(1) } else { gauge.decrement(1) }
+        facade::describe_gauge!(name, description);
+        let gauge = facade::gauge!(name, "queue" => queue.to_owned(), "reason" => reason);
+        if enters { gauge.increment(1) } else { gauge.decrement(1) }
     });
 }
 

@@ -3,6 +3,7 @@
 //! You rarely implement [`MessageSource`]: a new broker needs only a [`Driver`](crate::engine::Driver), and the engine
 //! does the rest.
 
+pub(crate) mod crashes;
 mod dead_letter;
 mod lease;
 mod options;
@@ -24,7 +25,7 @@ pub use settlement::{Cause, Nack, Settlement};
 #[allow(deprecated)]
 pub use crate::renamed::NackReason;
 
-pub(crate) use lease::{Lease, Settled};
+pub(crate) use lease::{Lease, Loss, Settled, WeakLease};
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;

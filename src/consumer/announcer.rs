@@ -1,58 +1,140 @@
-//! Says in the log and in a metric when and why a consumer holds back.
+//! Says in the log and in metrics when and why a consumer holds back or stalls.
 
+use std::mem::replace;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use super::control::View;
+use super::progress::{Progress, StallReason};
+use super::running::RunningCall;
 use super::status::{PauseReason, Status, ThrottleReason};
+use crate::error::Escaped;
+#[cfg(feature = "metrics")]
+use crate::metrics::{Gauge, count};
+
+/// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
+const LONG_CALL: Duration = Duration::from_secs(600);
 
 pub(super) struct Announcer {
     queue: Arc<str>,
-    /// The current reason, and the time at which it began.
-    current: Option<(&'static str, Instant)>,
+    /// The reason to hold back, and the time at which it began.
+    holding_back: Option<(StallReason, Instant)>,
+    is_dead_lettering: bool,
+    /// The reason of the stall, and the time at which it began.
+    stall: Option<(StallReason, Instant)>,
+    /// The start of the newest call that was logged as a long one.
+    long_call: Option<Instant>,
 }
 
-/// Returns the name of the reason to hold back, and its explanation.
-fn reason(status: Status) -> Option<(&'static str, &'static str)> {
+fn reason_to_hold_back(status: Status) -> Option<StallReason> {
     Some(match status {
-        Status::Paused(PauseReason::Requested) => ("paused", "it was paused"),
-        Status::Paused(PauseReason::NotReady) => ("not_ready", "its service is not ready"),
-        Status::Paused(PauseReason::CircuitOpen) => ("circuit_open", "a circuit breaker is open"),
-        Status::Throttled(ThrottleReason::SuspectedOutage) => {
-            ("suspected_outage", "20 messages failed in a row, so it starts 50 a second until one succeeds")
-        }
-        Status::Throttled(ThrottleReason::SuspectMessage) => {
-            ("suspect_message", "a message may be killing the process, and is handled alone")
-        }
+        Status::Paused(PauseReason::Requested) => StallReason::Paused,
+        Status::Paused(PauseReason::NotReady) => StallReason::NotReady,
+        Status::Paused(PauseReason::CircuitOpen) => StallReason::CircuitOpen,
+        Status::Throttled(ThrottleReason::SuspectedOutage) => StallReason::SuspectedOutage,
+        Status::Throttled(ThrottleReason::SuspectMessage) => StallReason::SuspectMessage,
         Status::Running | Status::Stopping | Status::Stopped => return None,
     })
 }
 
 impl Announcer {
     pub(super) fn new(queue: Arc<str>) -> Self {
-        Self { queue, current: None }
+        Self { queue, holding_back: None, is_dead_lettering: false, stall: None, long_call: None }
     }
 
-    pub(super) fn announce(&mut self, status: Status, now: Instant) {
-        let (queue, next) = (&*self.queue, reason(status));
-        if next.map(|(reason, _)| reason) == self.current.map(|(reason, _)| reason) {
-            return;
+    /// Announces a change of the status. Returns true if there was one.
+    pub(super) fn announce_status(&mut self, view: View, now: Instant) -> bool {
+        let (queue, next) = (&*self.queue, reason_to_hold_back(view.status));
+        let begins_dead_lettering =
+            !replace(&mut self.is_dead_lettering, view.is_dead_lettering) && view.is_dead_lettering;
+        if next == self.holding_back.map(|(reason, _)| reason) && !begins_dead_lettering {
+            return false;
         }
-        if let Some((reason, since)) = self.current.take() {
+        if let Some((reason, since)) = self.holding_back.take_if(|(reason, _)| next != Some(*reason)) {
             #[cfg(feature = "metrics")]
-            crate::metrics::count_holding_back(queue, reason, false);
-            if status == Status::Running {
+            count(Gauge::HoldingBack, queue, reason.name(), false);
+            if view.status == Status::Running {
+                let reason = reason.name();
                 tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
             }
         }
-        if let Some((reason, explanation)) = next {
-            self.current = Some((reason, now));
+        let Some(next) = next else { return true };
+        if self.holding_back.is_none() {
+            self.holding_back = Some((next, now));
             #[cfg(feature = "metrics")]
-            crate::metrics::count_holding_back(queue, reason, true);
-            if status == Status::Paused(PauseReason::Requested) {
-                tracing::info!(queue, reason, "the consumer holds back: {explanation}");
-            } else {
-                tracing::warn!(queue, reason, "the consumer holds back: {explanation}");
+            count(Gauge::HoldingBack, queue, next.name(), true);
+        }
+        let explanation = match next {
+            StallReason::SuspectedOutage if view.is_dead_lettering => {
+                "20 messages failed in a row, so it starts 50 a second until one succeeds; messages without retries or \
+                 with their own attempts are being dead-lettered; set a `circuit_breaker` to stop the calls"
             }
+            StallReason::SuspectedOutage => {
+                "20 messages failed in a row, so it starts 50 a second until one succeeds"
+            }
+            other => other.explanation(),
+        };
+        let reason = next.name();
+        match next {
+            StallReason::Paused => {
+                tracing::info!(queue, reason, "the consumer holds back: {}", Escaped(explanation))
+            }
+            _ => tracing::warn!(queue, reason, "the consumer holds back: {}", Escaped(explanation)),
+        }
+        true
+    }
+
+    /// Announces the beginning and the end of a stall. One that the status explains already has its lines.
+    pub(super) fn announce_progress(&mut self, progress: &Progress, now: Instant) {
+        let (queue, next) =
+            (&*self.queue, if let Progress::Stalled(stall) = progress { Some(stall) } else { None });
+        if next.map(|stall| stall.reason) == self.stall.map(|(reason, _)| reason) {
+            return;
+        }
+        if let Some((reason, since)) = self.stall.take() {
+            #[cfg(feature = "metrics")]
+            count(Gauge::Stalled, queue, reason.name(), false);
+            let has_own_lines = matches!(
+                reason,
+                StallReason::WorkersBusy
+                    | StallReason::KeysBusy
+                    | StallReason::Requeued
+                    | StallReason::Source
+            );
+            if has_own_lines && matches!(progress, Progress::Idle | Progress::Working) {
+                let reason = reason.name();
+                tracing::info!(queue, reason, lasted = ?(now - since), "the consumer is no longer stalled");
+            }
+        }
+        let Some(stall) = next else { return };
+        self.stall = Some((stall.reason, now.checked_sub(stall.lasted).unwrap_or(now)));
+        let reason = stall.reason.name();
+        #[cfg(feature = "metrics")]
+        count(Gauge::Stalled, queue, reason, true);
+        match stall.reason {
+            _ if self.holding_back.is_some_and(|(announced, _)| announced == stall.reason) => {}
+            StallReason::RateLimit => {
+                tracing::info!(queue, reason, "the consumer has made {}", Escaped(stall))
+            }
+            _ => tracing::warn!(queue, reason, "the consumer has made {}", Escaped(stall)),
+        }
+    }
+
+    /// Logs each call once that has run for long. `calls` has the oldest first.
+    pub(super) fn announce_long_calls(&mut self, calls: &[RunningCall], now: Instant) {
+        let (queue, logged) = (&*self.queue, self.long_call);
+        for call in calls.iter().filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
+            tracing::warn!(queue, "{}; if it hangs, set a `timeout`", Escaped(call.describe(now)));
+            self.long_call = Some(call.since);
+        }
+    }
+}
+
+#[cfg(feature = "metrics")]
+impl Drop for Announcer {
+    fn drop(&mut self) {
+        for (gauge, state) in [(Gauge::HoldingBack, self.holding_back), (Gauge::Stalled, self.stall)] {
+            state.iter().for_each(|(reason, _)| count(gauge, &self.queue, reason.name(), false));
         }
     }
 }

@@ -10,9 +10,10 @@ use super::call::Decode;
 use super::callee::Together;
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
+use super::keys::KeyOf;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::RateLimit;
-use super::settings::{Settings, key_of};
+use super::settings::Settings;
 use super::status::ShutdownReport;
 use crate::broker::Broker;
 use crate::codec::Codec;
@@ -115,7 +116,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         max: usize,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        self.settings.per_key.push((max, key_of(key)));
+        self.settings.per_key.push((max, KeyOf::new(key)));
         self
     }
 
@@ -125,7 +126,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        self.settings.ordered_by = Some(key_of(key));
+        self.settings.ordered_by = Some(KeyOf::new(key));
         self
     }
 
@@ -152,7 +153,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         mut self,
         decide: impl Fn(&Result<(), HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     ) -> Self {
-        self.settings.on_result = Arc::new(decide);
+        self.settings.on_result = Some(Arc::new(decide));
         self
     }
 

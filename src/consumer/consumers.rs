@@ -1,9 +1,12 @@
 //! The user's control of several running consumers.
 
+use std::time::Duration;
+
 use futures::future::join_all;
 
 use super::handle::ConsumerHandle;
 use super::status::ShutdownReport;
+use crate::error::Result;
 
 /// Controls several consumers with one call. Clones control the same consumers.
 ///
@@ -43,6 +46,16 @@ impl Consumers {
     /// [Resumes](ConsumerHandle::resume) all consumers.
     pub fn resume(&self) {
         self.0.iter().for_each(ConsumerHandle::resume);
+    }
+
+    /// Checks the [liveness](ConsumerHandle::liveness) of all consumers.
+    ///
+    /// # Errors
+    ///
+    /// The error of the first consumer that fails the check.
+    pub fn liveness(&self, busy_limit: impl Into<Option<Duration>>) -> Result<()> {
+        let limit = busy_limit.into();
+        self.0.iter().try_for_each(|consumer| consumer.liveness(limit))
     }
 
     /// [Stops](ConsumerHandle::stop) all consumers at once. Returns their reports in the order of the handles.

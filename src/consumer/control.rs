@@ -6,20 +6,31 @@ use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
 use super::in_flight::InFlight;
+use super::notes::Notebook;
+use super::progress::Progress;
+use super::running::Running;
 use super::scheduler::{Mode, Order, Rules, Scheduler};
 use super::status::{ShutdownReport, Stats, Status};
+use super::watchdog::Watchdog;
 use crate::clock::Clock;
+use crate::error::{Chain, Error, Escaped};
 use crate::handler::CircuitBreaker;
 use crate::source::{MessageSource, Prefetch};
+
+/// The target of logs about the start and the end of a consumer or a worker.
+pub(super) const LOG: &str = "windlass::consumer::shutdown";
 
 pub(super) struct Control {
     pub(super) source: Arc<dyn MessageSource>,
     pub(super) queue: Arc<str>,
+    pub(super) handler_name: Arc<str>,
     pub(super) clock: Arc<dyn Clock>,
     /// The rules at the start. The [`View`] has the current concurrency.
     pub(super) rules: Rules,
     pub(super) readiness: Option<watch::Receiver<bool>>,
-    breakers: Vec<CircuitBreaker>,
+    pub(super) breakers: Vec<CircuitBreaker>,
+    pub(super) running: Running,
+    pub(super) notes: Notebook,
     state: Mutex<State>,
     /// Wakes workers that have nothing to do.
     pub(super) idle: Notify,
@@ -35,7 +46,10 @@ pub(super) struct State {
     pub(super) idle: usize,
     pub(super) stats: Stats,
     pub(super) report: Option<ShutdownReport>,
-    view: View,
+    pub(super) watchdog: Watchdog,
+    /// The first error that has ended the consumer.
+    pub(super) failure: Option<Error>,
+    pub(super) view: View,
 }
 
 /// The part of the state for which tasks other than workers wait.
@@ -46,6 +60,8 @@ pub(super) struct View {
     pub(super) deadline: Option<Instant>,
     pub(super) is_recalling: bool,
     pub(super) may_recall: bool,
+    /// True if a suspected outage cannot postpone some failed messages.
+    pub(super) is_dead_lettering: bool,
 }
 
 /// Returns the limits for the source of a consumer.
@@ -60,6 +76,7 @@ pub(super) fn prefetch(rules: Rules) -> Prefetch {
 impl Control {
     pub(super) fn new(
         source: Arc<dyn MessageSource>,
+        handler_name: Arc<str>,
         rules: Rules,
         readiness: Option<watch::Receiver<bool>>,
         breakers: Vec<CircuitBreaker>,
@@ -70,12 +87,24 @@ impl Control {
             deadline: None,
             is_recalling: false,
             may_recall: false,
+            is_dead_lettering: false,
         };
-        let state =
-            State { scheduler: Scheduler::new(rules), idle: 0, stats: Stats::default(), report: None, view };
+        let clock = source.clock();
+        let state = State {
+            scheduler: Scheduler::new(rules),
+            idle: 0,
+            stats: Stats::default(),
+            report: None,
+            watchdog: Watchdog::new(clock.now()),
+            failure: None,
+            view,
+        };
         Arc::new(Self {
             queue: source.queue_name().into(),
-            clock: source.clock(),
+            running: Running::new(Arc::clone(&handler_name)),
+            notes: Notebook::default(),
+            handler_name,
+            clock,
             source,
             rules,
             readiness,
@@ -91,21 +120,28 @@ impl Control {
         self.readiness.as_ref().is_none_or(|ready| *ready.borrow() || ready.has_changed().is_err())
     }
 
+    /// Returns the time of the next call that all circuit breakers allow. `None` if they are closed.
+    pub(super) fn circuit_opens_until(&self) -> Option<Instant> {
+        self.breakers.iter().filter_map(CircuitBreaker::opens_until).max()
+    }
+
     /// Runs `change` with the current time. This is the only way to change the state, so no change misses its wake-up.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> R {
         let state = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let (now, circuit) =
-            (self.clock.now(), self.breakers.iter().filter_map(CircuitBreaker::opens_until).max());
-        state.scheduler.observe(self.is_ready(), circuit);
+        let now = self.clock.now();
+        state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
         let result = change(state, now);
         state.scheduler.advance(now);
         self.wake_workers(state, now);
+        let status = if state.report.is_some() { Status::Stopped } else { state.scheduler.status(now) };
+        state.watchdog.observe(status, state.scheduler.has_work(now), now);
         let view = View {
-            status: if state.report.is_some() { Status::Stopped } else { state.scheduler.status(now) },
+            status,
             concurrency: state.scheduler.concurrency(),
-            deadline: state.scheduler.deadline(now),
+            deadline: state.scheduler.deadline(now).into_iter().chain(state.watchdog.next_check()).min(),
             is_recalling: state.scheduler.is_recalling(),
             may_recall: state.scheduler.may_recall(),
+            is_dead_lettering: state.scheduler.is_dead_lettering(),
         };
         if std::mem::replace(&mut state.view, view) != view {
             self.changed.notify_waiters();
@@ -149,6 +185,20 @@ impl Control {
 
     pub(super) fn set_mode(&self, mode: Mode) {
         self.update(|state, _| state.scheduler.set_mode(mode));
+    }
+
+    /// Stops the consumer with an error, unless an earlier one has done that.
+    pub(super) fn fail(&self, error: Error) {
+        tracing::error!(target: LOG, queue = &*self.queue, error = %Escaped(Chain(&error)), "the consumer ends");
+        self.update(|state, _| {
+            state.failure.get_or_insert(error);
+            state.scheduler.set_mode(Mode::Stopping);
+        });
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let (calls, now) = (self.running.calls(), self.update(|_, now| now));
+        self.read(|state| state.watchdog.progress(state.scheduler.obstacle(now), &calls, now))
     }
 
     /// Waits until the recalled messages are in the queue. Cancel safe.

@@ -5,20 +5,17 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::control::Control;
+use super::control::{Control, LOG};
 use super::scheduler::Order;
 use super::status::{ShutdownReport, Stats};
 use crate::clock::{after, within};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 
 /// The time limit for each last step: cancelled handlers end, remaining ones are dropped, and results are reported.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The time limit for closing the source. The engine needs at most this long.
 const CLOSE_LIMIT: Duration = Duration::from_secs(7);
-
-/// The target of logs about the end of a consumer or a worker.
-pub(super) const LOG: &str = "windlass::consumer::shutdown";
 
 /// The tasks of a consumer, and the tokens that end its handlers.
 pub(super) struct Tasks {
@@ -30,7 +27,7 @@ pub(super) struct Tasks {
 }
 
 /// Ends the tasks of a consumer that is stopping, closes its source, and sets its report.
-pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration, error: Option<Error>) {
+pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration) {
     let Control { clock, queue, rules, .. } = control;
     let (began, before, in_flight) =
         control.update(|state, now| (now, state.stats, state.scheduler.in_flight()));
@@ -45,18 +42,22 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
         control.update(|state, _| state.scheduler.recall_all());
         within(&**clock, left, control.recalled()).await;
     }
-    let closed = within(&**clock, CLOSE_LIMIT, control.source.close()).await;
-    let closed = closed.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "close")));
+    let closed =
+        within(&**clock, CLOSE_LIMIT, catch_async("close", async { control.source.close().await })).await;
+    let closed = closed.map_or_else(|| Err(Error::new(ErrorKind::Timeout, "close")), Result::flatten);
+    if let Err(error) = &closed {
+        tracing::warn!(target: LOG, queue = &**queue, error = %Escaped(Chain(error)), "could not close the source");
+    }
     let reported = async { tokio::join!(join(&mut tasks.reporting), control.recalled()) };
     within(&**clock, GRACE, reported).await;
     tasks.reporting.abort_all();
     tasks.recalling.abort_all();
 
-    let stats = control.read(|state| state.stats);
+    let (stats, error) = control.read(|state| (state.stats, state.failure.clone()));
     let settled = |stats: Stats| stats.acked + stats.retried + stats.dead_lettered;
     let (finished, requeued) = (settled(stats) - settled(before), stats.requeued - before.requeued);
     let (abandoned, took) = ((in_flight as u64).saturating_sub(finished + requeued), clock.now() - began);
-    tracing::info!(target: LOG, %queue, finished, requeued, abandoned, ?took, "the consumer has stopped");
+    tracing::info!(target: LOG, queue = &**queue, finished, requeued, abandoned, ?took, "the consumer has stopped");
     let report = ShutdownReport { finished, requeued, abandoned, stats, took, error: error.or(closed.err()) };
     control.update(|state, _| state.report = Some(report));
 }
@@ -70,8 +71,9 @@ async fn end_workers(Control { clock, queue, .. }: &Control, tasks: &mut Tasks, 
         next_step.cancel();
     }
     if within(&**clock, GRACE, join(&mut tasks.workers)).await.is_none() {
-        let text = "a handler blocks its thread and cannot be stopped; use `spawn_blocking` in it";
-        tracing::error!(target: LOG, %queue, "{text}");
+        tracing::error!(
+            target: LOG, queue = &**queue, "a handler blocks its thread and cannot be stopped; use `spawn_blocking` in it"
+        );
         tasks.workers.abort_all();
     }
 }

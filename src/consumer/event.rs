@@ -4,8 +4,8 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::Error;
-use crate::handler::{CallEvent, OneLine, Outcome};
+use crate::error::{Error, OneLine};
+use crate::handler::{CallEvent, Outcome};
 use crate::message::Message;
 use crate::source::{Nack, Settlement};
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::control::Control;
 use super::limits::{check_concurrency, check_rate_limit};
+use super::progress::Progress;
 use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::source::Health;
 
 /// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
@@ -97,6 +98,49 @@ impl ConsumerHandle {
     /// Returns the state of the consumer.
     pub fn status(&self) -> Status {
         self.0.0.view().status
+    }
+
+    /// Returns whether the consumer makes progress, and the reason if it [stalls](crate::guide::failures#stalls).
+    ///
+    /// A restart ends few stalls, so use [`liveness`](Self::liveness) for a probe.
+    pub fn progress(&self) -> Progress {
+        self.0.0.progress()
+    }
+
+    /// Checks whether the process needs a restart, for a liveness probe.
+    ///
+    /// Pass a `busy_limit` above the time of your longest job, or `None`. Pauses, circuit breakers, outages and a
+    /// broker that is away never fail this check, because a restart would not end them.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// fn probe(consumer: &windlass::ConsumerHandle) -> (u16, String) {
+    ///     match consumer.liveness(Duration::from_secs(600)) {
+    ///         Ok(()) => (200, "ok".into()),
+    ///         Err(error) => (500, error.to_string()),
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The error that has ended the consumer, as when one of its tasks has died. `Timeout` if the current call of each
+    /// worker has run for longer than `busy_limit`.
+    pub fn liveness(&self, busy_limit: impl Into<Option<Duration>>) -> Result<()> {
+        let control = &self.0.0;
+        let (failure, workers) = control.read(|state| (state.failure.clone(), state.scheduler.concurrency()));
+        failure.map_or(Ok(()), Err)?;
+        let Some(limit) = busy_limit.into() else { return Ok(()) };
+        let (calls, now) = (control.running.calls(), control.clock.now());
+        if calls.iter().filter(|call| now.saturating_duration_since(call.since) > limit).count() < workers {
+            return Ok(());
+        }
+        let text =
+            format!("all workers have been busy for longer than {limit:?}; {}", calls[0].describe(now));
+        Err(Error::new(ErrorKind::Timeout, "check liveness")
+            .with_message(text)
+            .with_context("queue", &*control.queue))
     }
 
     /// Returns the number of messages that wait for their turn, or are being handled or settled.

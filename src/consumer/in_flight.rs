@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::notes::Notes;
 use crate::handler::{Outcome, Record};
 use crate::message::Message;
-use crate::source::{Delivery, Lease, MessageSource};
+use crate::source::{Delivery, Lease, Loss, MessageSource};
 
 /// A message and its lease. If it is dropped without a settlement, the message is requeued.
 pub(super) struct InFlight {
@@ -15,8 +16,13 @@ pub(super) struct InFlight {
     pub(super) since: Instant,
     /// The number of times that it was requeued in place.
     pub(super) requeues: u32,
-    /// The cause if the broker has taken the message back while it waited.
-    pub(super) loss: Option<&'static str>,
+    /// The loss if the broker has taken the message back while it waited.
+    pub(super) loss: Option<Loss>,
+    /// The notes from earlier deliveries.
+    pub(super) notes: Notes,
+    /// True once the handler has had the message, or it has waited for the handler of its earlier delivery. From then
+    /// on, the message may be the reason for a loss.
+    pub(super) has_started: bool,
     /// The result to report if the message is recalled.
     pub(super) unreported: Option<Box<(Outcome, Option<Call>)>>,
 }
@@ -30,10 +36,24 @@ pub(super) struct Call {
 
 impl InFlight {
     /// Returns a box, because a message moves many times on its way.
-    pub(super) fn new(delivery: Delivery, source: Arc<dyn MessageSource>, now: Instant) -> Box<Self> {
+    pub(super) fn new(
+        delivery: Delivery,
+        notes: Notes,
+        source: Arc<dyn MessageSource>,
+        now: Instant,
+    ) -> Box<Self> {
         let Delivery { message, receipt } = delivery;
         let lease = Lease::new(receipt, source, now);
-        Box::new(Self { message, lease, since: now, requeues: 0, loss: None, unreported: None })
+        Box::new(Self {
+            message,
+            lease,
+            since: now,
+            requeues: 0,
+            loss: None,
+            notes,
+            has_started: false,
+            unreported: None,
+        })
     }
 
     /// Begins the next attempt within the same delivery.

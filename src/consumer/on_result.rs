@@ -15,7 +15,7 @@ use crate::source::{Cause, Nack, Settlement};
 /// | `Validation` of the output | dead-letter | `validation:output` |
 /// | `RetryExhausted` | dead-letter | `retry_exhausted:<N>` |
 /// | `Later` | requeue after its delay | `later` |
-/// | `CircuitOpen` | requeue | `circuit_open` |
+/// | `CircuitOpen` | requeue after its `retry_after` | `circuit_open` |
 /// | `BackpressureReject` | requeue | `queue_full` |
 /// | `Dropped` | requeue | `dropped` |
 /// | `NotRunning` | requeue | `shutting_down` |
@@ -23,6 +23,9 @@ use crate::source::{Cause, Nack, Settlement};
 /// The [`RetryPolicy`](super::RetryPolicy) sets the delay of each retry. If the last retry fails, the message is
 /// dead-lettered with the cause `retry_exhausted:<N>`, where `<N>` is the number of attempts. A requeue is not an
 /// attempt, except on SQS and NATS. There, only a [delayed one](crate::guide::failures#try-later) can keep its attempt.
+///
+/// If a consumer [knows the circuit breaker](crate::handler::Handler::circuit_breakers), it requeues the message at once,
+/// and receives nothing until the circuit allows a call.
 pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
     let Err(error) = result else { return Settlement::Ack };
     let cause = |code: String| match error.failure() {
@@ -53,7 +56,7 @@ pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
             })
         }
         HandlerError::Later { delay, .. } => Nack::requeue_after(*delay, "later"),
-        HandlerError::CircuitOpen { .. } => Nack::requeue_now("circuit_open"),
+        HandlerError::CircuitOpen { retry_after } => Nack::requeue_after(*retry_after, "circuit_open"),
         HandlerError::BackpressureReject => Nack::requeue_now("queue_full"),
         HandlerError::Dropped => Nack::requeue_now("dropped"),
         HandlerError::NotRunning => Nack::requeue_now("shutting_down"),

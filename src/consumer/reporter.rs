@@ -7,12 +7,16 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-use super::control::Control;
+use super::control::{Control, State};
 use super::event::ConsumerEvent;
 use super::in_flight::{Call, InFlight};
+use super::log;
+use super::notes::Notes;
+use super::progress::StallReason;
 use super::scheduler::{Scheduler, Ticket};
-use crate::error::{Chain, Result};
-use crate::handler::{CallEvent, Observer, Outcome, emit};
+use super::status::{Status, ThrottleReason};
+use crate::error::{Chain, ErrorKind, Result, catch_async};
+use crate::handler::{CallEvent, HandlerError, Observer, Outcome, emit};
 use crate::message::Message;
 use crate::source::{Nack, Settled, Settlement};
 
@@ -25,14 +29,85 @@ pub(super) struct Report {
     pub(super) outcome: Outcome,
     pub(super) call: Option<Call>,
     pub(super) settlement: Settlement,
-    pub(super) handling: Duration,
+    handling: Duration,
     pub(super) finished: Instant,
+    has_notes: bool,
+    has_started: bool,
+    /// True if one line of the log covers its whole batch.
+    pub(super) has_summary: bool,
+}
+
+impl Report {
+    pub(super) fn new(
+        in_flight: &InFlight,
+        outcome: Outcome,
+        call: Option<Call>,
+        settlement: Settlement,
+        finished: Instant,
+    ) -> Self {
+        Self {
+            message: in_flight.message.clone(),
+            outcome,
+            call,
+            settlement,
+            handling: finished.saturating_duration_since(in_flight.since),
+            finished,
+            has_notes: in_flight.notes != Notes::default(),
+            has_started: in_flight.has_started,
+            has_summary: false,
+        }
+    }
+
+    fn count(&self, result: &Result<()>, State { stats, .. }: &mut State) {
+        *match (result, &self.settlement) {
+            (Err(_), _) => &mut stats.not_settled,
+            (Ok(()), Settlement::Ack) => &mut stats.acked,
+            (Ok(()), Settlement::Nack(Nack::Retry { .. })) => &mut stats.retried,
+            (Ok(()), Settlement::Nack(Nack::DeadLetter { .. })) => &mut stats.dead_lettered,
+            (Ok(()), Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. })) => {
+                &mut stats.requeued
+            }
+        } += 1;
+    }
+
+    /// Passes the meaning of this result for the progress to the watchdog.
+    fn watch(&self, result: &Result<()>, State { watchdog, view, .. }: &mut State, now: Instant) {
+        let is_suspected = view.status == Status::Throttled(ThrottleReason::SuspectedOutage);
+        let nack = match (result, &self.outcome, &self.settlement) {
+            // This says nothing about a handler that hangs, or about the key that it holds.
+            (Err(error), ..) if error.kind() == ErrorKind::Stale => return,
+            (_, Outcome::NotCalled, Settlement::Nack(Nack::RequeueNow { .. })) => return,
+            (Err(error), ..) => {
+                return watchdog.note_setback(
+                    StallReason::Source,
+                    Chain(error).to_string(),
+                    Duration::ZERO,
+                    now,
+                );
+            }
+            (Ok(()), _, Settlement::Ack) => None,
+            (Ok(()), _, Settlement::Nack(nack)) => Some(nack),
+        };
+        watchdog.note_movement(now);
+        let Some(nack) = nack else { return watchdog.note_finished_message() };
+        let reason = match (&self.outcome, nack) {
+            (Outcome::Failed(error), _) if is_suspected && error.is_transient() => {
+                StallReason::SuspectedOutage
+            }
+            (_, Nack::DeadLetter { .. }) => return watchdog.note_finished_message(),
+            (Outcome::Failed(HandlerError::CircuitOpen { .. }), _) => StallReason::CircuitOpen,
+            (_, Nack::RequeueNow { .. }) => StallReason::Requeued,
+            // The program has chosen to wait.
+            (_, Nack::Retry { .. } | Nack::RequeueAfter { .. }) => return,
+        };
+        let delay = if let Nack::RequeueAfter { delay, .. } = nack { *delay } else { Duration::ZERO };
+        watchdog.note_setback(reason, nack.cause().to_string(), delay, now);
+    }
 }
 
 /// Counts messages and emits their events. Waits for settlements, so that workers need not.
 pub(super) struct Reporter {
     pub(super) control: Arc<Control>,
-    pub(super) handler_name: Arc<str>,
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
 }
 
@@ -48,7 +123,9 @@ impl Reporter {
                     self.settled(ticket, report, result);
                 }
                 report = reports.recv(), if open && settling.len() < MAX_SETTLING => match report {
-                    Some((ticket, report, settled)) => settling.push(async { (ticket, report, settled.await) }),
+                    Some((ticket, report, settled)) => {
+                        settling.push(async { (ticket, report, catch_async("settle", settled).await.flatten()) });
+                    }
                     None => open = false,
                 },
             }
@@ -67,41 +144,25 @@ impl Reporter {
         result: Result<()>,
         change: impl FnOnce(&mut Scheduler<Box<InFlight>>),
     ) {
-        let Report { message, outcome, call, settlement, handling, finished } = report;
-        self.control.update(|state, _| {
+        self.update_notes(&report, &result);
+        self.control.update(|state, now| {
             change(&mut state.scheduler);
-            let stats = &mut state.stats;
-            *match (&result, &settlement) {
-                (Err(_), _) => &mut stats.not_settled,
-                (Ok(()), Settlement::Ack) => &mut stats.acked,
-                (Ok(()), Settlement::Nack(Nack::Retry { .. })) => &mut stats.retried,
-                (Ok(()), Settlement::Nack(Nack::DeadLetter { .. })) => &mut stats.dead_lettered,
-                (Ok(()), Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. })) => {
-                    &mut stats.requeued
-                }
-            } += 1;
+            report.count(&result, state);
+            report.watch(&result, state, now);
         });
-        let (queue, id) = (&*self.control.queue, message.id());
-        match (&result, &settlement) {
-            (Err(error), _) => {
-                tracing::warn!(queue, id, %settlement, error = %Chain(error), "a settlement failed");
-            }
-            (Ok(()), Settlement::Nack(Nack::Retry { cause, .. })) => {
-                tracing::info!(queue, id, %cause, "a message will be retried");
-            }
-            (Ok(()), Settlement::Nack(Nack::DeadLetter { cause })) => {
-                tracing::warn!(queue, id, %cause, "a message was dead-lettered");
-            }
-            (Ok(()), Settlement::Nack(Nack::RequeueAfter { cause, .. })) => {
-                tracing::debug!(queue, id, %cause, "a message was postponed");
-            }
-            (Ok(()), _) => {}
-        }
+        let Report { message, outcome, call, settlement, handling, finished, has_summary, .. } = report;
+        log::settled(&self.control.queue, &message, &settlement, &result, has_summary);
         if self.on_event.is_empty() {
             return;
         }
         let call = call.map(|Call { record, began, ended }| {
-            CallEvent::new(Arc::clone(&self.handler_name), &message, record, outcome.clone(), (began, ended))
+            CallEvent::new(
+                Arc::clone(&self.control.handler_name),
+                &message,
+                record,
+                outcome.clone(),
+                (began, ended),
+            )
         });
         let event = ConsumerEvent {
             call,
@@ -114,7 +175,22 @@ impl Reporter {
             settling: self.control.clock.now().saturating_duration_since(finished),
         };
         if !emit(&self.on_event, &event) {
-            tracing::error!(queue = %self.control.queue, "an `on_event` function panicked");
+            tracing::error!(queue = &*self.control.queue, "an `on_event` function panicked");
+        }
+    }
+
+    /// Counts a loss against its message, or forgets a message that has left the queue.
+    fn update_notes(&self, report: &Report, result: &Result<()>) {
+        match (result, &report.settlement) {
+            (Err(error), _) if error.kind() == ErrorKind::Stale && report.has_started => {
+                self.control
+                    .notes
+                    .update(&report.message, |notes| notes.losses = notes.losses.saturating_add(1));
+            }
+            (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) if report.has_notes => {
+                self.control.notes.forget(&report.message);
+            }
+            _ => {}
         }
     }
 }

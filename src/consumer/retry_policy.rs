@@ -29,9 +29,8 @@ enum Delays {
 }
 
 impl RetryPolicy {
-    /// Retries once after each of these delays. An empty list means no retries.
-    ///
-    /// During an [outage](crate::guide::failures#outages), the same attempt can still run several times.
+    /// Retries once after each of these delays. An empty list means no retries, also during an
+    /// [outage](crate::guide::failures#outages).
     pub fn delays(delays: impl IntoIterator<Item = Duration>) -> Self {
         Self(Delays::List(delays.into_iter().collect()))
     }
@@ -47,7 +46,13 @@ impl RetryPolicy {
             > message.retry_rule().and_then(|rule| rule.retries).unwrap_or_else(|| self.retries())
     }
 
-    fn retries(&self) -> u32 {
+    /// Returns true if the consumer may repeat an attempt of this message, as in an outage. Its producer or the program
+    /// can rule that out, for work that must not be repeated.
+    pub(super) fn allows_extra_calls(&self, message: &Message) -> bool {
+        self.retries() > 0 && message.retry_rule().is_none_or(|rule| rule.retries.is_none())
+    }
+
+    pub(super) fn retries(&self) -> u32 {
         match &self.0 {
             Delays::List(delays) => u32::try_from(delays.len()).unwrap_or(u32::MAX),
             Delays::Backoff { retries, .. } => *retries,
@@ -59,7 +64,7 @@ impl RetryPolicy {
     }
 
     /// Sets the delay of a retry that has none, or turns it into a dead letter after the last attempt.
-    pub(super) fn apply(&self, nack: Nack, message: &Message) -> Nack {
+    pub(crate) fn apply(&self, nack: Nack, message: &Message) -> Nack {
         let Nack::Retry { delay: None, cause } = nack else { return nack };
         let (attempt, rule) = (message.attempt(), message.retry_rule());
         if self.is_last_attempt(message) {

@@ -12,6 +12,7 @@ mod gate;
 mod outage;
 mod rate;
 mod rules;
+mod sharing;
 #[cfg(test)]
 mod tests;
 
@@ -29,12 +30,11 @@ use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
 use self::outage::Outage;
 use self::rate::Rate;
+use self::sharing::{LONG_WAIT, Offer, Sharing};
+use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::after;
-
-/// The time limits for the other messages to end before a suspect starts, and for its time alone. Handlers may hang.
-const CLEARING_LIMIT: Duration = Duration::from_secs(30);
-const ALONE_LIMIT: Duration = Duration::from_secs(60);
+use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT};
 
 /// The time between two checks whether waiting messages must return to the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,6 +57,7 @@ pub(super) enum Step<T> {
 /// The waiting messages that return to the queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
+    Offered(Offer),
     Unpinned,
     All,
 }
@@ -66,7 +67,14 @@ enum Scope {
 enum Recall {
     Idle,
     Wanted(Scope),
-    Running { messages: usize, next: Option<Scope> },
+    Running { scope: Scope, messages: usize, next: Option<Scope> },
+}
+
+/// The messages that a recall returns to the queue, oldest first.
+pub(super) struct Recalled<T> {
+    pub(super) messages: Vec<T>,
+    /// True if they return only so that other consumers can take them.
+    pub(super) is_offer: bool,
 }
 
 /// The steps for a message that may be killing the process. A crash counts against each message that the process holds,
@@ -99,6 +107,7 @@ pub(super) struct Scheduler<T> {
     recall: Recall,
     isolation: Isolation,
     review: Option<Review>,
+    sharing: Sharing,
     /// True from a pause until its recall.
     is_pausing: bool,
     /// The number of messages that workers wait for.
@@ -171,6 +180,7 @@ impl<T> Scheduler<T> {
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
             _ if self.isolation != Isolation::None => return 0,
+            _ if !self.sharing.may_receive() => return 0,
             Admission::All => (self.free(), self.rules.batch_size),
             Admission::One => (1, 1),
         };
@@ -237,6 +247,35 @@ impl<T> Scheduler<T> {
         self.gate.mode() == Mode::Stopping
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        self.gate.mode() == Mode::Running
+    }
+
+    pub(super) fn is_dead_lettering(&self) -> bool {
+        self.gate.is_dead_lettering()
+    }
+
+    /// Returns false if the consumer only waits for the next message.
+    pub(super) fn has_work(&self, now: Instant) -> bool {
+        self.in_flight() > 0 || self.is_recalling() || self.next_start(now).is_some()
+    }
+
+    /// Returns the reason why no further message starts, although one may be waiting here or in the queue.
+    pub(super) fn obstacle(&self, now: Instant) -> Option<StallReason> {
+        let is_full = self.backlog.len() > 0 && self.room() == 0;
+        let obstacles = [
+            (self.free() == 0).then_some(StallReason::WorkersBusy),
+            (self.settling > 0 || matches!(self.recall, Recall::Running { .. }))
+                .then_some(StallReason::Source),
+            (self.isolation != Isolation::None).then_some(StallReason::SuspectMessage),
+            self.gate.trial_reason(),
+            self.next_start(now).map(|_| StallReason::RateLimit),
+            (self.backlog.ready() == 0 && (is_full || self.backlog.behind_keys() > 0))
+                .then_some(StallReason::KeysBusy),
+        ];
+        obstacles.into_iter().flatten().next()
+    }
+
     pub(super) fn is_recalling(&self) -> bool {
         self.recall != Recall::Idle
     }
@@ -269,6 +308,7 @@ impl<T> Scheduler<T> {
             self.backlog.next_due(),
             isolation,
             review,
+            self.sharing.deadline(),
             start,
             receive,
             self.batch_due(now),
@@ -290,6 +330,7 @@ impl<T> Scheduler<T> {
             recall: Recall::Idle,
             isolation: Isolation::None,
             review: None,
+            sharing: Sharing::default(),
             is_pausing: false,
             receiving: 0,
             running: 0,
@@ -359,6 +400,9 @@ impl<T> Scheduler<T> {
         if self.is_overdue(profile.age) {
             self.recall_unpinned();
         }
+        if profile.was_offered {
+            self.sharing.note_return(now);
+        }
         self.backlog.push(profile, item, now);
     }
 
@@ -406,6 +450,7 @@ impl<T> Scheduler<T> {
         self.backlog.wake_due(now);
         self.isolate(now);
         self.review(now);
+        self.share(now);
         // With retries in place, a running message may fail, and must then return ahead of the others of its key.
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
@@ -452,18 +497,37 @@ impl<T> Scheduler<T> {
     }
 
     /// Returns the messages to requeue, if a recall can begin. Then the caller releases the source.
-    pub(super) fn begin_recall(&mut self) -> Option<Vec<T>> {
-        self.may_recall().then(|| {
-            let keeps_pinned = self.recall == Recall::Wanted(Scope::Unpinned);
-            let messages = self.backlog.drain(|ticket| keeps_pinned && ticket.is_pinned);
-            self.recall = Recall::Running { messages: messages.len(), next: None };
-            messages
-        })
+    pub(super) fn begin_recall(&mut self) -> Option<Recalled<T>> {
+        let (Recall::Wanted(scope), true) = (self.recall, self.may_recall()) else { return None };
+        // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
+        let may_go = |ticket: &Ticket| self.rules.has_exact_attempts || !ticket.profile.was_offered;
+        let messages = match scope {
+            Scope::Offered(Offer::Sample) => self.backlog.take_surplus(1, may_go),
+            Scope::Offered(Offer::Half) => self.backlog.take_surplus(usize::MAX, may_go),
+            Scope::Unpinned => self.backlog.drain(|ticket| ticket.is_pinned),
+            Scope::All => self.backlog.drain(|_| false),
+        };
+        self.recall = Recall::Running { scope, messages: messages.len(), next: None };
+        Some(Recalled { messages, is_offer: matches!(scope, Scope::Offered(_)) })
     }
 
-    pub(super) fn end_recall(&mut self) {
-        if let Recall::Running { next, .. } = self.recall {
-            self.recall = next.map_or(Recall::Idle, Recall::Wanted);
+    pub(super) fn end_recall(&mut self, now: Instant) {
+        let Recall::Running { scope, messages, next } = self.recall else { return };
+        self.recall = next.map_or(Recall::Idle, Recall::Wanted);
+        if let (Scope::Offered(offer), 1..) = (scope, messages) {
+            self.sharing.begin_head_start(offer, now);
+        }
+    }
+
+    /// Offers messages that wait for long to other consumers. A full backlog has left others in the queue for them.
+    fn share(&mut self, now: Instant) {
+        if let Some(offer) = self.sharing.advance(self.rules.shares_backlog && self.backlog.len() > 1, now)
+            && self.recall == Recall::Idle
+            && self.gate.status(now) == Status::Running
+            && self.room() > 0
+            && self.backlog.longest_wait(now) >= LONG_WAIT
+        {
+            self.want_recall(Scope::Offered(offer));
         }
     }
 

@@ -6,21 +6,22 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::call::{Caller, Decode, OnResult};
+use super::call::{Caller, Decode};
 use super::callee::Callee;
-use super::control::{Control, prefetch};
+use super::control::{Control, LOG, prefetch};
+use super::decision::{Decider, OnResult};
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
+use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
+use super::log::warn_about_output;
 use super::on_result::default_on_result;
 use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
 use super::supervisor;
-use super::worker::KeyOf;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer};
-use crate::message::Message;
 use crate::source::{MessageSource, Prefetch};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
@@ -37,7 +38,8 @@ pub(super) struct Settings<T, O> {
     pub(super) source: Arc<dyn MessageSource>,
     pub(super) decode: Decode<T>,
     pub(super) handler_name: Arc<str>,
-    pub(super) on_result: OnResult<O>,
+    /// `None` for the default mapping.
+    pub(super) on_result: Option<OnResult<O>>,
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
     pub(super) max_concurrent: usize,
     pub(super) rate_limit: Option<RateLimit>,
@@ -57,17 +59,13 @@ pub(super) struct Settings<T, O> {
     pub(super) max_prefetch_bytes: usize,
 }
 
-pub(super) fn key_of<K: Into<String>>(key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> KeyOf {
-    Box::new(move |message| key(message).map(Into::into))
-}
-
 impl<T: Send + 'static, O: 'static> Settings<T, O> {
     pub(super) fn new(source: Arc<dyn MessageSource>, decode: Decode<T>, handler_name: &str) -> Self {
         Self {
             source,
             decode,
             handler_name: handler_name.into(),
-            on_result: Arc::new(|result, _| default_on_result(result)),
+            on_result: None,
             on_event: Vec::new(),
             max_concurrent: 1,
             rate_limit: None,
@@ -99,24 +97,29 @@ impl<T: Send + 'static, O: 'static> Settings<T, O> {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         breakers.extend(self.circuit_breaker.clone());
-        let control = Control::new(self.source, rules, self.readiness, breakers);
+        let control = Control::new(self.source, self.handler_name, rules, self.readiness, breakers);
         control.update(|state, _| state.scheduler.set_rate_limit(self.rate_limit));
+        let (queue, retries) = (&*control.queue, self.retry_policy.retries());
+        tracing::info!(
+            target: LOG, queue, system = control.source.system(), handler = &*control.handler_name,
+            max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
+            retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
+        );
+        let on_result = self.on_result.unwrap_or_else(|| {
+            warn_about_output::<O>(queue);
+            Arc::new(|result, _| default_on_result(result))
+        });
         let caller = Caller {
             control: Arc::clone(&control),
             handler,
             decode: self.decode,
             timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
-            on_result: self.on_result,
-            retry_policy: self.retry_policy,
+            decider: Decider { control: Arc::clone(&control), on_result, retry_policy: self.retry_policy },
             cancellation: CancellationToken::new(),
             interrupt: CancellationToken::new(),
         };
-        let reporter = Reporter {
-            control: Arc::clone(&control),
-            handler_name: self.handler_name,
-            on_event: self.on_event,
-        };
+        let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
         tokio::spawn(supervisor::run(caller, key_of, reporter, self.drain_timeout));
         Ok(ConsumerHandle::new(control))
@@ -151,19 +154,24 @@ impl<T: Send + 'static, O: 'static> Settings<T, O> {
     }
 
     fn rules(&self) -> Rules {
+        let (capabilities, per_key) =
+            (self.source.capabilities(), self.per_key.first().map_or(1, |(max, _)| *max));
         Rules {
             concurrency: self.max_concurrent,
             batch_size: self.batch_size,
             batch_wait: self.batch_wait,
             max_waiting: self.max_prefetch,
             max_waiting_bytes: self.max_prefetch_bytes,
-            longest_wait: self.source.capabilities().lease.is_none().then_some(LONGEST_UNLEASED_WAIT),
+            longest_wait: capabilities.lease.is_none().then_some(LONGEST_UNLEASED_WAIT),
             order: match (self.keys(), self.retries_in_place) {
                 (0, _) => Order::None,
                 (_, false) => Order::ByKey,
                 (_, true) => Order::ByKeyThroughRetries,
             },
-            per_key: self.per_key.first().map_or(1, |(max, _)| *max),
+            per_key,
+            // With one turn for each key, another consumer would break the order. A partition has only one consumer.
+            shares_backlog: per_key > 1 && !capabilities.partitioned,
+            has_exact_attempts: capabilities.exact_attempts,
             watches_outages: self.watches_outages,
         }
     }

@@ -4,6 +4,7 @@ use tracing::Span;
 use tracing::field::{Empty, display};
 
 use super::control::Control;
+use crate::error::Escaped;
 use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
 use crate::message::trace::set_sender;
@@ -17,13 +18,13 @@ macro_rules! process_span {
         tracing::info_span!(
             target: LOG,
             "process",
-            otel.name = %format_args!("process {}", $control.queue),
+            otel.name = %Escaped(format_args!("process {}", $control.queue)),
             otel.kind = "consumer",
             otel.status_code = Empty,
             messaging.system = $control.source.system(),
             messaging.operation.name = "process",
             messaging.operation.type = "process",
-            messaging.destination.name = %$control.queue,
+            messaging.destination.name = %Escaped(&$control.queue),
             $($fields)+
         )
     };
@@ -58,7 +59,7 @@ pub(super) fn record(span: &Span, outcome: &Outcome, settlement: &Settlement) {
         return;
     }
     span.record("windlass.outcome", outcome.name());
-    span.record("windlass.settlement", display(settlement));
+    span.record("windlass.settlement", display(Escaped(settlement)));
     if let Outcome::Failed(error) = outcome {
         span.record("error.type", error.name());
         if !matches!(error, HandlerError::Later { .. }) {

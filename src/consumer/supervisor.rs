@@ -1,96 +1,159 @@
-//! Starts the tasks of a consumer, and watches them, the time and the readiness until the consumer stops.
+//! Owns the tasks of a consumer. Watches them, the time, the readiness and the circuit breakers until it stops.
 
 use std::future::pending;
 use std::mem::replace;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::select_all;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use super::announcer::Announcer;
 use super::call::Caller;
 use super::callee::Callee;
-use super::control::prefetch;
-use super::drain::{LOG, Tasks, drain};
+use super::control::{Control, LOG, prefetch};
+use super::drain::{Tasks, drain};
+use super::keys::KeyOf;
+use super::progress::StallReason;
 use super::recall;
 use super::reporter::{MAX_SETTLING, Reporter};
-use super::scheduler::{Mode, Rules};
-use super::status::Status;
-use super::worker::{KeyOf, Workers};
+use super::scheduler::Rules;
+use super::status::{ShutdownReport, Status};
+use super::worker::Workers;
 use crate::clock::Clock;
-use crate::error::{Chain, Error, Result};
+use crate::error::{Error, ErrorKind, Escaped, catch_async};
+use crate::handler::CircuitBreaker;
 
-/// Runs a consumer from its start to its report.
-pub(super) async fn run<H: Callee<T>, T: Send + 'static>(
+/// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the task that runs a consumer from its start to its report.
+pub(super) fn run<H: Callee<T>, T: Send + 'static>(
     caller: Caller<H, T>,
     key_of: Option<KeyOf>,
     reporter: Reporter,
     drain_timeout: Duration,
-) {
-    let control = Arc::clone(&caller.control);
-    let reporter = Arc::new(reporter);
-    let (settling, reports) = mpsc::channel(MAX_SETTLING);
-    let mut tasks = Tasks {
-        workers: JoinSet::new(),
-        reporting: JoinSet::from_iter([Arc::clone(&reporter).run(reports)]),
-        recalling: JoinSet::from_iter([recall::run(Arc::clone(&control), Arc::clone(&reporter))]),
-        cancellation: caller.cancellation.clone(),
-        interrupt: caller.interrupt.clone(),
-    };
-    let workers = Workers { control: Arc::clone(&control), caller, key_of, reporter, settling };
-    let error = supervise(Arc::new(workers), &mut tasks.workers).await;
-    drain(&control, tasks, drain_timeout, error).await;
+) -> impl Future<Output = ()> {
+    // Outside of the task, because a runtime that ends can drop the task before its first step.
+    let guard = ReportGuard(Arc::clone(&caller.control));
+    async move {
+        let (control, reporter) = (&guard.0, Arc::new(reporter));
+        let (settling, reports) = mpsc::channel(MAX_SETTLING);
+        let mut tasks = Tasks {
+            workers: JoinSet::new(),
+            reporting: JoinSet::from_iter([Arc::clone(&reporter).run(reports)]),
+            recalling: JoinSet::from_iter([recall::run(Arc::clone(control), Arc::clone(&reporter))]),
+            cancellation: caller.cancellation.clone(),
+            interrupt: caller.interrupt.clone(),
+        };
+        let workers = Arc::new(Workers { control: Arc::clone(control), caller, key_of, reporter, settling });
+        if let Err(panic) = catch_async("run consumer", supervise(workers, &mut tasks)).await {
+            control.fail(panic);
+        }
+        drain(control, tasks, drain_timeout).await;
+        drop(guard);
+    }
 }
 
-/// Keeps the workers running until the consumer must stop. Returns the error that has ended it.
-async fn supervise<H: Callee<T>, T: Send + 'static>(
-    workers: Arc<Workers<H, T>>,
-    tasks: &mut JoinSet<Result<()>>,
-) -> Option<Error> {
-    let (control, queue) = (&workers.control, &workers.control.queue);
-    let mut concurrency = control.rules.concurrency;
-    let (mut announcer, mut ready, mut error) =
-        (Announcer::new(Arc::clone(queue)), control.readiness.clone(), None);
+/// Sets the report if the task of the supervisor ends without one, so that no call of `stop` waits forever.
+struct ReportGuard(Arc<Control>);
+
+impl Drop for ReportGuard {
+    fn drop(&mut self) {
+        if self.0.read(|state| state.report.is_some()) {
+            return;
+        }
+        let text = "the consumer has ended without a shutdown, because its runtime has ended or its task has panicked; \
+                    await `stop` before the program ends";
+        tracing::warn!(target: LOG, queue = &*self.0.queue, "{}", Escaped(text));
+        self.0.update(|state, _| {
+            let ended = || Error::new(ErrorKind::Closed, "run consumer").with_message(text);
+            let (error, abandoned) =
+                (state.failure.get_or_insert_with(ended), state.scheduler.in_flight() as u64);
+            let error = Some(error.clone());
+            state.report =
+                Some(ShutdownReport { abandoned, stats: state.stats, error, ..ShutdownReport::default() });
+        });
+    }
+}
+
+/// Keeps the workers running until the consumer must stop.
+async fn supervise<H: Callee<T>, T: Send + 'static>(workers: Arc<Workers<H, T>>, tasks: &mut Tasks) {
+    let control = &*workers.control;
+    let (mut concurrency, mut announcer) =
+        (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue)));
+    let mut ready = control.readiness.clone();
+    let mut circuits: Vec<_> = control.breakers.iter().map(CircuitBreaker::subscribe).collect();
     loop {
-        let view = control.view();
-        announcer.announce(view.status, control.clock.now());
+        let (is_check_due, now) = control.update(|state, now| (state.watchdog.take_check(now), now));
+        let view = control.read(|state| state.view);
         if view.status == Status::Stopping {
-            return error;
+            return;
+        }
+        if announcer.announce_status(view, now) || is_check_due {
+            announcer.announce_progress(&control.progress(), now);
+        }
+        // A program with a time limit has said how long a call may take.
+        if is_check_due && workers.caller.timeout.is_none() {
+            announcer.announce_long_calls(&control.running.calls(), now);
         }
         if replace(&mut concurrency, view.concurrency) != concurrency {
             control.source.set_prefetch(prefetch(Rules { concurrency, ..control.rules }));
         }
         // Workers beyond a lowered limit stay, and get no duty.
-        while tasks.len() < concurrency {
-            tasks.spawn(Arc::clone(&workers).run());
+        while tasks.workers.len() < concurrency {
+            tasks.workers.spawn(Arc::clone(&workers).run(Duration::ZERO));
         }
         tokio::select! {
             biased;
             () = control.until(|later| later != view) => {}
-            Some(ended) = tasks.join_next() => match ended {
+            Some(ended) = tasks.workers.join_next() => match ended {
                 Ok(Ok(())) => {}
-                Ok(Err(failed)) => {
-                    tracing::error!(target: LOG, %queue, error = %Chain(&failed), "the consumer ends");
-                    error = Some(failed);
-                    control.set_mode(Mode::Stopping);
-                }
+                Ok(Err(failed)) => control.fail(failed),
                 Err(panic) => {
-                    tracing::error!(target: LOG, %queue, %panic, "a worker panicked, and is started again");
+                    note_panic(control, &panic);
+                    tasks.workers.spawn(Arc::clone(&workers).run(RESTART_PAUSE));
                 }
             },
-            () = changed(&mut ready) => {}
+            Some(ended) = tasks.reporting.join_next() => control.fail(died("report results", ended)),
+            Some(ended) = tasks.recalling.join_next() => control.fail(died("return messages", ended)),
+            () = readiness_changed(&mut ready) => {}
+            () = circuit_changed(&mut circuits) => {}
             () = reached(&*control.clock, view.deadline) => {}
         }
     }
 }
 
+fn note_panic(control: &Control, panic: &JoinError) {
+    let queue = &*control.queue;
+    tracing::error!(target: LOG, queue, panic = %Escaped(panic), "a worker panicked, and is started again");
+    control.update(|state, now| {
+        state.watchdog.note_setback(StallReason::Source, panic.to_string(), RESTART_PAUSE, now)
+    });
+}
+
+/// Returns the error for a task that must not end before the shutdown.
+fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
+    let text = ended.map_or_else(|panic| panic.to_string(), |()| "the task has ended".to_owned());
+    Error::new(ErrorKind::Other, operation).with_message(text)
+}
+
 /// Waits until the value changes or its sender is dropped.
-async fn changed(ready: &mut Option<watch::Receiver<bool>>) {
+async fn readiness_changed(ready: &mut Option<watch::Receiver<bool>>) {
     let Some(receiver) = ready else { return pending().await };
     if receiver.changed().await.is_err() {
         *ready = None;
     }
+}
+
+/// Waits until a circuit changes. Another consumer or a request can do that.
+async fn circuit_changed(circuits: &mut [watch::Receiver<()>]) {
+    if circuits.is_empty() {
+        return pending().await;
+    }
+    // The consumer holds the breakers, so their senders are never dropped.
+    let _ = select_all(circuits.iter_mut().map(|circuit| Box::pin(circuit.changed()))).await;
 }
 
 async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {

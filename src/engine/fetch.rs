@@ -1,12 +1,11 @@
 //! Fills the buffer from the broker, and passes its messages to `receive`.
 
 use std::iter::from_fn;
-use std::panic::AssertUnwindSafe;
+use std::mem::replace;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
@@ -17,9 +16,12 @@ use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, Plan, Task};
 use crate::clock::within;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::source::{DeadLetter, Delivery, Prefetch};
+
+/// The longest time between two fetches while [`Driver::wait`] panics. A driver that waits may never ask for a poll.
+const FALLBACK_POLL: Duration = Duration::from_secs(1);
 
 impl<D: Driver> Shared<D> {
     pub(super) async fn receive_batch(self: &Arc<Self>, max: usize) -> Result<Vec<Delivery>> {
@@ -68,6 +70,9 @@ impl<D: Driver> Shared<D> {
                 self.wake_receivers(state);
             }
             Phase::Closing { .. } => return Err(self.error(ErrorKind::Closed, "receive")),
+        }
+        if let Some(error) = &state.fatal {
+            return Err(error.clone());
         }
         if state.recovery.is_paused() {
             return Ok(None);
@@ -169,7 +174,7 @@ impl<D: Driver> Shared<D> {
             let fetched = fetched.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, "receive")));
             let messages = fetched.unwrap_or_else(|error| {
                 let (queue, error) = (self.driver.queue_name(), Chain(&error));
-                tracing::debug!(target: LOG, queue, %error, "one of several fetches failed");
+                tracing::debug!(target: LOG, queue, error = %Escaped(&error), "one of several fetches failed");
                 Vec::new()
             });
             self.with(|state| {
@@ -236,10 +241,19 @@ impl<D: Driver> Shared<D> {
             tokio::select! {
                 biased;
                 () = interrupted => {}
-                Ok(()) = AssertUnwindSafe(self.driver.wait()).catch_unwind() => {}
+                () = self.wait_for_driver() => {}
                 () = self.clock.sleep(self.driver.poll_interval()) => {}
             }
         }
+    }
+
+    async fn wait_for_driver(&self) {
+        let Err(panic) = catch_async("wait", async { self.driver.wait().await }).await else { return };
+        if !self.with(|state| replace(&mut state.recovery.has_polled_instead, true)) {
+            let queue = self.driver.queue_name();
+            tracing::error!(target: LOG, queue, error = %Escaped(panic), "cannot wait for messages; polling instead");
+        }
+        self.clock.sleep(FALLBACK_POLL).await;
     }
 
     fn accept(
@@ -266,8 +280,8 @@ impl<D: Driver> Shared<D> {
                 // The dead-letter queue refused this message before.
                 drop(self.start(state, claim, Action::DeadLetter(letter)));
             } else {
-                let message = state.attempts.correct(message).with_received_at(received_at);
-                state.buffer.push(message, claim, now);
+                let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
+                state.buffer.push(message.with_attempt(attempt).with_received_at(received_at), claim, now);
             }
         }
         self.start_tending(state);

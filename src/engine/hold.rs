@@ -11,7 +11,7 @@ use super::buffer::Claim;
 use super::driver::{Action, Driver};
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::after;
-use crate::error::{Chain, Error, ErrorKind};
+use crate::error::{Chain, Error, ErrorKind, Escaped};
 use crate::message::Message;
 use crate::source::{DeadLetter, Receipt};
 
@@ -40,7 +40,7 @@ impl<D: Driver> Shared<D> {
             tracing::warn!(
                 target: LOG,
                 queue = self.driver.queue_name(),
-                error = %Chain(refusal),
+                error = %Escaped(Chain(refusal)),
                 "retries wait in this process, because the broker refuses them; a restart resets their attempts"
             );
         }

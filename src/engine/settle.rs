@@ -14,7 +14,7 @@ use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES};
 use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
 use crate::clock::{after, within};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
 use crate::source::{DeadLetter, Nack, Receipt, Settlement};
@@ -55,7 +55,7 @@ impl<D: Driver> Shared<D> {
     fn action(&self, state: &mut Locked<'_, D>, message: Message, settlement: Settlement) -> Action {
         match settlement {
             Settlement::Ack => {
-                state.attempts.forget(&message);
+                state.postponements.remove(&message);
                 Action::Remove
             }
             Settlement::Nack(Nack::Retry { delay, .. }) => {
@@ -63,7 +63,7 @@ impl<D: Driver> Shared<D> {
                 Action::Retry { message: message.with_attempt(attempt), delay: delay.unwrap_or_default() }
             }
             Settlement::Nack(Nack::DeadLetter { cause }) => {
-                state.attempts.forget(&message);
+                state.postponements.remove(&message);
                 let queue = self.driver.queue_name().to_owned();
                 if is_dead_letter_queue(&queue) && DeadLetter::of(&message).is_some() {
                     // It stays in its dead-letter queue, with the first cause.
@@ -75,7 +75,7 @@ impl<D: Driver> Shared<D> {
             Settlement::Nack(Nack::RequeueNow { .. }) => Action::Requeue,
             Settlement::Nack(Nack::RequeueAfter { delay, .. }) => {
                 if !self.capabilities.exact_attempts {
-                    state.attempts.excuse(&message);
+                    state.postponements.update(&message, |count| *count = count.saturating_add(1));
                 }
                 Action::Retry { message, delay }
             }
@@ -124,13 +124,21 @@ impl<D: Driver> Shared<D> {
             state.pace.count_acked();
         }
         if let Some(lane) = state.batches.push(action, (claim, reply)) {
-            state.spawn(Arc::clone(self).settle_batches(lane));
+            state.spawn(Arc::clone(self).run_lane(lane));
         }
         result_of("settle", result)
     }
 
+    /// Runs the task of a lane. If it panics, the waiting actions fail, because their callers would wait forever.
+    async fn run_lane(self: Arc<Self>, lane: Lane) {
+        if let Err(panic) = catch_async("settle", self.settle_batches(lane)).await {
+            self.with(|state| while state.batches.next(lane, Duration::ZERO).is_some() {});
+            self.give_up(panic);
+        }
+    }
+
     /// Settles the batches of a lane until there are no more actions. New actions wait for the next batch.
-    async fn settle_batches(self: Arc<Self>, lane: Lane) {
+    async fn settle_batches(self: &Arc<Self>, lane: Lane) {
         let mut took = Duration::ZERO;
         while let Some(batch) = self.with(|state| {
             let batch = state.batches.next(lane, took);
@@ -161,7 +169,7 @@ impl<D: Driver> Shared<D> {
     pub(super) fn reply(&self, reply: oneshot::Sender<Result<()>>, result: Result<()>) {
         if let Err(Err(error)) = reply.send(result) {
             let (queue, error) = (self.driver.queue_name(), Chain(&error));
-            tracing::debug!(target: LOG, queue, %error, "a settlement failed");
+            tracing::debug!(target: LOG, queue, error = %Escaped(&error), "a settlement failed");
         }
     }
 

@@ -4,8 +4,7 @@
 //! interrupts neither.
 
 use std::ops::{Deref, DerefMut};
-use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -21,7 +20,7 @@ use super::parallel::Parallel;
 use super::recovery::Call;
 use super::state::State;
 use crate::clock::{Clock, after, within};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::source::Capabilities;
 
 /// The target of all logs of the engine.
@@ -44,19 +43,28 @@ pub(super) struct Shared<D: Driver> {
     pub(super) runtime: OnceLock<Handle>,
     pub(super) tasks: TaskTracker,
     pub(super) closed: OnceCell<Result<()>>,
+    this: Weak<Self>,
 }
 
 /// The locked state, and the tasks to start when the lock is released.
 pub(super) struct Locked<'a, D: Driver> {
     state: &'a mut State<D::Token>,
-    tracker: &'a TaskTracker,
+    shared: &'a Shared<D>,
     tasks: &'a mut Vec<BoxFuture<'static, ()>>,
 }
 
 impl<D: Driver> Locked<'_, D> {
-    /// Adds a task. Closing waits for it.
+    /// Adds a task. Closing waits for it, and its panic [ends the receiving](Shared::give_up).
     pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.push(Box::pin(self.tracker.track_future(task)));
+        let shared = Weak::clone(&self.shared.this);
+        let watched = catch_async("run source", task).map(move |ended| {
+            if let Err(panic) = ended
+                && let Some(shared) = shared.upgrade()
+            {
+                shared.give_up(panic);
+            }
+        });
+        self.tasks.push(Box::pin(self.shared.tasks.track_future(watched)));
     }
 }
 
@@ -75,9 +83,9 @@ impl<D: Driver> DerefMut for Locked<'_, D> {
 }
 
 impl<D: Driver> Shared<D> {
-    pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Arc<Self> {
         let parallel = Parallel::new(driver.largest_fetch(), driver.concurrent_fetches(true));
-        Self {
+        Arc::new_cyclic(|this| Self {
             capabilities: driver.capabilities(),
             state: Mutex::new(State::new(driver.prefetch_time(), parallel, clock.now())),
             driver,
@@ -89,7 +97,8 @@ impl<D: Driver> Shared<D> {
             runtime: OnceLock::new(),
             tasks: TaskTracker::new(),
             closed: OnceCell::new(),
-        }
+            this: Weak::clone(this),
+        })
     }
 
     /// Runs `work` on the locked state. Then polls each task that it added, and spawns those that have to wait.
@@ -97,7 +106,7 @@ impl<D: Driver> Shared<D> {
         let mut tasks = Vec::new();
         let result = {
             let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-            work(&mut Locked { state: &mut state, tracker: &self.tasks, tasks: &mut tasks })
+            work(&mut Locked { state: &mut state, shared: self, tasks: &mut tasks })
         };
         for mut task in tasks {
             if let Some(runtime) = self.runtime() {
@@ -108,6 +117,14 @@ impl<D: Driver> Shared<D> {
             }
         }
         result
+    }
+
+    /// Lets each `receive` fail for good. A task has died in the middle of its work, so no other one can continue it.
+    pub(super) fn give_up(&self, panic: Error) {
+        let queue = self.driver.queue_name();
+        tracing::error!(target: LOG, queue, error = %Escaped(&panic), "a task of the source has died; open a new source");
+        self.with(|state| state.fatal = Some(panic.with_context("queue", queue).with_transient(false)));
+        self.arrived.notify_waiters();
     }
 
     /// Returns the runtime of the first `receive`. Later callers may use another one, which can end earlier, or none.
@@ -130,7 +147,7 @@ impl<D: Driver> Shared<D> {
                 Call::Settle => "cannot settle a message; it will be delivered again",
                 Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
             };
-            tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Chain(error), "{text}");
+            tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));
         }
         state.recovery.fail(call, error.clone(), now)
     }
@@ -141,11 +158,10 @@ impl<D: Driver> Shared<D> {
         operation: &'static str,
         mut call: impl FnMut() -> F,
     ) -> Result<T> {
-        let panicked = |_| Err(self.error(ErrorKind::Other, operation).with_message("the driver panicked"));
+        let panicked = |panic: Error| Err(panic.with_context("queue", self.driver.queue_name()));
         let mut lost = false;
         loop {
-            let result =
-                AssertUnwindSafe(async { call().await }).catch_unwind().await.unwrap_or_else(panicked);
+            let result = catch_async(operation, async { call().await }).await.unwrap_or_else(panicked);
             match &result {
                 Err(error) if error.kind() == ErrorKind::Disconnected && !lost => lost = true,
                 _ => return result,

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::attempts::Attempts;
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::{Buffer, Claim};
@@ -13,6 +12,7 @@ use super::pace::Pace;
 use super::parallel::Parallel;
 use super::recovery::Recovery;
 use crate::error::{Error, Result};
+use crate::message::RecentMessages;
 use crate::source::Prefetch;
 
 /// The channel for the result of an action.
@@ -27,7 +27,10 @@ pub(super) struct State<T> {
     pub(super) buffer: Buffer<T>,
     pub(super) batches: Batches<(Claim<T>, Reply)>,
     pub(super) recovery: Recovery<Claim<T>>,
-    pub(super) attempts: Attempts,
+    /// The number of deliveries of each delayed message that were no attempts, on brokers that count each as one.
+    pub(super) postponements: RecentMessages<u32>,
+    /// The error that ends all receiving, after a task has died and left this state incomplete.
+    pub(super) fatal: Option<Error>,
     pub(super) fetch_size: BatchSize,
     pub(super) parallel: Parallel,
     pub(super) fetching: Task,
@@ -95,7 +98,8 @@ impl<T> State<T> {
             buffer: Buffer::new(),
             batches: Batches::new(),
             recovery: Recovery::new(),
-            attempts: Attempts::default(),
+            postponements: RecentMessages::default(),
+            fatal: None,
             fetch_size: BatchSize::Unlimited,
             parallel,
             fetching: Task::Idle,

@@ -1,11 +1,18 @@
+//! Stops the calls of a handler that fails again and again.
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
+
 use super::HandlerError;
 use crate::backoff::Backoff;
 use crate::clock::{Clock, after};
+
+/// The calls within this fraction of a window share an entry, which bounds the memory.
+const RESOLUTION: u32 = 128;
 
 /// Stops calls that fail again and again. Clones share their state.
 ///
@@ -61,9 +68,19 @@ struct Circuit {
     /// The number of times that it opened in a row.
     openings: u32,
     /// The number of failures in a row, or among the recent calls.
-    failures: u32,
-    /// Recent calls and whether they failed.
-    calls: VecDeque<(Instant, bool)>,
+    failures: u64,
+    /// The number of recent calls. It and `failures` are the sums of the counts in `recent`.
+    calls: u64,
+    recent: VecDeque<Calls>,
+    /// Wakes the consumers that share the circuit when `until` changes.
+    changed: watch::Sender<()>,
+}
+
+/// The calls that ended at about the same time.
+struct Calls {
+    first: Instant,
+    count: u64,
+    failures: u64,
 }
 
 impl CircuitBreaker {
@@ -78,8 +95,16 @@ impl CircuitBreaker {
     }
 
     fn new(condition: Condition) -> Self {
-        let (state, calls) = (CircuitState::Closed, VecDeque::new());
-        let circuit = Circuit { state, until: None, generation: 0, openings: 0, failures: 0, calls };
+        let circuit = Circuit {
+            state: CircuitState::Closed,
+            until: None,
+            generation: 0,
+            openings: 0,
+            failures: 0,
+            calls: 0,
+            recent: VecDeque::new(),
+            changed: watch::Sender::default(),
+        };
         let pauses = Backoff::new(Duration::from_secs(1)).with_jitter(0.0);
         Self { condition, pauses, circuit: Arc::new(Mutex::new(circuit)) }
     }
@@ -101,6 +126,11 @@ impl CircuitBreaker {
         self.lock().until
     }
 
+    /// Returns a receiver that is notified when [`opens_until`](Self::opens_until) changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.lock().changed.subscribe()
+    }
+
     /// Lets a call through, or returns the error for it.
     pub(crate) fn admit<'a>(&'a self, clock: &'a dyn Clock) -> Result<Admitted<'a>, HandlerError> {
         let mut circuit = self.lock();
@@ -111,7 +141,7 @@ impl CircuitBreaker {
             }
             // If the trial takes longer than this, another call may try.
             let patience = self.pauses.delay(circuit.openings, 0);
-            (circuit.state, circuit.until) = (CircuitState::HalfOpen, Some(after(now, patience)));
+            circuit.set(CircuitState::HalfOpen, Some(after(now, patience)));
         }
         Ok(Admitted { breaker: self, clock, generation: circuit.generation, trial_until: circuit.until })
     }
@@ -143,34 +173,45 @@ impl CircuitBreaker {
 }
 
 impl Circuit {
-    fn enter(&mut self, state: CircuitState, until: Option<Instant>) {
+    fn set(&mut self, state: CircuitState, until: Option<Instant>) {
         (self.state, self.until) = (state, until);
+        self.changed.send_replace(());
+    }
+
+    /// Opens or closes the circuit, and forgets all earlier calls.
+    fn enter(&mut self, state: CircuitState, until: Option<Instant>) {
+        self.set(state, until);
         self.generation += 1;
-        self.failures = 0;
-        self.calls.clear();
+        (self.failures, self.calls) = (0, 0);
+        self.recent.clear();
     }
 
     /// Counts a call. Returns true if the circuit must open.
     fn count(&mut self, condition: Condition, failed: bool, clock: &dyn Clock) -> bool {
         match condition {
             Condition::InARow(count) => {
-                self.failures = if failed { self.failures.saturating_add(1) } else { 0 };
-                self.failures >= count
+                self.failures = if failed { self.failures + 1 } else { 0 };
+                self.failures >= count.into()
             }
             Condition::Rate { rate, min_calls, window } => {
-                let now = clock.now();
-                self.calls.push_back((now, failed));
-                self.failures += u32::from(failed);
-                while let Some((at, failed)) = self.calls.front()
-                    && now.saturating_duration_since(*at) > window
-                {
-                    self.failures -= u32::from(*failed);
-                    self.calls.pop_front();
-                }
-                let calls = self.calls.len();
-                calls >= min_calls as usize && f64::from(self.failures) >= (rate * calls as f64).max(1.0)
+                self.count_within(window, failed, clock.now());
+                self.calls >= min_calls.into() && self.failures as f64 >= (rate * self.calls as f64).max(1.0)
             }
         }
+    }
+
+    fn count_within(&mut self, window: Duration, failed: bool, now: Instant) {
+        let age = |calls: &Calls| now.saturating_duration_since(calls.first);
+        while let Some(old) = self.recent.front().filter(|calls| age(calls) > window) {
+            (self.calls, self.failures) = (self.calls - old.count, self.failures - old.failures);
+            self.recent.pop_front();
+        }
+        let failures = u64::from(failed);
+        match self.recent.back_mut().filter(|calls| age(calls) <= window / RESOLUTION) {
+            Some(last) => (last.count, last.failures) = (last.count + 1, last.failures + failures),
+            None => self.recent.push_back(Calls { first: now, count: 1, failures }),
+        }
+        (self.calls, self.failures) = (self.calls + 1, self.failures + failures);
     }
 }
 
@@ -210,7 +251,19 @@ impl Drop for Admitted<'_> {
         let Some(until) = self.trial_until else { return };
         let mut circuit = self.breaker.lock();
         if (circuit.state, circuit.until) == (CircuitState::HalfOpen, Some(until)) {
-            (circuit.state, circuit.until) = (CircuitState::Open, Some(self.clock.now()));
+            circuit.set(CircuitState::Open, Some(self.clock.now()));
         }
     }
+}
+
+#[test]
+fn the_memory_does_not_grow_with_the_rate() {
+    let (window, start) = (Duration::from_secs(60), crate::clock::SystemClock.now());
+    let breaker = CircuitBreaker::failure_rate(0.5, 10, window);
+    let mut circuit = breaker.lock();
+    for millisecond in 0..200_000 {
+        circuit.count_within(window, millisecond % 4 == 0, start + Duration::from_millis(millisecond));
+    }
+    assert!(circuit.recent.len() <= RESOLUTION as usize + 1, "{} entries", circuit.recent.len());
+    assert!((59_500..=60_001).contains(&circuit.calls) && circuit.calls.abs_diff(circuit.failures * 4) < 4);
 }

@@ -131,7 +131,7 @@ impl Context {
     /// Returns a token that is cancelled when the handler must stop.
     ///
     /// This happens when a shutdown takes too long, when a [time limit](crate::QueueConsumer::timeout) is over, and
-    /// when the [lease](crate::source::Capabilities::lease) or the partition of the message is lost. Return
+    /// when the broker takes the message back, as after a lost connection, lease or partition. Return
     /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an attempt,
     /// except on SQS and NATS.
     pub fn cancellation(&self) -> &CancellationToken {

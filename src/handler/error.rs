@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use super::failure::{Failure, boxed, chain};
-use crate::error::{BoxError, Error};
+use crate::error::{BoxError, Error, panic_text};
 
 /// The reason why a handler did not succeed. It decides what happens to the message.
 ///
@@ -177,7 +177,7 @@ impl HandlerError {
     }
 
     /// Like [`from_error`](Self::from_error), but also finds the outermost error of an `anyhow::Error`.
-    pub(super) fn from_owned(error: impl Into<BoxError> + 'static) -> Self {
+    pub(crate) fn from_owned(error: impl Into<BoxError> + 'static) -> Self {
         Self::from_error(boxed(error))
     }
 
@@ -307,20 +307,6 @@ impl fmt::Display for HandlerError {
 impl StdError for HandlerError {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.failure().map(|failure| failure as &(dyn StdError + 'static))
-    }
-}
-
-pub(crate) fn panic_text(panic: Box<dyn Any + Send>) -> String {
-    match panic.downcast::<String>() {
-        Ok(text) => *text,
-        Err(panic) => match panic.downcast::<&'static str>() {
-            Ok(text) => (*text).to_owned(),
-            Err(other) => {
-                // Its `Drop` could panic again.
-                std::mem::forget(other);
-                "unknown".to_owned()
-            }
-        },
     }
 }
 

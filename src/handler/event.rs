@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::error::HandlerError;
+use crate::error::OneLine;
 use crate::message::Message;
 
 /// The result of one call of a handler.
@@ -161,16 +162,4 @@ pub(crate) type Observer<E> = Box<dyn Fn(&E) + Send + Sync>;
 pub(crate) fn emit<E>(observers: &[Observer<E>], event: &E) -> bool {
     let panicked = |observe: &&Observer<E>| catch_unwind(AssertUnwindSafe(|| observe(event))).is_err();
     observers.iter().filter(panicked).count() == 0
-}
-
-/// Escapes control characters. Ids and errors come from other programs, and could break a line or control a terminal.
-pub(crate) struct OneLine<W>(pub(crate) W);
-
-impl<W: Write> Write for OneLine<W> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        text.chars().try_for_each(|character| match character.is_control() {
-            true => write!(self.0, "{}", character.escape_default()),
-            false => self.0.write_char(character),
-        })
-    }
 }

@@ -15,7 +15,7 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d
 
 /// Messages that a handler returns, to be published before its own message is acked.
 ///
-/// Wrap the handler in [`Forward::with`]. Without that, a consumer acks the message and publishes nothing.
+/// Wrap the handler in [`Forward::with`]. A consumer warns at its start if you forget that.
 ///
 /// A crash at any moment can repeat messages, but never lose one. A repeated message has the same id if the handler
 /// returns its messages in the same order each time, and if the publisher of the handled message has set an id.

@@ -9,7 +9,7 @@ use tower::timeout::error::Elapsed;
 
 use super::failure::{boxed, chain};
 use super::{Context, Failure, Handler, HandlerError};
-use crate::error::{BoxError, Chain};
+use crate::error::{BoxError, Chain, Escaped};
 
 /// Returns a handler that calls a `tower::Service` with the payload.
 ///
@@ -79,7 +79,7 @@ fn classify(error: BoxError, elapsed: Duration) -> HandlerError {
         }
         if link.is::<Closed>() || link.is::<ServiceError>() {
             // The buffer returns this error to every later call, so no message is to blame.
-            tracing::error!(error = %Chain(&*error), "the tower buffer has ended");
+            tracing::error!(error = %Escaped(Chain(&*error)), "the tower buffer has ended");
             return HandlerError::NotRunning;
         }
     }

@@ -9,7 +9,7 @@ use super::passwords::{HIDDEN, Passwords};
 use crate::connection::{ConnectionEvent, Credentials, Tls};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::{Clarity, Dialect, Url};
-use crate::error::Result;
+use crate::error::{Escaped, Result};
 
 const LOG: &str = "windlass::broker::connect";
 
@@ -131,9 +131,9 @@ impl ConnectRequest {
         };
         match event {
             ConnectionEvent::Connected { .. } | ConnectionEvent::Unblocked => {
-                tracing::info!(target: LOG, "{}: {event}", self.scheme());
+                tracing::info!(target: LOG, "{}: {event}", self.scheme(), event = Escaped(&event));
             }
-            _ => tracing::warn!(target: LOG, "{}: {event}", self.scheme()),
+            _ => tracing::warn!(target: LOG, "{}: {event}", self.scheme(), event = Escaped(&event)),
         }
         if let Some(on_event) = &self.0.endpoint.on_event {
             on_event(event);

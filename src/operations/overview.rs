@@ -24,7 +24,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::broker::{Broker, ListedQueue, QueueStats};
 use crate::dead_letters::{DeadLetters, Location};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::origin_of;
 use crate::source::SourceOptions;
 
@@ -124,7 +124,7 @@ impl Overview {
             (false, false) => Ok(Vec::new()),
             (false, true) => self.broker.list_queues().await.or_else(|error| {
                 let error = Chain(&error);
-                tracing::warn!(target: "windlass::overview", %error, "delayed messages and those in flight are unknown");
+                tracing::warn!(target: "windlass::overview", error = %Escaped(&error), "delayed messages and those in flight are unknown");
                 Ok(Vec::new())
             }),
         }
@@ -196,7 +196,7 @@ impl Overview {
         };
         // The age can need a permission that the counts do not.
         let oldest = unless_disconnected(oldest)?.unwrap_or_else(|error| {
-            tracing::debug!(target: "windlass::overview", error = %Chain(&error), "the age of the oldest message is unknown");
+            tracing::debug!(target: "windlass::overview", error = %Escaped(Chain(&error)), "the age of the oldest message is unknown");
             None
         });
         Ok(Counts { ready, delayed, in_flight, dead_letters, oldest })

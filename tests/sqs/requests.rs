@@ -47,7 +47,7 @@ async fn large_messages_fit_their_requests_and_a_bad_one_fails_alone() {
     let size = |number| [200_000, 100, 2 << 20, 100, 600_000][number % 5];
     let results = broker.publish_all(&queue.name, (0..15).map(|number| "a".repeat(size(number))));
     for (number, result) in results.collect::<Vec<_>>().await.into_iter().enumerate() {
-        let expected = (size(number) > 1 << 20).then_some(ErrorKind::Refused);
+        let expected = (size(number) > 1 << 20).then_some(ErrorKind::Invalid);
         assert_eq!(result.err().map(|error| error.kind()), expected, "{number}");
     }
     assert_eq!(queue.count().await, 12);

@@ -13,6 +13,8 @@ pub(in crate::consumer) struct Profile {
     pub(in crate::consumer) age: Duration,
     /// True if the message may be killing the process.
     pub(in crate::consumer) is_suspect: bool,
+    /// True if this consumer has offered the message to others, and none has taken it.
+    pub(in crate::consumer) was_offered: bool,
     /// The size of its batch, if that must be smaller than usual.
     pub(in crate::consumer) small_batch: Option<usize>,
 }
@@ -80,6 +82,11 @@ impl<T> Backlog<T> {
     /// Returns the number of messages that wait neither for their key nor for a retry.
     pub(super) fn ready(&self) -> usize {
         self.ready.len() + self.ready_small.len()
+    }
+
+    /// Returns the number of messages that wait for their key.
+    pub(super) fn behind_keys(&self) -> usize {
+        self.len - self.ready() - self.resting.len()
     }
 
     /// Returns true if a message with this profile would be the next one.
@@ -188,6 +195,37 @@ impl<T> Backlog<T> {
             self.pass_key(&ticket);
             taken.push((ticket, item));
         }
+        self.remove(taken)
+    }
+
+    /// Removes the newer half of the messages of each key and of the ready ones, but at most `max` messages.
+    pub(super) fn take_surplus(&mut self, max: usize, may_go: impl Fn(&Ticket) -> bool) -> Vec<T> {
+        let newer_half = |waiting: &VecDeque<(Ticket, T)>| {
+            let candidates = waiting.iter().rev().map(|(ticket, _)| ticket);
+            let candidates = candidates.filter(|ticket| !ticket.is_pinned && may_go(ticket));
+            candidates.take(waiting.len() / 2).map(|ticket| ticket.number).collect::<Vec<_>>()
+        };
+        let queues = self.lines.values().map(|line| &line.waiting).chain([&self.ready]);
+        let mut numbers: Vec<_> = queues.flat_map(newer_half).collect();
+        numbers.sort_unstable();
+        let numbers = &numbers[numbers.len().saturating_sub(max)..];
+        let split = |waiting: &mut VecDeque<(Ticket, T)>| {
+            let (going, staying): (VecDeque<_>, _) = take(waiting)
+                .into_iter()
+                .partition(|(ticket, _)| numbers.binary_search(&ticket.number).is_ok());
+            *waiting = staying;
+            going
+        };
+        let mut taken: Vec<_> = self.lines.values_mut().flat_map(|line| split(&mut line.waiting)).collect();
+        for (ticket, item) in split(&mut self.ready) {
+            self.pass_key(&ticket);
+            taken.push((ticket, item));
+        }
+        self.remove(taken)
+    }
+
+    /// Subtracts messages that have left their collection. Returns them in the order of their arrival.
+    fn remove(&mut self, mut taken: Vec<(Ticket, T)>) -> Vec<T> {
         self.len -= taken.len();
         self.bytes -= taken.iter().map(|(ticket, _)| ticket.profile.size).sum::<usize>();
         taken.sort_by_key(|(ticket, _)| ticket.number);

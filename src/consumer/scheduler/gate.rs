@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::outage::{Comeback, Outage};
 use crate::clock::after;
+use crate::consumer::progress::StallReason;
 use crate::consumer::status::{PauseReason, Status, ThrottleReason};
 
 /// The longest time that other messages wait for a trial, in case its handler hangs.
@@ -21,11 +22,12 @@ pub(in crate::consumer) enum Mode {
 #[derive(Clone, Copy)]
 pub(in crate::consumer) enum Verdict {
     Success,
-    /// A failure that an outage can cause, and that would cost the message an attempt.
+    /// A failure that an outage can cause, and whose settlement the program has left open.
     Failure {
-        comeback: Comeback,
-        /// The number of failures that it counts as, toward the suspicion of an outage.
-        weight: u32,
+        /// `None` if the message must not be postponed.
+        comeback: Option<Comeback>,
+        /// The number of failures that it counts as, toward the suspicion of an outage. 0 if the message is known to fail.
+        evidence: u32,
     },
     Inconclusive,
     /// The message did not reach the service.
@@ -35,24 +37,24 @@ pub(in crate::consumer) enum Verdict {
 impl Verdict {
     /// Returns the verdict on a batch, which is the one that says most about the service.
     ///
-    /// A batch is one failure, because one bad message can cause it. But each of its `last_attempts` counts, or else an
-    /// outage would dead-letter 20 batches.
-    pub(in crate::consumer) fn of_batch(
-        verdicts: impl Iterator<Item = Self>,
-        last_attempts: impl FnOnce() -> usize,
-    ) -> Self {
-        let rank = |verdict: &Self| match verdict {
+    /// A batch is one failure, because one bad message can cause it. But each of its last attempts counts, or else an
+    /// outage would dead-letter 20 batches. `is_last_attempt` takes the place of a message.
+    pub(in crate::consumer) fn of_batch(verdicts: &[Self], is_last_attempt: impl Fn(usize) -> bool) -> Self {
+        let rank = |verdict: &&Self| match verdict {
             Self::Success => 0,
-            Self::Failure { .. } => 1,
-            Self::Inconclusive => 2,
-            Self::Skipped => 3,
+            Self::Failure { comeback: Some(_), .. } => 1,
+            Self::Failure { .. } => 2,
+            Self::Inconclusive => 3,
+            Self::Skipped => 4,
         };
-        match verdicts.min_by_key(rank).unwrap_or(Self::Skipped) {
-            Self::Failure { comeback, .. } => {
-                Self::Failure { comeback, weight: u32::try_from(last_attempts()).unwrap_or(u32::MAX).max(1) }
-            }
-            other => other,
-        }
+        let telling = verdicts.iter().min_by_key(rank).copied().unwrap_or(Self::Skipped);
+        let Self::Failure { comeback, .. } = telling else { return telling };
+        let new = || {
+            (0..verdicts.len())
+                .filter(|place| matches!(verdicts[*place], Self::Failure { evidence: 1.., .. }))
+        };
+        let evidence = new().filter(|place| is_last_attempt(*place)).count().max(new().count().min(1));
+        Self::Failure { comeback, evidence: u32::try_from(evidence).unwrap_or(u32::MAX) }
     }
 }
 
@@ -150,6 +152,16 @@ impl Gate {
         }
     }
 
+    /// Returns the reason for the trial that runs, if the other messages wait for it.
+    pub(super) fn trial_reason(&self) -> Option<StallReason> {
+        let reason = if self.circuit.is_some() { StallReason::CircuitOpen } else { StallReason::NotReady };
+        (self.trial.is_some() && self.needs_trial()).then_some(reason)
+    }
+
+    pub(super) fn is_dead_lettering(&self) -> bool {
+        self.outage.is_dead_lettering()
+    }
+
     pub(super) fn start(&mut self, number: u64, now: Instant) {
         self.trial = self.needs_trial().then(|| Trial { number, until: after(now, TRIAL_LIMIT) });
         self.outage.start(now);
@@ -166,9 +178,8 @@ impl Gate {
                     self.readiness = Readiness::Proven;
                 }
             }
-            Verdict::Failure { comeback, weight } => {
-                self.outage.add_failures(weight.saturating_sub(1));
-                return self.outage.fail(number, comeback, now);
+            Verdict::Failure { comeback, evidence } => {
+                return self.outage.fail(number, comeback, evidence, now);
             }
             Verdict::Inconclusive => {}
             Verdict::Skipped => self.outage.skip(now),

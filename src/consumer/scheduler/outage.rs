@@ -1,7 +1,8 @@
 //! Notices outages of the service behind a handler, without stopping for bad messages.
 //!
 //! A run of failures can be either, and only trying other messages can show which. So the consumer goes on slowly, and
-//! postpones failed messages instead of using up their attempts.
+//! postpones failed messages instead of using up their attempts. Messages that are known to fail begin no suspicion,
+//! because their retries often come in a row.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -50,6 +51,7 @@ pub(super) struct Suspicion {
     blamed: Option<u64>,
     /// The times at which postponed messages come back.
     postponed: VecDeque<Instant>,
+    is_dead_lettering: bool,
 }
 
 impl Outage {
@@ -77,28 +79,34 @@ impl Outage {
         }
     }
 
-    /// Adds to the failures in a row, ahead of a call of [`fail`](Self::fail).
-    pub(super) fn add_failures(&mut self, count: u32) {
-        if let Self::Unsuspected { failures } = self {
-            *failures += count.min(FAILURES);
-        }
+    /// Returns true if an outage is suspected, and a message has failed that must not be postponed.
+    pub(super) fn is_dead_lettering(&self) -> bool {
+        matches!(self, Self::Suspected(Suspicion { is_dead_lettering: true, .. }))
     }
 
-    /// Records a failure. Returns a delay if the message is postponed, and keeps its attempt.
-    pub(super) fn fail(&mut self, number: u64, comeback: Comeback, now: Instant) -> Option<Duration> {
-        match self {
-            Self::Unwatched => {}
-            Self::Unsuspected { failures } if *failures + 1 < FAILURES => *failures += 1,
-            Self::Unsuspected { .. } => {
+    /// Records a [failure](super::Verdict::Failure). Returns a delay if the message is postponed, and keeps its attempt.
+    pub(super) fn fail(
+        &mut self,
+        number: u64,
+        comeback: Option<Comeback>,
+        evidence: u32,
+        now: Instant,
+    ) -> Option<Duration> {
+        match (&mut *self, comeback) {
+            (Self::Unwatched, _) => {}
+            (Self::Unsuspected { failures }, _) if evidence < FAILURES - *failures => *failures += evidence,
+            (Self::Unsuspected { .. }, _) => {
                 *self = Self::Suspected(Suspicion {
                     since: now,
                     next_start: after(now, SPACING),
                     next_counted: after(now, COUNT_EVERY),
                     blamed: None,
                     postponed: VecDeque::new(),
+                    is_dead_lettering: comeback.is_none(),
                 });
             }
-            Self::Suspected(suspicion) => {
+            (Self::Suspected(suspicion), None) => suspicion.is_dead_lettering = true,
+            (Self::Suspected(suspicion), Some(comeback)) => {
                 return (!suspicion.counts(number, comeback, now)).then(|| suspicion.postpone(comeback, now));
             }
         }
@@ -152,7 +160,10 @@ mod tests {
     fn suspected(now: Instant) -> Outage {
         let mut outage = Outage::Unsuspected { failures: 0 };
         for _ in 0..20 {
-            assert_eq!((outage.next_start(), outage.fail(0, Comeback::EndOfQueue, now)), (None, None));
+            assert_eq!(
+                (outage.next_start(), outage.fail(0, Some(Comeback::EndOfQueue), 1, now)),
+                (None, None)
+            );
         }
         outage
     }
@@ -163,7 +174,7 @@ mod tests {
         let mut outage = suspected(start);
         let delays = [0, 2, 3, 29, 30, 31, 59, 900, 900, 900].map(|seconds| {
             outage
-                .fail(0, Comeback::EndOfQueue, start + Duration::from_secs(seconds))
+                .fail(0, Some(Comeback::EndOfQueue), 0, start + Duration::from_secs(seconds))
                 .unwrap_or_default()
                 .as_secs()
         });
@@ -179,7 +190,7 @@ mod tests {
             [(Comeback::EndOfQueue, 1), (Comeback::FrontOfQueue, 100), (Comeback::InPlace, 160)]
         {
             let mut outage = suspected(now);
-            let longest = (0..=4_000).filter_map(|_| outage.fail(0, comeback, now)).max();
+            let longest = (0..=4_000).filter_map(|_| outage.fail(0, Some(comeback), 1, now)).max();
             assert_eq!(longest, Some(Duration::from_secs(seconds)));
         }
     }

@@ -16,6 +16,10 @@ pub(crate) struct Rules {
     pub(crate) longest_wait: Option<Duration>,
     pub(crate) order: Order,
     pub(crate) per_key: usize,
+    /// True if waiting messages are [offered](super::sharing) to other consumers.
+    pub(crate) shares_backlog: bool,
+    /// False if the broker counts each delivery as an attempt.
+    pub(crate) has_exact_attempts: bool,
     pub(crate) watches_outages: bool,
 }
 

@@ -16,6 +16,8 @@ const RULES: Rules = Rules {
     max_waiting_bytes: 1_000,
     longest_wait: None,
     order: Order::ByKey,
+    shares_backlog: false,
+    has_exact_attempts: true,
     watches_outages: true,
 };
 
@@ -50,6 +52,7 @@ impl Run {
                         size: 10,
                         age: Duration::ZERO,
                         is_suspect: name.ends_with('!'),
+                        was_offered: false,
                         small_batch: name.ends_with('?').then_some(1),
                     };
                     self.scheduler.arrive(profile, name, self.now);
@@ -78,9 +81,9 @@ impl Run {
     }
 
     fn recall(&mut self) -> String {
-        let messages = self.scheduler.begin_recall().expect("a recall is due");
+        let messages = self.scheduler.begin_recall().expect("a recall is due").messages;
         assert_eq!(self.work(), "", "a message started during the recall");
-        self.scheduler.end_recall();
+        self.scheduler.end_recall(self.now);
         messages.join(" ")
     }
 }
@@ -191,6 +194,7 @@ fn an_incomplete_batch_waits_for_keys_that_are_about_to_be_free() {
             size: 0,
             age: Duration::ZERO,
             is_suspect: false,
+            was_offered: false,
             small_batch: None,
         };
         run.scheduler.arrive(profile, name, run.now);

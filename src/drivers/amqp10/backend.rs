@@ -19,7 +19,7 @@ use crate::broker::{Backend, QueueStats, Visitor, browse_by_scan};
 use crate::clock::{SystemClock, within};
 use crate::drivers::common::amqp::{Count, InOrder, refuse_reserved_name};
 use crate::engine::{Driver, Engine};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, Prefetch, SourceOptions};
@@ -68,7 +68,7 @@ impl Amqp10Backend {
             warnings.clear();
         }
         if warnings.insert((queue.to_owned(), warning.clone())) {
-            tracing::warn!(target: LOG, queue, "{warning}");
+            tracing::warn!(target: LOG, queue, "{}", Escaped(&warning));
         }
     }
 

@@ -62,7 +62,7 @@ struct Settling<'a> {
 impl Settling<'_> {
     async fn settle(&self, token: &Token, action: &Action) -> Result<()> {
         let outcome: DeliveryState = match action {
-            _ if token.is_lost() => return Err(Error::new(ErrorKind::Stale, "settle")),
+            _ if token.has_lost_its_link() => return Err(Error::new(ErrorKind::Stale, "settle")),
             Action::Remove => Accepted {}.into(),
             Action::Requeue => Released {}.into(),
             Action::Extend => return Ok(()),
@@ -171,7 +171,9 @@ impl Driver for Amqp10Driver {
     }
 
     fn is_lost(&self, token: &Token) -> bool {
-        token.is_lost()
+        let holds =
+            |receiver: Arc<Receiver>| receiver.slot.lock().as_ref().is_some_and(|link| link.holds(token));
+        !self.receiver.current().is_some_and(holds)
     }
 
     async fn prefetch_within(&self, count: usize, limits: Prefetch) -> Result<()> {

@@ -14,6 +14,7 @@ use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, DistributionMode, Re
 use fe2o3_amqp::types::performatives::{Disposition, Transfer};
 
 use super::address;
+use super::connection::LOG;
 use super::decode::decode;
 use super::description::stream_refused;
 use super::error::ended;
@@ -46,7 +47,7 @@ pub(super) struct Token {
 }
 
 impl Token {
-    pub(super) fn is_lost(&self) -> bool {
+    pub(super) fn has_lost_its_link(&self) -> bool {
         self.link.strong_count() == 0
     }
 }
@@ -54,6 +55,7 @@ impl Token {
 /// A link from a queue, on its own connection.
 pub(super) struct Link {
     alive: Arc<()>,
+    queue: String,
     session: Session,
     /// Messages that have arrived and were not fetched.
     arrived: Pushed<Token>,
@@ -91,6 +93,7 @@ impl Link {
         }
         Ok(Self {
             alive: Arc::default(),
+            queue: queue.to_owned(),
             session,
             arrived: Pushed::new(),
             fetched: HashSet::new(),
@@ -185,6 +188,10 @@ impl Link {
                 ..
             }) => {
                 let taken = first..=last.unwrap_or(first);
+                tracing::warn!(
+                    target: LOG, queue = self.queue, messages = taken.clone().count(),
+                    "the broker has taken back messages that were not settled within its `consumer_timeout`"
+                );
                 self.fetched.retain(|delivery| !taken.contains(delivery));
                 self.arrived.retain(|token| !taken.contains(&token.delivery));
                 // `Accepted` does not delete the message. After `Released`, an idle queue would not deliver it again.

@@ -20,7 +20,8 @@ use crate::message::{HeaderValue, Headers, Message};
 /// Converts a received message. Also returns the broker's count of unsettled deliveries.
 pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Message, u32) {
     let Amqp { header, message_annotations, properties, application_properties, body, .. } = received;
-    let returned = header.map_or(0, |header| header.delivery_count);
+    let (returned, is_first) =
+        header.map_or((0, false), |header| (header.delivery_count, header.first_acquirer));
     let application = application_properties.into_iter().flat_map(|application| application.0);
     let mut headers: Headers =
         application.map(|(name, value)| (name, read_value(Value::from(value)))).collect();
@@ -38,7 +39,13 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
         }
     }
     let (attempt, unsettled) = take_counts(&mut headers, returned.into());
-    let message = with_properties(read_body(body), properties.unwrap_or_default(), is_dead_letter);
+    let (body, mut properties) = (Bytes::from(read_body(body)), properties.unwrap_or_default());
+    let message = match properties.message_id.take() {
+        Some(id) => Message::identified(read_id(id), body),
+        None if is_dead_letter => Message::unnamed(body),
+        None => Message::without_id(body, !is_first),
+    };
+    let message = with_properties(message, properties);
     let mut message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
     if let Some(route) = take_route(&mut headers, &exchange, &key, &deaths) {
         message = message.with_route(route);
@@ -49,12 +56,7 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
     (if is_dead_letter { record_death(message, &deaths) } else { message }, returned)
 }
 
-fn with_properties(body: Vec<u8>, mut properties: Properties, is_dead_letter: bool) -> Message {
-    let mut message = match properties.message_id.take() {
-        Some(id) => Message::identified(read_id(id), body.into()),
-        None if is_dead_letter => Message::unnamed(body.into()),
-        None => Message::new(body),
-    };
+fn with_properties(mut message: Message, mut properties: Properties) -> Message {
     if let Some(id) = properties.correlation_id.take() {
         message = message.with_correlation_id(read_id(id));
     }

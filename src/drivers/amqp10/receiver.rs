@@ -16,11 +16,14 @@ use super::management::Management;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
 
 /// Acks wait for this time, so that one write sends many.
 const ACK_DELAY: Duration = Duration::from_millis(1);
+
+/// The longest time between two reads. While all handlers are busy, no call notices that a message was taken back.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(PartialEq)]
 pub(super) enum Purpose {
@@ -159,7 +162,7 @@ impl Slot {
         let Some(link) = slot.take_if(is_unused) else { return };
         let close = async {
             if let Err(error) = link.close().await {
-                tracing::debug!(target: LOG, error = %Chain(&error), "a link did not close in order");
+                tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "a link did not close in order");
             }
         };
         self.closing.spawn_on(close, &self.runtime);
@@ -170,7 +173,7 @@ impl Slot {
 async fn write_in_background(slot: Arc<Slot>, heartbeat: Duration) {
     let mut idle_at = after(SystemClock.now(), heartbeat);
     loop {
-        let left = idle_at.saturating_duration_since(SystemClock.now());
+        let left = idle_at.saturating_duration_since(SystemClock.now()).min(READ_INTERVAL);
         if within(&SystemClock, left, slot.queued.notified()).await.is_some() {
             SystemClock.sleep(ACK_DELAY).await;
         }

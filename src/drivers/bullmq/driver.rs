@@ -25,7 +25,7 @@ use crate::drivers::common::redis::errors::{is_worth_repeating, optional};
 use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::engine::{Action, Driver};
-use crate::error::{Chain, Error, Result};
+use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, DeadLetter, Nack, Settlement};
 
@@ -94,10 +94,10 @@ impl BullDriver {
     /// Delays a run without a successor. Handling it would end its schedule.
     async fn put_off(&self, message: Message, job: Job, error: &Error) {
         let id = job.id().to_owned();
-        tracing::error!(target: LOG, id, error = %Chain(error), "cannot plan the next run, so this one waits");
+        tracing::error!(target: LOG, id, error = %Escaped(Chain(error)), "cannot plan the next run, so this one waits");
         let settled = self.settle(&[(job, Action::Retry { message, delay: UNPLANNED_DELAY })]).await;
         if let Err(error) = settled.and_then(|results| results.into_iter().collect::<Result<()>>()) {
-            tracing::debug!(target: LOG, id, error = %Chain(&error), "the run returns when its lock ends");
+            tracing::debug!(target: LOG, id, error = %Escaped(Chain(&error)), "the run returns when its lock ends");
         }
     }
 

@@ -13,7 +13,7 @@ use super::LOG;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::redis::listener::{BLOCK, Listener, SAFETY_INTERVAL};
-use crate::error::{Chain, Error, Result};
+use crate::error::{Chain, Error, Escaped, Result};
 
 /// The time between two fetches while listening fails.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,5 +94,5 @@ async fn exists(queue: &Queue, suffixes: &[&str]) -> Result<bool> {
 }
 
 fn report(queue: &Queue, error: &Error) {
-    tracing::debug!(target: LOG, queue = queue.name, error = %Chain(error), "cannot wait for events; polling instead");
+    tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(error)), "cannot wait for events; polling instead");
 }

@@ -11,7 +11,7 @@ use super::url::{Address, Clarity, invalid};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, within};
 use crate::connection::ConnectionEvent;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The default time limit for the first connection. It is long, because services often start with their broker.
 const STARTUP_LIMIT: Duration = Duration::from_secs(30);
@@ -26,9 +26,9 @@ macro_rules! log_events {
     ($target:expr, $broker:literal) => {
         |event, purpose| match event {
             $crate::connection::ConnectionEvent::Connected { .. } | $crate::connection::ConnectionEvent::Unblocked => {
-                tracing::info!(target: $target, purpose, "{}: {event}", $broker);
+                tracing::info!(target: $target, purpose, "{}: {event}", $broker, event = $crate::error::Escaped(&event));
             }
-            _ => tracing::warn!(target: $target, purpose, "{}: {event}", $broker),
+            _ => tracing::warn!(target: $target, purpose, "{}: {event}", $broker, event = $crate::error::Escaped(&event)),
         }
     };
 }
@@ -80,7 +80,7 @@ impl Dialer {
                 // About once a minute.
                 if attempt.is_multiple_of(30) {
                     let error = Chain(&last_error);
-                    tracing::warn!(target: "windlass::broker::connect", %error, "cannot connect; trying again");
+                    tracing::warn!(target: "windlass::broker::connect", error = %Escaped(&error), "cannot connect; trying again");
                 }
                 attempt = attempt.saturating_add(1);
                 SystemClock.sleep(PAUSES.delay(attempt, 0)).await;

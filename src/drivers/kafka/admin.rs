@@ -13,7 +13,7 @@ use super::errors::Request;
 use super::names::Role;
 use super::options::{REQUEST_LIMIT, Sasl};
 use super::threads::{Thread, end_here};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 pub(super) const MAX_BYTES: &str = "max.message.bytes";
 
@@ -88,7 +88,7 @@ impl Admin {
                 Settings(entries.filter_map(|entry| Some((entry.name, entry.value?))).collect())
             }
             Err(error) => {
-                tracing::debug!(target: LOG, topic, %error, "cannot read the settings of a topic");
+                tracing::debug!(target: LOG, topic, error = %Escaped(&error), "cannot read the settings of a topic");
                 Settings::default()
             }
         }

@@ -22,7 +22,7 @@ use crate::drivers::common::dialer::{Dialer, Watch, log_events};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::tls::{Encryption, Trust};
 use crate::drivers::common::url::{Host, invalid};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 /// The time limits for the tries of a request. A client reports a refused login only between two tries.
 const TRIES: Backoff = Backoff::new(Duration::from_millis(500)).with_max(Duration::from_secs(8));
@@ -218,20 +218,20 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                 // Some failures appear only here. The line starts with the name of a thread.
                 let reason = text.split_once("]: ").map_or(text, |(_, reason)| reason);
                 self.note_failure(&disconnected(reason));
-                tracing::debug!(target: LOG, facility, "{reason}");
+                tracing::debug!(target: LOG, facility, "{}", Escaped(&reason));
             }
             "OFFSET" if is_warning && text.contains("offset reset") => {
                 let warning =
                     "Kafka has deleted records before the group read them; raise `retention.ms` of the topic";
-                tracing::warn!(target: LOG, detail = text, "{warning}");
+                tracing::warn!(target: LOG, detail = text, "{}", Escaped(&warning));
             }
             // The calls return these errors. The idle producer of a user who may only read has a fatal one.
             _ if is_warning && !matches!(facility, "COMMITFAIL" | "FATAL") => {
-                tracing::warn!(target: LOG, facility, "{text}")
+                tracing::warn!(target: LOG, facility, "{}", Escaped(&text))
             }
             // Unless the user has asked for these lines, they are there only for the signals.
             _ if matches!(level, RDKafkaLogLevel::Debug) && !self.cluster.options.has_debug_logs() => {}
-            _ => tracing::debug!(target: LOG, facility, "{text}"),
+            _ => tracing::debug!(target: LOG, facility, "{}", Escaped(&text)),
         }
     }
 
@@ -253,7 +253,9 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                 self.begin_outage(failure.unwrap_or_else(|| disconnected(reason)));
             }
             // The poll or the send returns these errors, too.
-            None => tracing::debug!(target: LOG, %error, "{reason}"),
+            None => {
+                tracing::debug!(target: LOG, error = %Escaped(&error), "{}", Escaped(&reason))
+            }
         }
     }
 }

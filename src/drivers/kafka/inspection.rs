@@ -21,7 +21,7 @@ use super::producer::{Client, enqueue};
 use super::reader::with_reader;
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 /// The time limit for reading settings. They only cause warnings, and some compatible brokers never send them.
 const SETTINGS_LIMIT: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ async fn warn_of_settings(cluster: &Arc<Cluster>, topics: &Topics) -> Result<()>
     let Some((main, others)) = all.split_first() else { return Ok(()) };
     for (topic, settings) in [retries, dead_letters].into_iter().zip(others) {
         for risk in risks(topic.role, settings, main) {
-            tracing::warn!(target: LOG, topic = topic.name, "{risk}");
+            tracing::warn!(target: LOG, topic = topic.name, "{}", Escaped(&risk));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::connection::Credentials;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::invalid;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The time limit for the runtime. The credentials function has a shorter one.
 const LIMIT: Duration = Duration::from_secs(12);
@@ -78,7 +78,7 @@ impl Login {
             (Ok(token), _) => Ok(lock(&self.token).insert(token).clone()),
             (Err(error), None) => Err(error),
             (Err(error), Some(last)) => {
-                tracing::warn!(target: LOG, error = %Chain(&error), "cannot renew the token; using the last one");
+                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "cannot renew the token; using the last one");
                 Ok(last)
             }
         }

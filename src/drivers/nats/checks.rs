@@ -6,7 +6,7 @@ use super::LOG;
 use super::api::{Consumer, ConsumerConfig, Stream};
 use super::names;
 use super::options::SHORTEST_LEASE;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 /// Below this `max_ack_pending`, a run of failing messages can stop a consumer.
 const LOW_ACK_LIMIT: i64 = 10_000;
@@ -133,7 +133,7 @@ pub(super) fn warn_of_limits(stream: &Stream) {
     }
     warn_of_age(stream);
     if let Some(fault) = fault_of_limits(stream) {
-        tracing::warn!(target: LOG, stream = stream.name, "this stream {fault}");
+        tracing::warn!(target: LOG, stream = stream.name, "this stream {}", Escaped(&fault));
     }
 }
 

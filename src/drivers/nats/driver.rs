@@ -23,7 +23,7 @@ use super::wire::{self, Frame};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::engine::{Action, Driver};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::missing;
 use crate::source::{Capabilities, DeadLetter, Prefetch};
@@ -308,7 +308,7 @@ impl Driver for NatsDriver {
             match self.convert(&session, puller, frame).await {
                 Ok(message) => messages.push(message),
                 Err(error) => tracing::warn!(
-                    target: LOG, queue = self.names.queue, error = %Chain(&error),
+                    target: LOG, queue = self.names.queue, error = %Escaped(Chain(&error)),
                     "cannot read a message; it returns when its lease ends"
                 ),
             }
@@ -341,7 +341,7 @@ impl Driver for NatsDriver {
     async fn wait(&self) {
         if let Err(error) = self.watch().await {
             let (queue, error) = (&self.names.queue, Chain(&error));
-            tracing::debug!(target: LOG, queue, %error, "cannot wait for messages; fetching instead");
+            tracing::debug!(target: LOG, queue, error = %Escaped(&error), "cannot wait for messages; fetching instead");
         }
     }
 

@@ -12,7 +12,7 @@ use super::message::{self, Block, PARTS, Place};
 use super::names;
 use super::wire::{self, Frame};
 use crate::clock::{Clock, SystemClock};
-use crate::error::{Chain, ErrorKind, Result};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter};
 
@@ -89,7 +89,7 @@ pub(super) async fn delete(api: Api<'_>, stream: &str, sequences: &[u64]) {
     for sequence in sequences {
         if let Err(error) = Box::pin(api.delete_message(stream, *sequence)).await {
             let error = Chain(&error);
-            tracing::warn!(target: LOG, stream, sequence, %error, "an unused part of a large message stays");
+            tracing::warn!(target: LOG, stream, sequence, error = %Escaped(&error), "an unused part of a large message stays");
         }
     }
 }

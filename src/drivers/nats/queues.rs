@@ -9,7 +9,7 @@ use super::api::{Api, Consumer, Stream};
 use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
 use super::session::Session;
 use super::{LOG, checks};
-use crate::error::{Chain, ErrorKind, Result};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
@@ -97,7 +97,7 @@ impl Queue {
         match api.update_consumer(stream, DEFAULT_GROUP, consumer_config(stream, nanoseconds)).await {
             Ok(()) => config.ack_wait = nanoseconds,
             Err(error) => tracing::warn!(
-                target: LOG, stream, ack_wait = ?config.lease(), error = %Chain(&error),
+                target: LOG, stream, ack_wait = ?config.lease(), error = %Escaped(Chain(&error)),
                 "the consumer of this redrive queue shortens the lease of the source; raise its `ack_wait`"
             ),
         }

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::{CLOSE_LIMIT, LIMIT};
 use super::session::{Profile, Session};
 use crate::clock::{Clock, SystemClock, within};
-use crate::error::{Chain, Error, ErrorKind};
+use crate::error::{Chain, Error, ErrorKind, Escaped};
 
 const NOTIFY: &str = "SELECT pg_notify('windlass', unnest($1))";
 
@@ -110,9 +110,9 @@ impl Shared {
         let error = Chain(&error);
         if is_final {
             self.lock().has_ended = true;
-            tracing::warn!(target: "windlass::postgres", %error, "consumers must poll, because `pg_notify` is refused");
+            tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "consumers must poll, because `pg_notify` is refused");
         } else {
-            tracing::debug!(target: "windlass::postgres", %error, "could not notify consumers");
+            tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not notify consumers");
         }
     }
 }

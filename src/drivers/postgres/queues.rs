@@ -4,7 +4,7 @@ use tokio_postgres::types::Type;
 
 use super::SCHEMA;
 use super::connection::Connection;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::queue::{dead_letter_queue, missing};
 use crate::source::SourceOptions;
 
@@ -93,7 +93,7 @@ pub(super) async fn check_source(
             tracing::warn!(
                 target: "windlass::postgres",
                 queue,
-                "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`"
+                "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`", dead_letters = Escaped(&dead_letters)
             );
             return Ok(());
         }

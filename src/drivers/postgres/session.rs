@@ -23,7 +23,7 @@ use super::server::{LoggedIn, NamedTls, Server};
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect::Link;
 use crate::drivers::common::url::Address;
-use crate::error::{Error, Result};
+use crate::error::{Error, Escaped, Result};
 
 /// The number of statements that run at once. The others wait without a time limit, so that a burst does not exceed it.
 const MAX_STATEMENTS: u32 = 32;
@@ -184,7 +184,7 @@ impl Session {
             let (profile, query) =
                 (Profile::bare(LIMIT), self.client.query_typed("SELECT pg_backend_pid()", &[]));
             let rows = self.transact("connect", &profile, query).await.unwrap_or_else(|error| {
-                tracing::debug!(target: "windlass::postgres", %error, "cannot rule out a pooler");
+                tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "cannot rule out a pooler");
                 Vec::new()
             });
             let pid = rows.first().and_then(|row| row.try_get::<_, i32>(0).ok());
@@ -208,7 +208,7 @@ impl Session {
     pub(super) async fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::SeqCst);
         if let Err(error) = cancel(&self.client.cancel_token(), &self.host, &self.tls).await {
-            tracing::debug!(target: "windlass::postgres", %error, "could not cancel a statement");
+            tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not cancel a statement");
         }
     }
 

@@ -13,7 +13,7 @@ use super::server::Server;
 use super::session::{Profile, Session};
 use super::waiters::Waiters;
 use crate::clock::{Clock, SystemClock, after};
-use crate::error::{Chain, Result};
+use crate::error::{Chain, Escaped, Result};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -64,7 +64,7 @@ impl Watcher {
             (duty.next_poll, duty.polls) = (after(started, INTERVAL), duty.polls.wrapping_add(1));
             let ready = ready.unwrap_or_else(|error| {
                 // Each source fetches, and reports the error if it lasts.
-                tracing::debug!(target: "windlass::postgres", error = %Chain(&error), "could not poll the queues");
+                tracing::debug!(target: "windlass::postgres", error = %Escaped(Chain(&error)), "could not poll the queues");
                 awaited
             });
             ready.iter().for_each(|queue| self.waiters.wake(queue));
@@ -83,7 +83,7 @@ impl Watcher {
                 }
                 Err(error) => {
                     let error = Chain(&error);
-                    tracing::warn!(target: "windlass::postgres", %error, "cannot listen, so sources only poll");
+                    tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "cannot listen, so sources only poll");
                 }
             }
             duty.listener = Arc::downgrade(&session);

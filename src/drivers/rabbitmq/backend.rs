@@ -20,7 +20,7 @@ use crate::broker::{Backend, Broker, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::amqp::{delivery_limit_advice, refuse_reserved_name};
 use crate::engine::Engine;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing_exchange};
 use crate::source::{MessageSource, SourceOptions};
@@ -100,7 +100,7 @@ impl Backend for RabbitBackend {
                     target: LOG,
                     queue,
                     "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
-                     requeued; to keep them, set a dead-letter exchange, unless a policy has one"
+                     requeued; to keep them, set a dead-letter exchange, unless a policy has one", argument = Escaped(&argument)
                 );
             }
             let client = Arc::clone(&self.client);

@@ -17,7 +17,7 @@ use super::message::{Properties, received};
 use super::profile::{Kind, is_requeued_as_copy};
 use crate::broker::Visitor;
 use crate::clock::{SystemClock, within};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
 /// The number of copies that are published at once.
@@ -136,7 +136,7 @@ impl Reader<'_> {
         for part in deliveries.chunks(COPIES) {
             if let Err(error) = join_all(part.iter().map(replace)).await.into_iter().collect::<Result<()>>() {
                 let (queue, error) = (self.queue, Chain(&error));
-                return tracing::warn!(target: LOG, queue, %error, "a copy failed, so browsing counts towards the delivery limit");
+                return tracing::warn!(target: LOG, queue, error = %Escaped(&error), "a copy failed, so browsing counts towards the delivery limit");
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::connection::{Credentials, Settings, Tls, environment, with_prefix};
 use crate::drivers::common::amqp_url::Parameters;
 use crate::drivers::common::endpoint::{Endpoint, read_password};
 use crate::drivers::common::url::{Address, Clarity, Dialect, Host};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 pub(crate) const DIALECT: Dialect =
     Dialect { plain_in_login: "#", has_fragments: false, ..Dialect::STANDARD };
@@ -274,7 +274,7 @@ fn current_name<'a>(prefix: &str, name: &'a str) -> &'a str {
         "TLS_CERT_FILE" => "TLS_CERTIFICATE_FILE",
         _ => return name,
     };
-    tracing::warn!(target: super::LOG, "the variable {prefix}_{name} is deprecated; use {prefix}_{current}");
+    tracing::warn!(target: super::LOG, "the variable {prefix}_{name} is deprecated; use {prefix}_{current}", prefix = Escaped(&prefix), name = Escaped(&name), current = Escaped(&current));
     current
 }
 

@@ -51,7 +51,7 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
     let mut message = match text(properties.message_id()) {
         Some(id) => Message::identified(id, data.into()),
         None if is_dead_letter => Message::unnamed(data.into()),
-        None => Message::new(data),
+        None => Message::without_id(data.into(), redelivered),
     };
     if !headers.is_empty() {
         message = message.with_headers(headers);

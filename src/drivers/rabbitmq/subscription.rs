@@ -14,13 +14,14 @@ use lapin::{Channel, Consumer};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::LOG;
 use super::acks::{Acks, Burst};
 use super::connection::classify;
 use super::message::received;
 use super::profile::{Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::pushed::Pushed;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Chain, Error, ErrorKind, Escaped};
 use crate::message::Message;
 
 /// Acks wait for others, so that one frame acks many. They are sent after this time, or when they are a quarter of the
@@ -217,7 +218,8 @@ impl Subscription {
                     Poll::Ready(Some(Err(error))) => break classify("receive", &error),
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
-                        let text = "the broker ended the consumer; was the queue deleted?";
+                        let text = "the broker ended the consumer, because a message was not settled within \
+                                    `consumer_timeout`, or because the queue was deleted or is unavailable";
                         break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
                     }
                 }
@@ -330,6 +332,12 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
+        // The engine subscribes again without an error, so only this line has the broker's reason.
+        let messages = self.acks.unsettled.len();
+        if let Some(error) = self.collect().filter(|_| messages > 0) {
+            let error = Chain(error);
+            tracing::warn!(target: LOG, messages, error = %Escaped(error), "the broker has taken back unsettled messages");
+        }
         self.resume_acks();
         // lapin cancels a dropped consumer in the background, unless its channel is closing. The broker ends the
         // connection if the cancel arrives after the close.

@@ -13,7 +13,7 @@ use super::LOG;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::common::redis::listener::Listener;
-use crate::error::{Chain, Result};
+use crate::error::{Chain, Escaped, Result};
 
 /// The time between two fetches while listening fails.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -63,7 +63,7 @@ impl Outlook {
             let Queue { name, stream, group, .. } = queue;
             let keys = [stream.key.clone(), stream.retries(group), stream.signal()];
             if let Err(error) = listener.wait(&keys, &self.ids, has_changed).await {
-                tracing::debug!(target: LOG, queue = name, error = %Chain(&error), "cannot wait for entries; polling instead");
+                tracing::debug!(target: LOG, queue = name, error = %Escaped(Chain(&error)), "cannot wait for entries; polling instead");
                 SystemClock.sleep(POLL_INTERVAL).await;
             }
         };

@@ -13,7 +13,7 @@ use crate::broker::{QueueStats, Visitor};
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_denial, may_pass};
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::queue::missing;
 use crate::source::Body;
 
@@ -143,7 +143,7 @@ impl Queue {
         match self.run::<(bool, bool)>("open", &self.short_script(&scripts::OWNER, &[])).await {
             Ok((false, _)) if rules == ["+xtrim"] => Ok(()),
             Ok((_, true)) if rules.iter().all(|rule| DISPENSABLE.contains(rule)) => {
-                tracing::warn!(target: LOG, queue = self.name, "retries, leases or a second group can fail: {text}");
+                tracing::warn!(target: LOG, queue = self.name, "retries, leases or a second group can fail: {}", Escaped(&text));
                 Ok(())
             }
             Err(error) if !is_denial(&error) => Err(error),

@@ -266,7 +266,7 @@ impl Backend for SqsBackend {
     }
 }
 
-/// Marks a missing permission as transient, because it can be granted.
+/// Marks a missing permission as transient, because it can be granted. Otherwise `Forward` would dead-letter a message.
 fn for_user<'a, T>(work: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
     Box::pin(work.map_err(|error| if is_denial(&error) { error.with_transient(true) } else { error }))
 }

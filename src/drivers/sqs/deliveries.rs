@@ -21,7 +21,7 @@ use super::receiver::Receiver;
 use super::targets::Targets;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::Action;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::DeadLetter;
 
@@ -155,7 +155,7 @@ impl Deliveries {
         };
         let error = Box::pin(self.publisher.copy(queue, &copy, Some(delay))).await.err()?;
         let (id, error) = (copy.id(), Chain(&error));
-        tracing::warn!(target: "windlass::sqs", queue, id, %error, "cannot copy a message, so it returns unchanged");
+        tracing::warn!(target: "windlass::sqs", queue, id, error = %Escaped(&error), "cannot copy a message, so it returns unchanged");
         Some(delay)
     }
 

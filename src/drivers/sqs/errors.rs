@@ -12,7 +12,7 @@ use crate::queue::missing;
 
 /// Returns true if a permission is missing.
 pub(super) fn is_denial(error: &Error) -> bool {
-    error.kind() == ErrorKind::Refused && !error.is_transient() && !error.refuses_message()
+    error.kind() == ErrorKind::Refused && !error.is_transient()
 }
 
 /// Returns true if the same request may succeed in a moment.
@@ -63,10 +63,7 @@ pub(super) fn of_reply(
             format!("the reply with HTTP status {status} is not from SQS; check the endpoint and the proxy")
         }
     };
-    let error = Error::new(kind, operation).with_transient(is_transient).with_message(text);
-    // SQS reports a bad message as invalid, so each lasting refusal is about the user.
-    let error = if error.refuses_message() { error.for_missing_permission() } else { error };
-    error.with_context("queue", queue)
+    Error::new(kind, operation).with_transient(is_transient).with_message(text).with_context("queue", queue)
 }
 
 /// Returns the kind, true if the error is transient, and the fix. Many errors have another code in the older protocol.

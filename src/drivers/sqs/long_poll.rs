@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::connection::LIMIT;
 use super::deliveries::{Deliveries, Token};
 use crate::clock::{SystemClock, within};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
 /// The longest wait that SQS allows.
@@ -101,7 +101,7 @@ impl LongPoll {
             None => Err(Error::new(ErrorKind::Timeout, "receive")),
         };
         if let Err(error) = &received {
-            tracing::debug!(target: "windlass::sqs", queue, error = %Chain(error), "a long poll failed");
+            tracing::debug!(target: "windlass::sqs", queue, error = %Escaped(Chain(error)), "a long poll failed");
         }
         self.change(|state| {
             (state.is_running, state.has_failed) = (false, received.is_err());
@@ -114,7 +114,7 @@ impl LongPoll {
         let requeued = within(&SystemClock, LIMIT, Box::pin(self.deliveries.requeue(left))).await;
         if let Err(error) = requeued.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "settle"))) {
             let error = Chain(&error);
-            tracing::warn!(target: "windlass::sqs", queue, %error, "cannot requeue messages; they return after their lease");
+            tracing::warn!(target: "windlass::sqs", queue, error = %Escaped(&error), "cannot requeue messages; they return after their lease");
         }
     }
 }

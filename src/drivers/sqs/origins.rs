@@ -11,7 +11,7 @@ use super::message::{MAX_ATTRIBUTES, system};
 use super::name::Name;
 use super::queue::{Policy, Queue};
 use crate::clock::{SystemClock, within};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::origin_of;
 use crate::source::{Cause, DeadLetter};
@@ -58,7 +58,7 @@ async fn only_source(queue: &Queue) -> Option<String> {
         Ok(_) => None,
         Err(error) => {
             let (queue, error) = (&queue.text, Chain(error));
-            tracing::warn!(target: "windlass::sqs", queue, %error, "cannot find the origin of some dead letters");
+            tracing::warn!(target: "windlass::sqs", queue, error = %Escaped(&error), "cannot find the origin of some dead letters");
             None
         }
     }

@@ -65,8 +65,11 @@ impl Lane {
     async fn send(&self, queue: &str, draft: Draft) -> Result<()> {
         let fix =
             "send less, because SQS also counts the id and the headers, and a binary body grows by a third";
-        check_size("publish", draft.bytes(), MAX_BYTES, fix)
-            .map_err(|error| error.with_context("queue", queue))?;
+        // SQS itself reports such a message as invalid, and programs rely on that kind.
+        check_size("publish", draft.bytes(), MAX_BYTES, fix).map_err(|refused| {
+            let invalid = Error::new(ErrorKind::Invalid, "publish").with_context("queue", queue);
+            invalid.with_message(refused.message().unwrap_or(fix))
+        })?;
         self.batcher(queue).publish(draft).await.map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
             _ => error,
@@ -176,7 +179,7 @@ impl Publisher {
 }
 
 fn may_be_too_long(error: &Error) -> bool {
-    error.is_about_message() && !error.is_transient()
+    error.kind() == ErrorKind::Invalid && !error.is_transient()
 }
 
 fn header(message: &Message, name: &str) -> Option<String> {

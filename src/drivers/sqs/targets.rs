@@ -3,7 +3,7 @@
 use super::errors::is_denial;
 use super::name::Name;
 use super::queue::{Policy, Queue};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::SourceOptions;
 
@@ -45,7 +45,7 @@ impl Targets {
             if options.dead_letter_queue.is_some() {
                 return Err(Error::new(ErrorKind::NotFound, "open").with_message(text));
             }
-            tracing::warn!(target: "windlass::sqs", queue = name, "dead letters stay in their queue: {text}");
+            tracing::warn!(target: "windlass::sqs", queue = name, "dead letters stay in their queue: {}", Escaped(&text));
         }
         warn_about(name, policy);
         let relies_on_policy =
@@ -60,7 +60,8 @@ fn warn_about(queue: &str, policy: &Policy) {
             target: "windlass::sqs",
             queue,
             "the redrive policy allows {receives} attempts, and the default retry policy needs {ATTEMPTS}; raise \
-             `maxReceiveCount`"
+             `maxReceiveCount`",
+            receives = Escaped(receives)
         ),
         Policy::Unknown => tracing::warn!(
             target: "windlass::sqs",
@@ -112,7 +113,7 @@ pub(super) async fn to_read(queue: &Queue, options: &SourceOptions) -> Result<St
     tracing::warn!(
         target: "windlass::sqs",
         queue = queue.text,
-        "reading `{default}` until it is empty; set the option `dead_letter_queue` to read `{target}` now"
+        "reading `{default}` until it is empty; set the option `dead_letter_queue` to read `{target}` now", default = Escaped(&default), target = Escaped(&target)
     );
     Ok(default)
 }

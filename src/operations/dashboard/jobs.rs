@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::selection::Selection;
 use crate::clock::{Clock, after};
 use crate::dead_letters::{Action, Breakdown, DeadLetters, Plan, Summary};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::overview::QueueStatus;
 
 /// The number of jobs that are remembered, besides those that run.
@@ -183,7 +183,7 @@ impl Jobs {
                     tracing::info!(target: "windlass::dashboard", queue, ?action, done, "a run has ended")
                 }
                 Err(error) => {
-                    tracing::warn!(target: "windlass::dashboard", queue, ?action, error = %Chain(error), "a run has failed")
+                    tracing::warn!(target: "windlass::dashboard", queue, ?action, error = %Escaped(Chain(error)), "a run has failed")
                 }
             }
             *shared.stage() = Stage::Ended(result);

@@ -17,7 +17,7 @@ use crate::connection::Credentials;
 use crate::drivers::common::dialer::{Dialer, Log};
 use crate::drivers::common::tls::Encryption;
 use crate::drivers::common::url::Address;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The time between two questions to a Sentinel.
 const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
@@ -112,7 +112,7 @@ impl Servers {
     pub(crate) async fn failover(&self, primary: &Address) {
         let Some(sentinel) = &self.options.sentinel else { return pending().await };
         while let Err(error) = self.follow(sentinel, primary).await {
-            tracing::debug!(target: LOG, error = %Chain(&error), "cannot ask a Sentinel; trying again");
+            tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "cannot ask a Sentinel; trying again");
             SystemClock.sleep(2 * SENTINEL_INTERVAL).await;
         }
     }

@@ -19,7 +19,7 @@ use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::threads::{lock, panicked};
-use crate::error::{Chain, ErrorKind, Result};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 
 const INTERVAL: Duration = Duration::from_millis(200);
 
@@ -95,9 +95,9 @@ impl Committer {
             }
             let (group, error) = (&topic.group, Chain(error));
             if warn_at.is_some_and(|at| at <= now) {
-                tracing::warn!(target: LOG, group, %error, "cannot commit; a restart would repeat records");
+                tracing::warn!(target: LOG, group, error = %Escaped(&error), "cannot commit; a restart would repeat records");
             } else {
-                tracing::debug!(target: LOG, group, %error, "cannot commit; trying again");
+                tracing::debug!(target: LOG, group, error = %Escaped(&error), "cannot commit; trying again");
             }
             self.warn_at = warn_at.filter(|at| now < *at).or(Some(after(now, WARNING_INTERVAL)));
         }
@@ -136,7 +136,7 @@ impl Committer {
     fn shorten(&mut self, refused: usize) {
         if self.limit == LONGEST_TEXT {
             let text = "a restart may repeat finished records; set `offset.metadata.max.bytes` of the brokers to 4096";
-            tracing::warn!(target: LOG, "{text}");
+            tracing::warn!(target: LOG, "{}", Escaped(&text));
         }
         self.limit = self.accepted.midpoint(refused);
     }

@@ -23,7 +23,7 @@ use crate::drivers::kafka::offsets::{ByPartition, list, progress};
 use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::signals::Signals;
 use crate::drivers::kafka::threads::{TICK, lock};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const TRUNCATED: &str = "the partition was truncated or created again; reading it from an earlier offset";
 
@@ -156,7 +156,7 @@ impl Group {
         };
         if let Err(error) = persist(&self.stop, commit) {
             let text = "partitions move without a last commit, so some records will be handled again";
-            tracing::warn!(target: LOG, topic = topic.name, partitions = ?ids, error = %Chain(&error), "{text}");
+            tracing::warn!(target: LOG, topic = topic.name, partitions = ?ids, error = %Escaped(Chain(&error)), "{}", Escaped(&text));
         }
         self.shared.assignment().partitions.retain(|id, _| !ids.contains(id));
         tracing::debug!(target: LOG, topic = topic.name, partitions = ?ids, "partitions are revoked");
@@ -179,7 +179,7 @@ impl Group {
             if end <= SystemClock.now() {
                 let text =
                     "partitions move while handlers run, so their records repeat; raise `revoke_timeout_ms`";
-                return tracing::warn!(target: LOG, topic = self.shared.topic.name, partitions = ?ids, "{text}");
+                return tracing::warn!(target: LOG, topic = self.shared.topic.name, partitions = ?ids, "{}", Escaped(&text));
             }
             std::thread::park_timeout(TICK / 20);
         }

@@ -21,7 +21,7 @@ use crate::drivers::kafka::offsets::list;
 use crate::drivers::kafka::packed::Packed;
 use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, with_logs};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The strategies to propose in turn. A client cannot propose both, and a group refuses one that a member lacks.
 const STRATEGIES: [&str; 2] = ["cooperative-sticky", "range,roundrobin"];
@@ -228,7 +228,9 @@ impl Session<'_> {
             }
             // The review reports it if no other broker answers.
             (_, ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) => {}
-            (_, ErrorKind::Other) => tracing::warn!(target: LOG, error = %Chain(&error), "a request failed"),
+            (_, ErrorKind::Other) => {
+                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "a request failed")
+            }
             _ => drop(self.shared.status.send_replace(Status::Failing(error))),
         }
         Ok(())

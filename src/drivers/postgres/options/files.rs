@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::drivers::common::url::invalid;
-use crate::error::Result;
+use crate::error::{Escaped, Result};
 
 /// Returns the numbered lines of a service, from the first file that has it.
 pub(super) fn service(name: &str, files: impl Iterator<Item = PathBuf>) -> Result<Vec<(usize, String)>> {
@@ -33,7 +33,7 @@ pub(super) fn password(file: &Path, wanted: [&str; 4]) -> Option<String> {
         Ok(text) => String::from_utf8_lossy(&text).lines().find_map(|line| password_in(line, wanted)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
-            tracing::warn!(target: "windlass::postgres", %error, "ignoring the password file of PostgreSQL");
+            tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "ignoring the password file of PostgreSQL");
             None
         }
     }

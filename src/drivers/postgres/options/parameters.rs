@@ -8,7 +8,7 @@ use std::str::FromStr;
 use super::hosts::is_socket;
 use super::{files, foreign};
 use crate::drivers::common::url::{Url, invalid};
-use crate::error::{Error, Result};
+use crate::error::{Error, Escaped, Result};
 
 /// Returns the value of an environment variable.
 pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -83,7 +83,7 @@ impl Parameters {
             let Some(value) = variables(variable).filter(|value| !value.is_empty()) else { continue };
             if let Some(reason) = all.reason_to_ignore(name, &value) {
                 let fix = format!("unset it, or add `{name}` to the URL");
-                tracing::warn!(target: "windlass::postgres", "ignoring `{variable}`, because {reason}; {fix}");
+                tracing::warn!(target: "windlass::postgres", "ignoring `{variable}`, because {reason}; {fix}", variable = Escaped(&variable), reason = Escaped(&reason), fix = Escaped(&fix));
             } else {
                 of_variables.insert(name, (value, Some(variable)));
             }

@@ -10,7 +10,7 @@ use tokio_postgres::config::SslMode;
 use super::parameters::Parameters;
 use crate::connection::{Tls, Verify};
 use crate::drivers::common::tls::{Encryption, Trust};
-use crate::error::Result;
+use crate::error::{Escaped, Result};
 
 /// A value of `sslmode`. Stricter ones are greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -149,7 +149,7 @@ fn with_identity(tls: Tls, parameters: &Parameters) -> Result<Tls> {
         || parameters.is_explicit("sslkey");
     // These files may belong to another program, and the server may need no certificate.
     if !is_explicit && let Err(error) = Encryption::load(&identity, Trust::FileAndSystem) {
-        tracing::warn!(target: "windlass::postgres", %error, "ignoring the default client certificate");
+        tracing::warn!(target: "windlass::postgres", error = %Escaped(&error), "ignoring the default client certificate");
         return Ok(tls);
     }
     let tls = tls.or(Tls { verify: None, ..identity });

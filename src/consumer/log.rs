@@ -1,0 +1,85 @@
+//! The lines of the log about the results of messages. Consumers and streams share them.
+
+use std::any::type_name;
+
+use crate::error::{Chain, Escaped, Result};
+use crate::handler::Forward;
+use crate::message::Message;
+use crate::source::{Nack, Settlement};
+
+/// The target of these lines.
+const LOG: &str = "windlass::consumer::reporter";
+
+/// Logs a settlement that has ended. If a line about its batch `has_summary`, only a failure needs one of its own.
+pub(crate) fn settled(
+    queue: &str,
+    message: &Message,
+    settlement: &Settlement,
+    result: &Result<()>,
+    has_summary: bool,
+) {
+    let (id, attempt) = (message.id(), message.attempt());
+    match (result, settlement) {
+        (Err(error), _) => tracing::warn!(
+            target: LOG, queue, id, settlement = %Escaped(settlement), error = %Escaped(Chain(error)),
+            "a settlement failed"
+        ),
+        (Ok(()), Settlement::Ack) => {}
+        (Ok(()), Settlement::Nack(Nack::Retry { delay, cause })) if !has_summary => tracing::info!(
+            target: LOG, queue, id, attempt, delay = ?delay.unwrap_or_default(), cause = %Escaped(cause),
+            "a message will be retried"
+        ),
+        (Ok(()), Settlement::Nack(Nack::DeadLetter { cause })) if !has_summary => {
+            tracing::warn!(target: LOG, queue, id, attempt, cause = %Escaped(cause), "a message was dead-lettered");
+        }
+        (Ok(()), Settlement::Nack(nack)) => {
+            tracing::debug!(target: LOG, queue, id, attempt, settlement = %Escaped(nack), "a message was settled");
+        }
+    }
+}
+
+/// Logs one line for the retries and dead letters of a call, if it has several. Returns true if it has done that.
+pub(super) fn summarize<'a>(
+    queue: &str,
+    batch: impl Iterator<Item = (&'a Message, &'a Settlement)> + Clone,
+) -> bool {
+    let retries =
+        batch.clone().filter(|(_, settlement)| matches!(settlement, Settlement::Nack(Nack::Retry { .. })));
+    let dead = batch
+        .clone()
+        .filter(|(_, settlement)| matches!(settlement, Settlement::Nack(Nack::DeadLetter { .. })));
+    let (retried, dead_lettered) = (retries.clone().count(), dead.clone().count());
+    let Some((first, settlement)) = dead.chain(retries).next().filter(|_| retried + dead_lettered > 1) else {
+        return false;
+    };
+    let (messages, first_id, attempt) = (batch.count(), first.id(), first.attempt());
+    if dead_lettered > 0 {
+        tracing::warn!(
+            target: LOG, queue, messages, retried, dead_lettered, first_id, attempt, settlement = %Escaped(settlement),
+            "a batch failed"
+        );
+    } else {
+        tracing::info!(
+            target: LOG, queue, messages, retried, first_id, attempt, settlement = %Escaped(settlement), "a batch failed"
+        );
+    }
+    true
+}
+
+/// Warns if the default mapping would ack an `Ok` of type `O` that can stand for unfinished work.
+///
+/// Released programs with such handlers must still compile, so only the name of the type can show it.
+pub(crate) fn warn_about_output<O>(queue: &str) {
+    let output = type_name::<O>();
+    let has = |name: &str| output.contains(name.split('<').next().unwrap_or(name));
+    let fix = if has(type_name::<Forward>()) {
+        "its messages are not published; wrap the handler in `Forward::with`"
+    } else if has(type_name::<Result<()>>()) {
+        "an error inside of it is ignored; return that error with `?`, or handle it in `on_result`"
+    } else if has(type_name::<tokio::task::JoinHandle<()>>()) || output.contains("::Future<") {
+        "its work is not awaited; add `.await`"
+    } else {
+        return;
+    };
+    tracing::warn!(target: LOG, queue, output, "each `Ok` of this type is acked, and {}", Escaped(fix));
+}

@@ -1,0 +1,98 @@
+//! The progress that a consumer reports.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::error::Escaped;
+
+/// The answer of [`ConsumerHandle::progress`](super::ConsumerHandle::progress).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Progress {
+    /// The consumer waits for messages.
+    Idle,
+    /// The consumer handles messages.
+    Working,
+    /// The consumer makes no progress.
+    Stalled(Stall),
+    /// The consumer has ended.
+    Stopped,
+}
+
+/// A time in which a consumer makes no progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stall {
+    /// The reason, for programs.
+    pub reason: StallReason,
+    /// The explanation, for people. It names the handler and the message, or the last error.
+    pub detail: String,
+    /// The time without progress so far.
+    pub lasted: Duration,
+}
+
+/// The reason why a consumer makes no progress. A pause counts at once, and any other reason after 30 s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum StallReason {
+    /// [`ConsumerHandle::pause`](super::ConsumerHandle::pause) was called.
+    Paused,
+    /// The [readiness](super::QueueConsumer::readiness) is false, or the first call after its return has not ended.
+    NotReady,
+    /// A circuit breaker is open, or its trial has not ended.
+    CircuitOpen,
+    /// All calls fail, which may be an [outage](crate::guide::failures#outages).
+    SuspectedOutage,
+    /// A message may be killing the process, and is handled alone.
+    SuspectMessage,
+    /// All workers run handlers that have not ended.
+    WorkersBusy,
+    /// Messages wait for their keys, which running handlers or retries in place hold.
+    KeysBusy,
+    /// The [rate limit](super::QueueConsumer::rate_limit) allows no further call yet.
+    RateLimit,
+    /// The results of the handler return the messages to the queue again and again.
+    Requeued,
+    /// Receiving or settling fails, or does not end.
+    Source,
+}
+
+impl StallReason {
+    /// Returns a short name for logs and metric labels, such as `workers_busy`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Paused => "paused",
+            Self::NotReady => "not_ready",
+            Self::CircuitOpen => "circuit_open",
+            Self::SuspectedOutage => "suspected_outage",
+            Self::SuspectMessage => "suspect_message",
+            Self::WorkersBusy => "workers_busy",
+            Self::KeysBusy => "keys_busy",
+            Self::RateLimit => "rate_limit",
+            Self::Requeued => "requeued",
+            Self::Source => "source",
+        }
+    }
+
+    pub(super) fn explanation(self) -> &'static str {
+        match self {
+            Self::Paused => "it was paused",
+            Self::NotReady => "its service is not ready",
+            Self::CircuitOpen => "a circuit breaker is open",
+            Self::SuspectedOutage => "all calls fail",
+            Self::SuspectMessage => "a message may be killing the process, and is handled alone",
+            Self::WorkersBusy => "all workers are busy, and no `timeout` has ended their calls",
+            Self::KeysBusy => "messages wait for their keys",
+            Self::RateLimit => "the rate limit allows no further call yet",
+            Self::Requeued => "messages return to the queue again and again",
+            Self::Source => "the source fails or does not answer",
+        }
+    }
+}
+
+/// Prints one line.
+impl fmt::Display for Stall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "no progress for {} s: {}", self.lasted.as_secs(), Escaped(&self.detail))
+    }
+}

@@ -1,0 +1,150 @@
+//! A message that a stream has passed to its loop.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::tracker::Tracker;
+use crate::consumer::{RetryPolicy, default_on_result, log};
+use crate::error::{BoxError, ErrorKind, Result};
+use crate::handler::HandlerError;
+use crate::message::Message;
+use crate::source::{Lease, Nack, Settlement};
+
+/// A message of a [`Deliveries`](super::Deliveries) stream.
+///
+/// If it is dropped without a settlement, the message is requeued. The first time, that happens at once. Then the
+/// message waits for 1 s, 2 s, 4 s and so on, up to a minute.
+#[must_use = "a delivery that is dropped is requeued"]
+pub struct StreamDelivery {
+    message: Message,
+    lease: Lease,
+    tracker: Arc<Tracker>,
+}
+
+impl StreamDelivery {
+    pub(super) fn new(message: Message, lease: Lease, tracker: Arc<Tracker>) -> Self {
+        tracker.begin_holding();
+        Self { message, lease, tracker }
+    }
+
+    /// Returns the message.
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
+    /// Settles the message by the result of your work, as a [consumer](default_on_result) does. Returns the settlement.
+    ///
+    /// `Ok` acks the message, and [`HandlerError::terminal`] dead-letters it. After most other errors, it is retried
+    /// with the delays of `policy`, and then dead-lettered. Retries, dead letters and failed settlements are logged.
+    /// Unlike a consumer, a stream has no rule for [outages](crate::guide::failures#outages).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use futures::TryStreamExt;
+    /// use windlass::consumer::RetryPolicy;
+    ///
+    /// let queue = windlass::memory::MemoryBroker::new().queue("orders");
+    /// queue.publish("lamp");
+    ///
+    /// let mut deliveries = queue.source().deliveries();
+    /// while let Some(delivery) = deliveries.try_next().await? {
+    ///     let shipped: Result<(), _> = Err("the warehouse is closed");
+    ///     let settlement = delivery.settle(shipped, &RetryPolicy::default()).await?;
+    ///     assert_eq!(settlement.to_string(), "retry in 1s (handler_error: the warehouse is closed)");
+    ///     # break;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Like [`MessageSource::nack`](crate::MessageSource::nack). The message is then delivered again, so a loop can go on.
+    pub fn settle<T, E: Into<BoxError> + 'static>(
+        self,
+        result: Result<T, E>,
+        policy: &RetryPolicy,
+    ) -> impl Future<Output = Result<Settlement>> + Send + use<T, E> {
+        if !self.tracker.has_checked_output.swap(true, Ordering::Relaxed) {
+            log::warn_about_output::<T>(self.tracker.source.queue_name());
+        }
+        let settlement = match default_on_result(&result.map_err(HandlerError::from_owned)) {
+            Settlement::Ack => Settlement::Ack,
+            Settlement::Nack(nack @ Nack::RequeueNow { .. }) => {
+                self.tracker.pace_requeue(&self.message, nack).into()
+            }
+            Settlement::Nack(nack) => policy.apply(nack, &self.message).into(),
+        };
+        async move {
+            let result = self.finish(&settlement).await;
+            log::settled(self.tracker.source.queue_name(), &self.message, &settlement, &result, false);
+            result.map(|()| settlement)
+        }
+    }
+
+    /// Deletes the message from the queue.
+    ///
+    /// # Errors
+    ///
+    /// Like [`MessageSource::ack`](crate::MessageSource::ack).
+    pub async fn ack(self) -> Result<()> {
+        self.finish(&Settlement::Ack).await
+    }
+
+    /// Retries, dead-letters or requeues the message. These retries have no limit, unlike those of
+    /// [`settle`](Self::settle). The first 10 without a delay are immediate, and later ones wait like a dropped message.
+    ///
+    /// # Errors
+    ///
+    /// Like [`MessageSource::nack`](crate::MessageSource::nack).
+    pub async fn nack(self, nack: Nack) -> Result<()> {
+        self.finish(&self.tracker.pace_nack(&self.message, nack).into()).await
+    }
+
+    /// Renews the lease now, which shows whether the message is still in flight.
+    ///
+    /// # Errors
+    ///
+    /// Like [`MessageSource::extend`](crate::MessageSource::extend).
+    pub async fn extend(&self) -> Result<()> {
+        self.lease.extend().await
+    }
+
+    /// Starts a settlement that the stream has chosen. The future logs its result.
+    pub(super) fn reject(self, nack: Nack) -> impl Future<Output = ()> + Send + use<> {
+        let (settlement, message, tracker) = (nack.into(), self.message.clone(), Arc::clone(&self.tracker));
+        let settled = self.lease.settle(&settlement);
+        tracker.forget(&message);
+        async move { log::settled(tracker.source.queue_name(), &message, &settlement, &settled.await, false) }
+    }
+
+    async fn finish(&self, settlement: &Settlement) -> Result<()> {
+        let result = self.lease.settle(settlement).await;
+        match (&result, settlement) {
+            (Err(error), _) if error.kind() == ErrorKind::Stale => self.tracker.count_loss(&self.message),
+            (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) => {
+                self.tracker.forget(&self.message)
+            }
+            _ => {}
+        }
+        result
+    }
+}
+
+impl Drop for StreamDelivery {
+    fn drop(&mut self) {
+        if !self.lease.is_settled() {
+            let requeue = self.tracker.pace_requeue(&self.message, Nack::requeue_now("dropped"));
+            drop(self.lease.settle(&requeue.into()));
+        }
+        self.tracker.end_holding();
+    }
+}
+
+impl fmt::Debug for StreamDelivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamDelivery").field("message", &self.message).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,41 @@
+//! Turns the panics of sources and drivers, which other crates can implement, into errors.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use futures::FutureExt;
+
+use super::{Error, ErrorKind, Result};
+
+pub(crate) fn panic_text(panic: Box<dyn Any + Send>) -> String {
+    match panic.downcast::<String>() {
+        Ok(text) => *text,
+        Err(panic) => match panic.downcast::<&'static str>() {
+            Ok(text) => (*text).to_owned(),
+            Err(other) => {
+                // Its `Drop` could panic again.
+                std::mem::forget(other);
+                "unknown".to_owned()
+            }
+        },
+    }
+}
+
+fn panicked(operation: &'static str, panic: Box<dyn Any + Send>) -> Error {
+    Error::new(ErrorKind::Other, operation).with_message(format!("panicked: {}", panic_text(panic)))
+}
+
+/// Calls a function. Returns an error if it panics.
+pub(crate) fn catch<T>(operation: &'static str, call: impl FnOnce() -> T) -> Result<T> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| panicked(operation, panic))
+}
+
+/// Awaits a future. Returns an error if it panics.
+pub(crate) fn catch_async<F: Future>(
+    operation: &'static str,
+    work: F,
+) -> impl Future<Output = Result<F::Output>> {
+    AssertUnwindSafe(work)
+        .catch_unwind()
+        .map(move |result| result.map_err(|panic| panicked(operation, panic)))
+}
