@@ -37,9 +37,11 @@ async fn narrow_redis(scheme: &str) -> (Server, Proxy, Broker) {
 
 /// Checks that an error is a lasting refusal, and names a size of at least `size`, the limit and the fix.
 #[track_caller]
-fn assert_too_large(result: Result<()>, size: usize, limit: usize, fix: &str) {
+fn assert_too_large(broker: &Broker, result: Result<()>, size: usize, limit: usize, fix: &str) {
     let error = result.unwrap_err();
-    assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, false), "{error:?}");
+    // SQS itself reports such a message as invalid.
+    let kind = if broker.system() == "aws_sqs" { ErrorKind::Invalid } else { ErrorKind::Refused };
+    assert_eq!((error.kind(), error.is_transient()), (kind, false), "{error:?}");
     let text = error.to_string();
     let numbers = Vec::from_iter(text.split([' ', ';']).filter_map(|word| word.parse::<usize>().ok()));
     assert!(numbers.len() >= 2 && numbers[0] >= size && numbers[1] == limit && text.contains(fix), "{text}");
@@ -51,7 +53,7 @@ async fn assert_fails_alone(broker: &Broker, queue: &str, size: usize, limit: us
     let messages = [Message::new("1"), Message::new(vec![0; size]), Message::new("2")];
     let results: Vec<_> = broker.publish_all(queue, messages).collect().await;
     let [before, large, after] = results.try_into().unwrap();
-    assert_too_large(large, size, limit, fix);
+    assert_too_large(broker, large, size, limit, fix);
     before.and(after).unwrap();
     let stored = broker.browse(queue, 9).await.unwrap();
     let mut bodies = Vec::from_iter(stored.iter().map(Message::body));
@@ -134,7 +136,7 @@ async fn redis_accepts_a_message_at_its_limit_and_above_it_once_the_limit_is_rai
     broker.publish("orders", vec![0; MIB]).await.unwrap();
     redis::run::<()>(&redis::plain(&server).await, "CONFIG SET proto-max-bulk-len 2mb").await;
     broker.publish("orders", vec![0; 2 * MIB]).await.unwrap();
-    assert_too_large(broker.publish("orders", vec![0; 3 * MIB]).await, 3 * MIB, 2 * MIB, "raise");
+    assert_too_large(&broker, broker.publish("orders", vec![0; 3 * MIB]).await, 3 * MIB, 2 * MIB, "raise");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,7 +162,7 @@ async fn a_copy_above_the_limit_of_redis_is_not_sent_and_fails_alone() {
     let before = proxy.counts().to_broker;
     let [large, small] = deliveries.map(|delivery| source.nack(delivery.receipt, Nack::dead_letter("test")));
     small.await.unwrap();
-    assert_too_large(large.await, MIB, MIB, "raise `proto-max-bulk-len`");
+    assert_too_large(&broker, large.await, MIB, MIB, "raise `proto-max-bulk-len`");
     assert!(proxy.counts().to_broker - before < 200_000);
     for queue in ["orders", "orders.dlq"] {
         let stats = broker.stats(queue).await.unwrap();
@@ -174,7 +176,7 @@ async fn sqs_gets_a_message_of_the_largest_size_and_only_the_dead_letter_that_fi
     let (proxy, broker) = watch(&site).await;
     let size = MIB - "windlass-id".len() - "String".len() - "m".len();
     let message = |size| Message::new("a".repeat(size)).with_id("m");
-    assert_too_large(broker.publish("orders", message(size + 1)).await, MIB + 1, MIB, "send less");
+    assert_too_large(&broker, broker.publish("orders", message(size + 1)).await, MIB + 1, MIB, "send less");
     broker.publish("orders", message(size)).await.unwrap();
     let source = broker.source("orders").await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
