@@ -1,31 +1,65 @@
-//! A loop over messages, without a handler. This one writes them in batches, and acks a batch when it is written.
+//! A loop over messages, without a handler. Run it with `cargo run --example plain_loop`. It prints each settlement:
+//!
+//! ```text
+//! lamp attempt 1: ack
+//! gift attempt 1: dead-letter (terminal: nothing to bill)
+//! desk attempt 1: retry in 1s (handler_error: the bank is closed)
+//! desk attempt 2: ack
+//! ```
+//!
+//! The invalid message never reaches the loop, because the stream dead-letters it. The loop runs unchanged on every broker:
+//!
+//! ```sh
+//! BROKER_URL=redis://localhost cargo run --example plain_loop --features redis
+//! ```
 
 #![allow(clippy::print_stdout)]
 
-use futures::TryStreamExt;
+use std::pin::pin;
 
-const BATCH: usize = 3;
+use futures::{StreamExt, TryStreamExt};
+use windlass::consumer::RetryPolicy;
+use windlass::{HandlerError, Message, shutdown_signal};
+
+#[derive(serde::Deserialize)]
+struct Invoice {
+    cents: u32,
+}
+
+async fn bill(invoice: Invoice, attempt: u32) -> Result<(), HandlerError> {
+    if invoice.cents == 0 {
+        return Err(HandlerError::terminal("nothing to bill")); // dead-lettered at once
+    }
+    if invoice.cents > 10_000 && attempt == 1 {
+        return Err(HandlerError::failed("the bank is closed")); // retried
+    }
+    Ok(())
+}
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
-    let broker = windlass::open("memory:").await?;
-    broker.create_queue("readings").await?;
-    for reading in ["20.5", "20.6", "20.4"] {
-        broker.publish("readings", reading).await?;
+    let url = std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".to_owned());
+    let broker = windlass::open(&url).await?;
+    broker.create_queue("invoices").await?;
+    for (id, body) in [
+        ("lamp", r#"{"cents": 2500}"#),
+        ("note", r#"{"cents": "many"}"#),
+        ("gift", r#"{"cents": 0}"#),
+        ("desk", r#"{"cents": 40000}"#),
+    ] {
+        broker.publish("invoices", Message::new(body).with_id(id)).await?;
     }
 
-    let mut deliveries = broker.source("readings").await?.deliveries();
-    let mut batch = Vec::new();
-    while let Some(delivery) = deliveries.try_next().await? {
-        batch.push(delivery);
-        if batch.len() == BATCH {
-            let bodies: Vec<_> = batch.iter().map(|delivery| delivery.message().body()).collect();
-            println!("writing {bodies:?}");
-            for delivery in batch.drain(..) {
-                let _ = delivery.ack().await; // after an error, the message arrives again
-            }
-            break; // a service would go on, and write incomplete batches after a while
+    println!("Press Ctrl-C to stop.");
+    let (source, policy) = (broker.source("invoices").await?, RetryPolicy::default());
+    let mut invoices = pin!(source.clone().payloads::<Invoice>().take_until(shutdown_signal()));
+    while let Some((invoice, delivery)) = invoices.try_next().await? {
+        let (id, attempt) = (delivery.message().id().to_owned(), delivery.message().attempt());
+        let result = bill(invoice, attempt).await;
+        match delivery.settle(result, &policy).await {
+            Ok(settlement) => println!("{id} attempt {attempt}: {settlement}"),
+            Err(error) => println!("{id} attempt {attempt}: {error}"), // the message arrives again
         }
     }
-    broker.close().await
+    source.close().await // returns the prefetched messages to the queue
 }

@@ -15,9 +15,9 @@ use windlass::memory::MemoryBroker;
     feature = "sqs"
 ))]
 use crate::support::Server;
-use crate::support::bounded;
 #[cfg(feature = "rabbitmq")]
 use crate::support::rabbit::Node;
+use crate::support::{bounded, until};
 
 /// Returns the command that runs an example.
 fn example(name: &str) -> Command {
@@ -35,51 +35,90 @@ fn example(name: &str) -> Command {
     cargo
 }
 
-/// Runs the quickstart until it has handled its messages, and stops it with SIGTERM.
-async fn run_quickstart(broker_url: &str) {
-    let mut cargo = example("quickstart");
+/// Runs an example until it has printed these lines in any order, and stops it with SIGTERM. Returns its later output.
+async fn run_until_sigterm(name: &str, broker_url: &str, expected: &[&str]) -> String {
+    let mut cargo = example(name);
     cargo.env("BROKER_URL", broker_url).env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", "test");
-    let mut quickstart = cargo.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(quickstart.stdout.take().unwrap()).lines();
-    let mut next = async || bounded("the next line", lines.next_line()).await.unwrap().unwrap();
-    assert_eq!(next().await, "Press Ctrl-C to stop.");
+    let mut child = cargo.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut next = async || bounded("the next line", lines.next_line()).await.unwrap();
+    assert_eq!(next().await.unwrap(), "Press Ctrl-C to stop.");
     let mut events = Vec::new();
-    while events.len() < 4 {
-        events.push(next().await);
+    while events.len() < expected.len() {
+        events.push(next().await.unwrap());
     }
     events.sort();
-    assert_eq!(
-        events,
-        [
-            "orders desk attempt 1: failed -> retry in 1s (handler_error: the warehouse is closed)",
-            "orders desk attempt 2: done -> ack",
-            "orders gift attempt 1: terminal -> dead-letter (terminal: nothing to ship)",
-            "orders lamp attempt 1: done -> ack",
-        ]
-    );
+    assert_eq!(events, expected);
     // On Unix, `cargo run` becomes the program.
-    let kill = StdCommand::new("kill").arg(quickstart.id().unwrap().to_string()).status();
+    let kill = StdCommand::new("kill").arg(child.id().unwrap().to_string()).status();
     assert!(kill.unwrap().success());
-    assert_eq!(next().await, "2 acked, 1 dead-lettered");
-    assert!(bounded("the end", quickstart.wait()).await.unwrap().success());
+    let mut rest = String::new();
+    while let Some(line) = next().await {
+        rest += &line;
+    }
+    assert!(bounded("the end", child.wait()).await.unwrap().success());
+    rest
+}
+
+/// Runs the quickstart and the plain loop, which have bad messages among good ones.
+async fn run_consumers(broker_url: &str) {
+    let events = [
+        "orders desk attempt 1: failed -> retry in 1s (handler_error: the warehouse is closed)",
+        "orders desk attempt 2: done -> ack",
+        "orders gift attempt 1: terminal -> dead-letter (terminal: nothing to ship)",
+        "orders lamp attempt 1: done -> ack",
+    ];
+    let settlements = [
+        "desk attempt 1: retry in 1s (handler_error: the bank is closed)",
+        "desk attempt 2: ack",
+        "gift attempt 1: dead-letter (terminal: nothing to bill)",
+        "lamp attempt 1: ack",
+    ];
+    assert_eq!(run_until_sigterm("quickstart", broker_url, &events).await, "2 acked, 1 dead-lettered");
+    assert_eq!(run_until_sigterm("plain_loop", broker_url, &settlements).await, "");
+    if broker_url == "memory:" {
+        return;
+    }
+    // The loop never sees the invalid message, so only the broker can show its end.
+    let broker = windlass::open(&broker_url.replace("sqs://", "sqs://test:test@")).await.unwrap();
+    until("two invoices are dead-lettered, and none is left", async || {
+        let (left, dead) =
+            (broker.stats("invoices").await.unwrap(), broker.stats("invoices.dlq").await.unwrap());
+        (left.ready + left.in_flight.unwrap_or(0), dead.ready) == (0, 2)
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn the_quickstart_runs_in_memory() {
-    run_quickstart("memory:").await;
+async fn the_quickstart_and_the_plain_loop_run_in_memory() {
+    run_consumers("memory:").await;
 }
 
 #[cfg(feature = "rabbitmq")]
 #[tokio::test]
-async fn the_quickstart_runs_on_rabbitmq() {
-    run_quickstart(&Node::shared().await.uri()).await;
+async fn the_quickstart_and_the_plain_loop_run_on_rabbitmq() {
+    run_consumers(&Node::shared().await.uri()).await;
+}
+
+#[cfg(all(feature = "amqp10", feature = "rabbitmq"))]
+#[tokio::test]
+async fn the_quickstart_and_the_plain_loop_run_on_amqp10() {
+    let node = Node::shared().await;
+    node.management().put_vhost("examples").await;
+    run_consumers(&format!("amqp10://guest:guest@127.0.0.1:{}/examples", node.amqp_port())).await;
+}
+
+#[cfg(feature = "kafka")]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_quickstart_and_the_plain_loop_run_on_kafka() {
+    run_consumers(&crate::support::kafka::Kafka::shared().await.url("examples")).await;
 }
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn the_quickstart_runs_on_postgresql() {
+async fn the_quickstart_and_the_plain_loop_run_on_postgresql() {
     let server = Server::start("POSTGRES_SERVER", &[]).await;
-    run_quickstart(&format!("postgres://postgres@127.0.0.1:{}/postgres", server.port())).await;
+    run_consumers(&format!("postgres://postgres@127.0.0.1:{}/postgres", server.port())).await;
 }
 
 #[cfg(feature = "postgres")]
@@ -98,30 +137,30 @@ async fn a_handler_acks_in_its_transaction() {
 
 #[cfg(feature = "redis")]
 #[tokio::test]
-async fn the_quickstart_runs_on_redis() {
+async fn the_quickstart_and_the_plain_loop_run_on_redis() {
     let server = Server::start("REDIS_SERVER", &[]).await;
-    run_quickstart(&format!("redis://127.0.0.1:{}", server.port())).await;
+    run_consumers(&format!("redis://127.0.0.1:{}", server.port())).await;
 }
 
 #[cfg(feature = "bullmq")]
 #[tokio::test]
-async fn the_quickstart_runs_on_bullmq() {
+async fn the_quickstart_and_the_plain_loop_run_on_bullmq() {
     let server = Server::start("REDIS_SERVER", &[]).await;
-    run_quickstart(&format!("bullmq://127.0.0.1:{}", server.port())).await;
+    run_consumers(&format!("bullmq://127.0.0.1:{}", server.port())).await;
 }
 
 #[cfg(feature = "nats")]
 #[tokio::test]
-async fn the_quickstart_runs_on_nats() {
+async fn the_quickstart_and_the_plain_loop_run_on_nats() {
     let server = Server::start("NATS_SERVER", &[]).await;
-    run_quickstart(&format!("nats://127.0.0.1:{}", server.port())).await;
+    run_consumers(&format!("nats://127.0.0.1:{}", server.port())).await;
 }
 
 #[cfg(feature = "sqs")]
 #[tokio::test]
-async fn the_quickstart_runs_on_amazon_sqs() {
+async fn the_quickstart_and_the_plain_loop_run_on_amazon_sqs() {
     let server = Server::start("SQS_SERVER", &[]).await;
-    run_quickstart(&format!("sqs://eu-central-1?endpoint=http://127.0.0.1:{}", server.port())).await;
+    run_consumers(&format!("sqs://eu-central-1?endpoint=http://127.0.0.1:{}", server.port())).await;
 }
 
 #[cfg(feature = "cli")]
@@ -132,7 +171,7 @@ async fn the_example_of_the_dashboard_shows_traffic_without_a_broker() {
         example("dashboard").env("DASHBOARD_ADDRESS", "127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(dashboard.stdout.take().unwrap()).lines();
     let line = bounded("the address", lines.next_line()).await.unwrap().unwrap();
-    crate::support::until("a dead letter is shown", async || {
+    until("a dead letter is shown", async || {
         let mut socket = tokio::net::TcpStream::connect(line.split('/').nth(2).unwrap()).await.unwrap();
         socket.write_all(b"GET /queue?name=orders HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
         let mut page = String::new();
@@ -153,8 +192,6 @@ async fn run_example(name: &str) -> String {
 async fn the_other_examples_run() {
     let printed = run_example("pipeline").await;
     assert_eq!(printed, "shipping the lamp of order-7\nshipping the desk of order-7\n");
-    let printed = run_example("plain_loop").await;
-    assert_eq!(printed, "writing [b\"20.5\", b\"20.6\", b\"20.4\"]\n");
     let printed = run_example("dead_letters").await;
     assert!(
         printed.starts_with("a: terminal: no contract for 250 cents\nb: validation:input: "),
