@@ -19,6 +19,7 @@ macro_rules! with_both_versions {
     };
 }
 
+mod attempts;
 mod broker;
 #[cfg(feature = "cli")]
 mod cli;

@@ -1,9 +1,10 @@
-//! Tests of the program `windlass` and of the dashboard, on each broker and in a browser.
+//! Tests of the program `windlass`, of the dashboard and of consumers, on each broker and in a browser.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod browser;
 mod commands;
+mod consuming;
 mod dashboard;
 mod listing;
 mod moving;
