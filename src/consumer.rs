@@ -162,7 +162,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// [`header_key`] takes the key from a header.
     ///
     /// A message that waits for its key occupies no worker, and keys take turns. The limit
-    /// [holds per process](crate::guide::limits). [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
+    /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#keys) the waiting messages.
+    /// [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
     pub fn max_per_key<K: Into<String>>(
         mut self,
         max: usize,

@@ -26,6 +26,7 @@ pub use settlement::{Cause, Nack, Settlement};
 pub use crate::renamed::NackReason;
 
 pub(crate) use lease::{Lease, Loss, Settled, WeakLease};
+pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;

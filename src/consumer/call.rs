@@ -41,9 +41,14 @@ impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
     /// Calls the handler once, and keeps the leases in the meantime. Returns a decision for each message.
     pub(super) async fn handle(&self, batch: &[Box<InFlight>], began: Instant) -> Batch<Decision> {
         let (token, mut payloads) = (self.cancellation.child_token(), Batch::new());
-        let mut decisions = Batch::new();
+        let (mut decisions, mut call) = (Batch::new(), self.control.running.begin(began));
         for in_flight in batch {
-            decisions.push(self.prepare(in_flight, &token, began, &mut payloads));
+            let decision = self.prepare(in_flight, &token, began, &mut payloads);
+            // At once, because a later message of this batch can be its next delivery.
+            if decision.is_called() {
+                call.add(in_flight);
+            }
+            decisions.push(decision);
         }
         let called = || batch.iter().zip(&decisions).filter(|(_, decision)| decision.is_called());
         let span = match called().next() {
@@ -53,7 +58,6 @@ impl<H: Callee<T>, T: Send + 'static> Caller<H, T> {
         };
         let mut results = {
             let messages = || called().map(|(in_flight, _)| &**in_flight);
-            let _running = self.control.running.register(messages(), began);
             let leases = async { keep_leases(&self.control, messages().collect(), &token, began).await };
             let call = pin!(self.call(&mut payloads, &token));
             tokio::select! {

@@ -10,7 +10,7 @@ use crate::source::{Nack, Settlement};
 /// The target of these lines.
 const LOG: &str = "windlass::consumer::reporter";
 
-/// Logs a settlement that has ended. If a line about its batch `has_summary`, only a failure needs one of its own.
+/// Logs a settlement that has ended. If a line about its batch `has_summary`, only a failure needs a separate one.
 pub(crate) fn settled(
     queue: &str,
     message: &Message,

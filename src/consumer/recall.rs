@@ -22,8 +22,12 @@ pub(super) async fn run(control: Arc<Control>, reporter: Arc<Reporter>) {
     loop {
         control.until(|view| view.may_recall).await;
         let (status, recalled, finished) = control.update(|state, now| {
-            state.watchdog.note_movement(now);
-            (state.scheduler.status(now), state.scheduler.begin_recall(), now)
+            let (status, recalled) = (state.scheduler.status(now), state.scheduler.begin_recall());
+            // Offers go on while a handler hangs, and must not hide that.
+            if recalled.as_ref().is_some_and(|recalled| !recalled.is_offer) {
+                state.watchdog.note_movement(now);
+            }
+            (status, recalled, now)
         });
         let Some(Recalled { messages, is_offer }) = recalled else { continue };
         let result =

@@ -18,7 +18,7 @@ use super::status::{Status, ThrottleReason};
 use crate::error::{Chain, ErrorKind, Result, catch_async};
 use crate::handler::{CallEvent, HandlerError, Observer, Outcome, emit};
 use crate::message::Message;
-use crate::source::{Nack, Settled, Settlement};
+use crate::source::{FREE_RETRIES, Nack, Settled, Settlement};
 
 /// The largest number of settlements that the reporter waits for at once. Its channel holds as many again.
 pub(super) const MAX_SETTLING: usize = 4_096;
@@ -55,6 +55,15 @@ impl Report {
             has_notes: in_flight.notes != Notes::default(),
             has_started: in_flight.has_started,
             has_summary: false,
+        }
+    }
+
+    /// Returns true if the message returns at once, and nothing limits how often that happens.
+    pub(super) fn circles(&self) -> bool {
+        match &self.settlement {
+            Settlement::Ack => false,
+            Settlement::Nack(Nack::Retry { .. }) if self.message.attempt() <= FREE_RETRIES => false,
+            Settlement::Nack(nack) => nack.is_immediate(),
         }
     }
 
@@ -96,9 +105,9 @@ impl Report {
             }
             (_, Nack::DeadLetter { .. }) => return watchdog.note_finished_message(),
             (Outcome::Failed(HandlerError::CircuitOpen { .. }), _) => StallReason::CircuitOpen,
-            (_, Nack::RequeueNow { .. }) => StallReason::Requeued,
+            _ if self.circles() => StallReason::Requeued,
             // The program has chosen to wait.
-            (_, Nack::Retry { .. } | Nack::RequeueAfter { .. }) => return,
+            _ => return,
         };
         let delay = if let Nack::RequeueAfter { delay, .. } = nack { *delay } else { Duration::ZERO };
         watchdog.note_setback(reason, nack.cause().to_string(), delay, now);

@@ -48,6 +48,7 @@ impl RunningCall {
 /// Removes a call when it ends or is dropped.
 pub(super) struct Registration<'a> {
     running: &'a Running,
+    since: Instant,
     keys: Batch<(u64, u64)>,
 }
 
@@ -56,20 +57,9 @@ impl Running {
         Self { handler, entries: Mutex::default() }
     }
 
-    pub(super) fn register<'a>(
-        &self,
-        batch: impl Iterator<Item = &'a InFlight>,
-        now: Instant,
-    ) -> Registration<'_> {
-        let (mut entries, mut keys) = (self.lock(), Batch::new());
-        for InFlight { message, lease, .. } in batch {
-            entries.serial += 1;
-            let (key, since) = ((message.quick_hash(), entries.serial), keys.is_empty().then_some(now));
-            let entry = Entry { message: message.clone(), lease: lease.downgrade(), since, successor: None };
-            entries.by_message.insert(key, entry);
-            keys.push(key);
-        }
-        Registration { running: self, keys }
+    /// Begins a call without messages.
+    pub(super) fn begin(&self, now: Instant) -> Registration<'_> {
+        Registration { running: self, since: now, keys: Batch::new() }
     }
 
     /// Returns the calls, oldest first.
@@ -119,6 +109,18 @@ impl Running {
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Registration<'_> {
+    pub(super) fn add(&mut self, InFlight { message, lease, .. }: &InFlight) {
+        let mut entries = self.running.lock();
+        entries.serial += 1;
+        let (key, since) =
+            ((message.quick_hash(), entries.serial), self.keys.is_empty().then_some(self.since));
+        let entry = Entry { message: message.clone(), lease: lease.downgrade(), since, successor: None };
+        entries.by_message.insert(key, entry);
+        self.keys.push(key);
     }
 }
 

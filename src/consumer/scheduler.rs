@@ -265,13 +265,13 @@ impl<T> Scheduler<T> {
         let is_full = self.backlog.len() > 0 && self.room() == 0;
         let obstacles = [
             (self.free() == 0).then_some(StallReason::WorkersBusy),
-            (self.settling > 0 || matches!(self.recall, Recall::Running { .. }))
-                .then_some(StallReason::Source),
+            (self.settling > 0).then_some(StallReason::Source),
             (self.isolation != Isolation::None).then_some(StallReason::SuspectMessage),
             self.gate.trial_reason(),
             self.next_start(now).map(|_| StallReason::RateLimit),
             (self.backlog.ready() == 0 && (is_full || self.backlog.behind_keys() > 0))
                 .then_some(StallReason::KeysBusy),
+            matches!(self.recall, Recall::Running { .. }).then_some(StallReason::Source),
         ];
         obstacles.into_iter().flatten().next()
     }
@@ -499,11 +499,9 @@ impl<T> Scheduler<T> {
     /// Returns the messages to requeue, if a recall can begin. Then the caller releases the source.
     pub(super) fn begin_recall(&mut self) -> Option<Recalled<T>> {
         let (Recall::Wanted(scope), true) = (self.recall, self.may_recall()) else { return None };
-        // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
-        let may_go = |ticket: &Ticket| self.rules.has_exact_attempts || !ticket.profile.was_offered;
         let messages = match scope {
-            Scope::Offered(Offer::Sample) => self.backlog.take_surplus(1, may_go),
-            Scope::Offered(Offer::Half) => self.backlog.take_surplus(usize::MAX, may_go),
+            Scope::Offered(Offer::Sample) => self.backlog.take_surplus(1),
+            Scope::Offered(Offer::Half) => self.backlog.take_surplus(usize::MAX),
             Scope::Unpinned => self.backlog.drain(|ticket| ticket.is_pinned),
             Scope::All => self.backlog.drain(|_| false),
         };

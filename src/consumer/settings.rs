@@ -156,6 +156,8 @@ impl<T: Send + 'static, O: 'static> Settings<T, O> {
     fn rules(&self) -> Rules {
         let (capabilities, per_key) =
             (self.source.capabilities(), self.per_key.first().map_or(1, |(max, _)| *max));
+        // If each delivery is an attempt, a shared message has one retry less, and must not lose its only one.
+        let would_lose_retry = !capabilities.exact_attempts && self.retry_policy.retries() == 1;
         Rules {
             concurrency: self.max_concurrent,
             batch_size: self.batch_size,
@@ -170,7 +172,7 @@ impl<T: Send + 'static, O: 'static> Settings<T, O> {
             },
             per_key,
             // With one turn for each key, another consumer would break the order. A partition has only one consumer.
-            shares_backlog: per_key > 1 && !capabilities.partitioned,
+            shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,
             watches_outages: self.watches_outages,
         }

@@ -29,10 +29,7 @@ use crate::error::{Chain, Escaped, Result, catch_async};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::is_suspect;
-use crate::source::{Delivery, Nack, Settled, Settlement};
-
-/// The pauses after messages that were requeued in a row. Without them, a requeued message could keep a worker busy.
-const REQUEUE_PAUSES: Backoff = Backoff::new(Duration::from_millis(10)).with_max(Duration::from_secs(1));
+use crate::source::{Delivery, Nack, REQUEUE_PAUSES, Settled, Settlement};
 
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
@@ -112,6 +109,9 @@ impl<H: Callee<T>, T: Send + 'static> Workers<H, T> {
             size: message.size(),
             is_suspect: is_suspect(message, notes.losses),
             was_offered: notes.was_offered,
+            // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
+            may_be_offered: self.control.rules.has_exact_attempts
+                || !notes.was_offered && message.attempt() == 1,
             small_batch: self.caller.decider.small_batch(message, notes.losses),
         }
     }
@@ -240,9 +240,7 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
                     self.rest(in_flight, report);
                     continue;
                 }
-                Settlement::Nack(Nack::RequeueNow { .. }) => in_flight.loss.is_none(),
-                Settlement::Nack(Nack::RequeueAfter { delay, .. }) => delay.is_zero(),
-                _ => false,
+                _ => report.circles() && in_flight.loss.is_none(),
             };
             self.settle(in_flight, report).await;
         }
@@ -293,8 +291,8 @@ impl<H: Callee<T>, T: Send + 'static> Worker<'_, H, T> {
     fn rest(&mut self, mut in_flight: Box<InFlight>, report: Report) {
         let Workers { control, reporter, .. } = self.shared;
         let delay = match report.settlement {
-            Settlement::Nack(Nack::Retry { delay, .. }) => delay.unwrap_or_default(),
-            Settlement::Nack(Nack::RequeueAfter { delay, .. }) => delay,
+            Settlement::Nack(Nack::Retry { delay, .. }) if !report.circles() => delay.unwrap_or_default(),
+            Settlement::Nack(Nack::RequeueAfter { delay, .. }) if !report.circles() => delay,
             _ => {
                 in_flight.requeues = in_flight.requeues.saturating_add(1);
                 REQUEUE_PAUSES.delay(in_flight.requeues, 0)

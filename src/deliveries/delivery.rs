@@ -75,7 +75,9 @@ impl StreamDelivery {
             Settlement::Nack(nack @ Nack::RequeueNow { .. }) => {
                 self.tracker.pace_requeue(&self.message, nack).into()
             }
-            Settlement::Nack(nack) => policy.apply(nack, &self.message).into(),
+            Settlement::Nack(nack) => {
+                self.tracker.pace_nack(&self.message, policy.apply(nack, &self.message)).into()
+            }
         };
         async move {
             let result = self.finish(&settlement).await;
@@ -94,7 +96,10 @@ impl StreamDelivery {
     }
 
     /// Retries, dead-letters or requeues the message. These retries have no limit, unlike those of
-    /// [`settle`](Self::settle). The first 10 without a delay are immediate, and later ones wait like a dropped message.
+    /// [`settle`](Self::settle).
+    ///
+    /// After a message has returned 10 times without a delay, a [`Nack::retry`] waits like a dropped message. A nack that
+    /// asks for no delay is still immediate, but the stream pauses for up to 1 s while the loop sends only such nacks.
     ///
     /// # Errors
     ///

@@ -73,6 +73,9 @@ impl Receiver {
         if take(&mut self.has_suspect) {
             self.clear(0, ALONE_LIMIT).await;
         }
+        if let Some(pause) = self.tracker.pause() {
+            self.tracker.source.clock().sleep(pause).await;
+        }
         loop {
             let (Delivery { message, receipt }, source) = (self.receive().await?, &self.tracker.source);
             let losses = self.tracker.losses(&message);

@@ -1,6 +1,6 @@
 //! Remembers the messages that a loop does not finish, so that they do not circle at full speed.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::backoff::Backoff;
 use crate::message::{Message, RecentMessages};
-use crate::source::{MessageSource, Nack};
+use crate::source::{FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES};
 
 /// The target of the logs of streams.
 pub(super) const LOG: &str = "windlass::deliveries";
@@ -16,9 +16,6 @@ pub(super) const LOG: &str = "windlass::deliveries";
 /// The delays of a message that returns again and again. They are few, because RabbitMQ needs a queue for each.
 const DELAYS: Backoff =
     Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60)).with_jitter(0.0);
-
-/// The number of times that a nack without a delay returns a message before the stream takes it for a circle.
-const FREE_NACKS: u32 = 10;
 
 /// The state that a stream shares with its deliveries.
 pub(super) struct Tracker {
@@ -28,6 +25,10 @@ pub(super) struct Tracker {
     held: AtomicUsize,
     /// Notified when `held` falls to 1 or 0.
     few_held: Notify,
+    /// The number of settlements in a row that have returned a circling message at once.
+    circling: AtomicU32,
+    /// The number of messages that have begun to circle.
+    circlers: AtomicU32,
     pub(super) has_checked_output: AtomicBool,
 }
 
@@ -46,6 +47,8 @@ impl Tracker {
             counts: Mutex::default(),
             held: AtomicUsize::new(0),
             few_held: Notify::new(),
+            circling: AtomicU32::new(0),
+            circlers: AtomicU32::new(0),
             has_checked_output: AtomicBool::new(false),
         }
     }
@@ -60,12 +63,13 @@ impl Tracker {
 
     pub(super) fn forget(&self, message: &Message) {
         self.lock().remove(message);
+        self.circling.store(0, Ordering::Relaxed);
     }
 
     /// Returns the requeue for a message whose return the program has not timed. Only the first one is immediate.
     pub(super) fn pace_requeue(&self, message: &Message, nack: Nack) -> Nack {
         let (returns, cause) = (self.count_return(message), nack.cause());
-        if returns == 2 {
+        if returns == 2 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = cause.code(),
                 "a message returns to the queue again, so it waits longer each time; \
@@ -75,23 +79,39 @@ impl Tracker {
         if returns == 1 { nack } else { Nack::requeue_after(DELAYS.delay(returns - 1, 0), cause.clone()) }
     }
 
-    /// Returns the nack to send for one that the program has chosen. Only a retry without a delay can change.
+    /// Returns the nack to send for one that the program has chosen. Only a retry that leaves its delay open can change.
     pub(super) fn pace_nack(&self, message: &Message, nack: Nack) -> Nack {
-        if !matches!(nack, Nack::Retry { delay: None, .. } | Nack::RequeueNow { .. }) {
+        if !nack.is_immediate() {
+            self.circling.store(0, Ordering::Relaxed);
             return nack;
         }
-        let beyond = self.count_return(message).saturating_sub(FREE_NACKS);
-        if beyond == 1 {
+        let beyond = self.count_return(message).saturating_sub(FREE_RETRIES);
+        if beyond == 1 && self.is_worth_a_warning() {
             tracing::warn!(
                 target: LOG, queue = self.source.queue_name(), id = message.id(), cause = nack.cause().code(),
-                "a message has returned {FREE_NACKS} times without a delay; \
+                "a message has returned {FREE_RETRIES} times without a delay; \
                  to retry and then dead-letter it, pass the result to `settle`"
             );
         }
         match nack {
-            Nack::Retry { cause, .. } if beyond > 0 => Nack::retry_after(DELAYS.delay(beyond, 0), cause),
-            other => other,
+            _ if beyond == 0 => nack,
+            Nack::Retry { delay: None, cause } => Nack::retry_after(DELAYS.delay(beyond, 0), cause),
+            _ => {
+                self.circling.fetch_add(1, Ordering::Relaxed);
+                nack
+            }
         }
+    }
+
+    /// Returns the pause before the next receive, if the program does nothing but return messages at once.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        let circling = self.circling.load(Ordering::Relaxed);
+        (circling > 0).then(|| REQUEUE_PAUSES.delay(circling, 0))
+    }
+
+    /// Returns true for the 1st, 2nd, 4th message that circles, and so on. In an outage, all messages do.
+    fn is_worth_a_warning(&self) -> bool {
+        self.circlers.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
     }
 
     fn count_return(&self, message: &Message) -> u32 {

@@ -22,7 +22,8 @@ const RESOLUTION: u32 = 128;
 /// - **Open**, after too many failures: calls fail with [`HandlerError::CircuitOpen`]. The pause starts at 1 s and
 ///   doubles up to 30 s with each failed trial.
 /// - **Half-open**, after the pause: one call goes through as a trial. If it succeeds, the circuit closes. If it takes
-///   longer than the pause, another call goes through, and the first result counts.
+///   longer than the pause, another call goes through, and the first result counts. A consumer waits up to 30 s for
+///   its own trial before it starts that call.
 ///
 /// Put it around a handler with [`WithPolicies`](super::WithPolicies), or around a whole consumer with
 /// [`QueueConsumer::circuit_breaker`](crate::QueueConsumer::circuit_breaker).

@@ -16,7 +16,12 @@ const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
 impl Message {
     /// Returns a hash that all deliveries of this message share. It is cheap, and other messages may share it, too.
     pub(crate) fn quick_hash(&self) -> u64 {
-        if self.has_stored_id() { seed(self.id()) } else { self.body().len() as u64 }
+        if self.has_stored_id() {
+            return seed(self.id());
+        }
+        let (body, mut hasher) = (self.body(), DefaultHasher::new());
+        (body.len(), &body[..body.len().min(256)]).hash(&mut hasher);
+        hasher.finish()
     }
 
     /// Returns a hash that identifies the message. It includes the body, because publishers may use an id twice.

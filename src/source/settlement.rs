@@ -3,6 +3,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backoff::Backoff;
+
+/// The pauses of a worker or a loop after messages that returned at once, in a row. Without them, one such message could
+/// keep it busy.
+pub(crate) const REQUEUE_PAUSES: Backoff =
+    Backoff::new(Duration::from_millis(10)).with_max(Duration::from_secs(1));
+
+/// The number of immediate retries of a message that are not paced. A job of BullMQ without a backoff has such retries.
+pub(crate) const FREE_RETRIES: u32 = 10;
+
 /// A way to settle a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Settlement {
@@ -84,6 +94,16 @@ impl Nack {
     /// Creates a [`RequeueAfter`](Self::RequeueAfter).
     pub fn requeue_after(delay: Duration, cause: impl Into<Cause>) -> Self {
         Self::RequeueAfter { delay, cause: cause.into() }
+    }
+
+    /// Returns true if the message returns to the queue without a delay.
+    pub(crate) fn is_immediate(&self) -> bool {
+        match self {
+            Self::Retry { delay, .. } => delay.is_none_or(|delay| delay.is_zero()),
+            Self::RequeueAfter { delay, .. } => delay.is_zero(),
+            Self::RequeueNow { .. } => true,
+            Self::DeadLetter { .. } => false,
+        }
     }
 
     /// Returns the reason.

@@ -15,6 +15,7 @@ pub(in crate::consumer) struct Profile {
     pub(in crate::consumer) is_suspect: bool,
     /// True if this consumer has offered the message to others, and none has taken it.
     pub(in crate::consumer) was_offered: bool,
+    pub(in crate::consumer) may_be_offered: bool,
     /// The size of its batch, if that must be smaller than usual.
     pub(in crate::consumer) small_batch: Option<usize>,
 }
@@ -199,10 +200,10 @@ impl<T> Backlog<T> {
     }
 
     /// Removes the newer half of the messages of each key and of the ready ones, but at most `max` messages.
-    pub(super) fn take_surplus(&mut self, max: usize, may_go: impl Fn(&Ticket) -> bool) -> Vec<T> {
+    pub(super) fn take_surplus(&mut self, max: usize) -> Vec<T> {
         let newer_half = |waiting: &VecDeque<(Ticket, T)>| {
             let candidates = waiting.iter().rev().map(|(ticket, _)| ticket);
-            let candidates = candidates.filter(|ticket| !ticket.is_pinned && may_go(ticket));
+            let candidates = candidates.filter(|ticket| !ticket.is_pinned && ticket.profile.may_be_offered);
             candidates.take(waiting.len() / 2).map(|ticket| ticket.number).collect::<Vec<_>>()
         };
         let queues = self.lines.values().map(|line| &line.waiting).chain([&self.ready]);

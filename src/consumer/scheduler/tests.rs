@@ -53,6 +53,7 @@ impl Run {
                         age: Duration::ZERO,
                         is_suspect: name.ends_with('!'),
                         was_offered: false,
+                        may_be_offered: true,
                         small_batch: name.ends_with('?').then_some(1),
                     };
                     self.scheduler.arrive(profile, name, self.now);
@@ -195,6 +196,7 @@ fn an_incomplete_batch_waits_for_keys_that_are_about_to_be_free() {
             age: Duration::ZERO,
             is_suspect: false,
             was_offered: false,
+            may_be_offered: true,
             small_batch: None,
         };
         run.scheduler.arrive(profile, name, run.now);
