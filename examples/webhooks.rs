@@ -50,7 +50,7 @@ pub(crate) async fn serve(
         .named("deliver")
         .max_concurrent(32)
         .rate_limit(100, Duration::from_secs(1))
-        .max_per_key(3, |message| Some(message.headers().get("tenant")?.as_str()?.to_owned()))
+        .max_per_key(3, windlass::consumer::header_key("tenant"))
         .timeout(Duration::from_secs(10))
         .on_event(|event| println!("{event}"))
         .start()?;

@@ -270,12 +270,13 @@ async fn a_bad_message_uses_few_calls_of_a_rate_limit() {
 }
 
 #[tokio::test]
-async fn without_retries_an_outage_dead_letters_only_one_batch() {
+async fn without_retries_one_failed_batch_begins_the_throttle() {
     let batches = Batches::new(0..3_000);
     let consumer = batches.consumer(MILLI, |_| Err::<(), _>("down")).retry_policy(RetryPolicy::delays([]));
     let _consumer = consumer.start().unwrap();
-    batches.sizes_after(secs(5)).await;
-    assert_eq!(batches.ended(), (0, 100));
+    let sizes = batches.sizes_after(secs(5)).await;
+    assert!(sizes[0] == 100 && sizes[1..].iter().all(|size| *size == 1) && sizes.len() <= 251, "{sizes:?}");
+    assert_eq!(batches.ended(), (0, 349));
 }
 
 fn padded(number: u32) -> Message {

@@ -43,7 +43,9 @@ async fn each_result_leads_to_its_settlement() {
         ("timeout -> retry in 1s (timeout:250ms)", || HandlerError::Timeout {
             after: Duration::from_millis(250),
         }),
-        ("circuit_open -> requeue (circuit_open)", || HandlerError::CircuitOpen { retry_after: secs(1) }),
+        ("circuit_open -> requeue in 1s (circuit_open)", || HandlerError::CircuitOpen {
+            retry_after: secs(1),
+        }),
         ("backpressure_reject -> requeue (queue_full)", || HandlerError::BackpressureReject),
         ("dropped -> requeue (dropped)", || HandlerError::Dropped),
         ("not_running -> requeue (shutting_down)", || HandlerError::NotRunning),

@@ -46,7 +46,7 @@ async fn expect_each_metric_once(render: impl Fn() -> Vec<String>) {
         let prefix = r#"windlass_last_success_timestamp_seconds{queue="orders"} "#;
         let time = page.lines().find_map(|line| line.strip_prefix(prefix)).expect("the time of the last ack");
         assert!(time.parse::<f64>().unwrap() > 1e9, "{time}");
-        assert_eq!(page.matches("# HELP windlass_").count(), 7, "{page}");
+        assert_eq!(page.matches("# HELP windlass_").count(), 8, "{page}");
     }
 }
 

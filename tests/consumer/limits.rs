@@ -78,10 +78,10 @@ async fn waiting_for_a_limit_does_not_count_toward_the_time_limit_or_the_lease()
     let consumer = bench.consumer(starts.handler(&bench, secs(4))).max_concurrent(8).timeout(secs(5));
     let _consumer = consumer.max_per_key(2, |_| Some("acme")).rate_limit(1, secs(1)).start().unwrap();
     bench.clock.advance(secs(90)).await;
-    assert_eq!((bench.queue.acked(), bench.journal.events().len()), (40, 40));
+    assert_eq!((bench.queue.acked(), bench.journal.calls().len()), (40, 40));
     assert_eq!(starts.take()[..6], [0, 1_000, 4_000, 5_000, 8_000, 9_000]);
-    let last = bench.journal.calls().pop().unwrap();
-    assert!(last.waiting > secs(60) && last.running == secs(4), "{last:?}");
+    let longest = bench.journal.calls().into_iter().max_by_key(|call| call.waiting).unwrap();
+    assert!(longest.waiting > secs(60) && longest.running == secs(4), "{longest:?}");
 }
 
 #[tokio::test]

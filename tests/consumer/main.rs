@@ -8,6 +8,7 @@ mod batches;
 mod bench;
 mod circuit_breaker;
 mod consumer;
+mod decisions;
 mod errors;
 mod events;
 #[cfg(feature = "metrics")]
@@ -17,12 +18,18 @@ mod forward;
 mod http;
 mod keys;
 mod limits;
+mod logs;
+mod losses;
 mod outages;
 mod overtaking;
+mod panics;
 mod payloads;
 mod policies;
 #[cfg(feature = "tower")]
 mod service;
+mod settling;
+mod sharing;
+mod stalls;
 mod stored;
 #[cfg(feature = "lz4")]
 mod stored_lz4;

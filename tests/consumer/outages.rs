@@ -5,15 +5,18 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use windlass::backoff::Backoff;
-use windlass::clock::ControlledClock;
+use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{PauseReason, Status, ThrottleReason};
 use windlass::engine::Engine;
 use windlass::handler::{CircuitBreaker, Handler, WithPolicies};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Nack;
-use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
+use windlass::{
+    BatchConsumer, BatchContext, ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer,
+};
 
 use crate::overtaking::Overtaking;
 
@@ -128,6 +131,97 @@ async fn an_outage_of_10_minutes_costs_at_most_20_messages_and_ends_within_2_s()
     }
 }
 
+/// The ways in which a consumer can retry.
+#[derive(Debug, Clone, Copy)]
+enum Shape {
+    Single,
+    InPlace,
+    Batches,
+    BatchesInPlace,
+}
+
+impl Service {
+    /// Starts a consumer whose calls all fail after `time`.
+    fn start_failing(&self, shape: Shape, workers: usize, time: Duration) -> ConsumerHandle {
+        let (source, clock) = (Arc::clone(&self.source), self.clock.clone());
+        let fail = move || clock.sleep(time).map(|()| Err::<(), _>("down"));
+        let key = |message: &Message| Some(message.id()[..2].to_owned());
+        if matches!(shape, Shape::Single | Shape::InPlace) {
+            let consumer = QueueConsumer::with_codec(source, Raw, move |_: Bytes, _: Context| fail());
+            let consumer = consumer.max_concurrent(workers);
+            if matches!(shape, Shape::Single) { consumer } else { consumer.ordered_by(key).retry_in_place() }
+                .start()
+        } else {
+            let consumer =
+                BatchConsumer::with_codec(source, Raw, move |_: Vec<Bytes>, _: BatchContext| fail());
+            let consumer = consumer.max_concurrent(workers);
+            if matches!(shape, Shape::Batches) { consumer } else { consumer.ordered_by(key).retry_in_place() }
+                .start()
+        }
+        .unwrap()
+    }
+}
+
+#[tokio::test]
+async fn an_outage_of_10_minutes_costs_at_most_20_waiting_messages_or_30_that_arrive() {
+    check_outages(&[(1, 1_000)]).await;
+}
+
+#[tokio::test]
+#[ignore = "simulates 96 outages; part of `tests/run long`"]
+async fn outages_cost_no_more_with_other_workers_and_times() {
+    check_outages(&[(1, 500), (1, 3_000), (16, 5_000), (4, 0)]).await;
+}
+
+/// Runs outages with these numbers of workers, whose calls fail after these milliseconds.
+async fn check_outages(timings: &[(usize, u64)]) {
+    let shapes = [Shape::Single, Shape::InPlace, Shape::Batches, Shape::BatchesInPlace];
+    for (kind, shape) in KINDS.into_iter().flat_map(|kind| shapes.map(|shape| (kind, shape))) {
+        for &(workers, milliseconds) in timings {
+            for (waiting, arriving, limit) in [(10_000, 0, 20), (0, 1, 30)] {
+                let service = Service::new(kind);
+                service.publish(waiting, "healthy");
+                let _consumer = service.start_failing(shape, workers, Duration::from_millis(milliseconds));
+                // Fast failures take long to simulate. Another test has them with a backlog.
+                for _ in 0..if milliseconds == 0 && waiting > 0 { 40 } else { 600 } {
+                    service.publish(arriving, "healthy");
+                    service.clock.advance(Duration::from_secs(1)).await;
+                }
+                let dead = service.queue.dead_letters().len();
+                assert!(
+                    dead <= limit,
+                    "{dead} of {waiting}: {kind:?}, {shape:?}, {workers} x {milliseconds} ms"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn ten_failing_messages_are_dead_lettered_after_7_s() {
+    for (kind, shape) in KINDS.into_iter().flat_map(|kind| [(kind, Shape::Single), (kind, Shape::Batches)]) {
+        let service = Service::new(kind);
+        service.publish(10, "bad");
+        let _consumer = service.start_failing(shape, 1, Duration::ZERO);
+        // A batch waits for 100 ms, and the other brokers are polled.
+        let seconds = if matches!((kind, shape), (Kind::Plain, Shape::Single)) { 7 } else { 8 };
+        assert_eq!(service.after(seconds).await, (0, 10), "{kind:?}, {shape:?}");
+    }
+}
+
+#[tokio::test]
+async fn retries_of_bad_messages_do_not_hold_up_healthy_ones() {
+    for kind in KINDS {
+        let service = Service::new(kind);
+        (0..4_000).for_each(|number| service.publish(1, if number % 4 == 0 { "bad" } else { "healthy" }));
+        let consumer = service.consumer(16).start().unwrap();
+        service.after(2).await;
+        service.publish(10, "healthy");
+        service.clock.advance(Duration::from_millis(100)).await;
+        assert_eq!((service.queue.acked(), consumer.status()), (3_010, Status::Running), "{kind:?}");
+    }
+}
+
 #[tokio::test]
 async fn bad_messages_on_a_quiet_queue_get_all_attempts_and_end_as_dead_letters() {
     for kind in KINDS {
@@ -205,13 +299,17 @@ async fn the_log_and_a_metric_say_when_and_why_a_consumer_holds_back() {
         assert!(page.contains(&gauge) && logs.contains(line), "{page}\n{logs}");
     };
     let service = Service::new(Kind::Plain);
-    service.publish(5, "bad");
+    service.publish(20, "bad");
     let consumer = service.consumer(1).start().unwrap();
     service.after(10).await;
     expect("suspected_outage", 1, "WARN message=the consumer holds back: 20 messages failed in a row");
     service.publish(1, "healthy");
     service.after(0).await;
-    expect("suspected_outage", 0, r#"no longer holds back queue="work" reason="suspected_outage" lasted=3s"#);
+    expect(
+        "suspected_outage",
+        0,
+        r#"no longer holds back queue="work" reason="suspected_outage" lasted=10s"#,
+    );
     consumer.pause().await;
     service.after(0).await;
     expect("paused", 1, "INFO message=the consumer holds back: it was paused");

@@ -1,15 +1,12 @@
-use std::time::Duration;
-
 use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use opentelemetry::trace::{SpanKind, Status, TracerProvider};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
-use windlass::clock::ControlledClock;
 use windlass::codec::Raw;
 use windlass::memory::MemoryBroker;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
-use crate::support::{Logs, log_to};
+use crate::support::log_to;
 
 fn attribute(span: &SpanData, name: &str) -> String {
     let found = span.attributes.iter().find(|attribute| attribute.key.as_str() == name);
@@ -82,21 +79,4 @@ async fn metrics_have_a_bounded_set_of_labels() {
         assert!(page.contains(line), "{line} is missing in\n{page}");
     }
     assert!(page.lines().count() < 60, "{page}");
-}
-
-#[tokio::test]
-async fn failures_are_logged() {
-    let logs = Logs::default();
-    let _guard = log_to(logs.clone());
-    let clock = ControlledClock::new();
-    let orders = MemoryBroker::with_clock(clock.clone()).queue("orders");
-    let fail = |_: Bytes, _: Context| async { Err::<(), _>(HandlerError::failed("no stock")) };
-    let _consumer = QueueConsumer::with_codec(orders.source(), Raw, fail).start().unwrap();
-    orders.publish(Message::new("").with_id("lamp"));
-    clock.advance(Duration::from_secs(7)).await;
-    let retried =
-        "INFO message=a message will be retried queue=\"orders\" id=\"lamp\" cause=handler_error: no stock\n";
-    let dead = "WARN message=a message was dead-lettered queue=\"orders\" id=\"lamp\" \
-                cause=retry_exhausted:4: handler_error: no stock\n";
-    assert_eq!(logs.text(), retried.repeat(3) + dead);
 }

@@ -1,6 +1,6 @@
 //! The streams, consumers and headers of [format 3](crate::support::stored).
 //!
-//! A waiting retry has no data of its own, because the server delays the next delivery of its message.
+//! A waiting retry has no separate data, because the server delays the next delivery of its message.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -20,7 +20,7 @@ fn layer(module: &str) -> usize {
     layer.unwrap_or_else(|| panic!("`{module}` has no layer; add it to `LAYERS` in {}", file!()))
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }

@@ -12,6 +12,7 @@ mod errors;
 #[cfg(all(unix, feature = "json"))]
 mod examples;
 mod layers;
+mod logs;
 #[cfg(unix)]
 mod package;
 #[cfg(feature = "cli")]

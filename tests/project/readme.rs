@@ -6,13 +6,13 @@ async fn always_fail(_: u32, _: Context) -> Result<(), HandlerError> {
 }
 
 #[tokio::test]
-async fn a_failing_order_is_dead_lettered() -> windlass::Result<()> {
+async fn failing_orders_are_dead_lettered() -> windlass::Result<()> {
     let clock = ControlledClock::new();
     let orders = MemoryBroker::with_clock(clock.clone()).queue("orders");
-    orders.publish("7");
+    (0..10).for_each(|order| orders.publish(order.to_string()));
 
     let _consumer = QueueConsumer::new(orders.source(), always_fail).start()?;
     clock.advance(Duration::from_secs(7)).await; // three retries
-    assert_eq!(orders.dead_letters().len(), 1);
+    assert_eq!(orders.dead_letters().len(), 10);
     Ok(())
 }

@@ -25,6 +25,11 @@ impl Logs {
     pub(crate) fn text(&self) -> String {
         self.0.lock().unwrap().clone()
     }
+
+    /// Returns the number of lines that contain `text`.
+    pub(crate) fn count(&self, text: &str) -> usize {
+        self.text().lines().filter(|line| line.contains(text)).count()
+    }
 }
 
 impl<S: Subscriber> Layer<S> for Logs {

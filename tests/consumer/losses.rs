@@ -1,0 +1,68 @@
+//! Deliveries that the broker takes back while their handler runs.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use bytes::Bytes;
+use windlass::source::DeadLetter;
+use windlass::{Context, HandlerError, Message};
+
+use crate::bench::{bench, secs};
+use crate::support::{Logs, log_to};
+
+#[tokio::test]
+async fn a_lost_connection_cancels_the_handler_and_the_log_says_why() {
+    let (bench, logs) = (bench(1), Logs::default());
+    let _guard = log_to(logs.clone());
+    let consumer = bench.consumer(async |_: Bytes, context: Context| {
+        if context.message().unsettled_deliveries() == 0 {
+            context.cancellation().cancelled().await;
+            return Err(HandlerError::failed("cancelled"));
+        }
+        Ok(())
+    });
+    let _consumer = consumer.start().unwrap();
+    bench.clock.until_idle().await;
+    bench.queue.cut_connections();
+    bench.clock.advance(secs(1)).await;
+    assert_eq!(bench.queue.acked(), 1, "{}", bench.journal);
+    assert_eq!(logs.count("`consumer_timeout` of RabbitMQ"), 1, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn a_message_whose_handler_hangs_occupies_one_worker_and_is_dead_lettered() {
+    for lease in [None, Some(secs(30))] {
+        let (bench, calls) = (bench(1), Arc::new(AtomicUsize::new(0)));
+        lease.into_iter().for_each(|lease| bench.queue.set_lease(lease));
+        let hanging = Arc::clone(&calls);
+        let consumer = bench.consumer(move |_: Bytes, context: Context| {
+            let hangs = context.message().id() == "m-0";
+            hanging.fetch_add(hangs.into(), SeqCst);
+            async move { if hangs { pending().await } else { Ok::<_, HandlerError>(()) } }
+        });
+        let _consumer = consumer.max_concurrent(4).start().unwrap();
+        for round in 0..25 {
+            bench.clock.advance(secs(5)).await;
+            bench.queue.cut_connections();
+            bench.publish(1 + round * 2, 2);
+        }
+        bench.clock.advance(secs(120)).await;
+        assert_eq!((calls.load(SeqCst), bench.queue.acked()), (1, 50));
+        let letter = DeadLetter::of(&bench.queue.dead_letters()[0]).unwrap();
+        assert_eq!(letter.cause.code(), "too_many_deliveries");
+    }
+}
+
+#[tokio::test]
+async fn a_message_that_was_published_twice_can_run_twice_at_once() {
+    let bench = bench(0);
+    (0..2).for_each(|_| bench.queue.publish(Message::new("{}").with_id("twin")));
+    let consumer = bench.consumer(async |_: Bytes, context: Context| {
+        context.clock().sleep(secs(5)).await;
+        Ok::<_, HandlerError>(())
+    });
+    let _consumer = consumer.max_concurrent(2).start().unwrap();
+    bench.clock.advance(secs(5)).await;
+    assert_eq!(bench.queue.acked(), 2);
+}
