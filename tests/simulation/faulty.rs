@@ -1,12 +1,14 @@
+//! A driver with faults, which records the settlements that reach the broker.
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use windlass::clock::{Clock, ControlledClock};
-use windlass::engine::{Action, Driver};
+use windlass::engine::{Action, Driver, Engine};
 use windlass::memory::MemoryQueue;
 use windlass::source::{Capabilities, DeadLetter};
-use windlass::{Error, ErrorKind, Message, Result};
+use windlass::{Error, ErrorKind, Message, MessageSource, Result};
 
 use crate::random::Random;
 
@@ -19,11 +21,29 @@ pub(crate) struct Truth {
     pub(crate) hides_attempts: bool,
     pub(crate) acked: Vec<String>,
     pub(crate) dead: Vec<(String, DeadLetter)>,
+    /// The delays of the retries and delayed requeues of each message.
+    pub(crate) delays: BTreeMap<String, Vec<Duration>>,
 }
 
 impl Truth {
     pub(crate) fn attempt(&self, id: &str) -> Option<u32> {
         (!self.hides_attempts).then(|| self.attempts.get(id).copied().unwrap_or(1))
+    }
+
+    /// Returns the number of acks and dead letters.
+    pub(crate) fn finished(&self) -> usize {
+        self.acked.len() + self.dead.len()
+    }
+
+    /// Panics unless each message was acked or dead-lettered, once.
+    pub(crate) fn check_all_finished(&self, published: &[String], queue: &MemoryQueue) {
+        let mut gone: Vec<_> = self.acked.iter().chain(self.dead.iter().map(|(id, _)| id)).collect();
+        gone.sort();
+        let mut published: Vec<_> = published.iter().collect();
+        published.sort();
+        assert_eq!(gone, published, "these messages were acked or dead-lettered; all must be, once");
+        assert_eq!(queue.dead_letters().len(), self.dead.len(), "dead letters are missing");
+        assert_eq!(queue.stats().in_flight, Some(0), "a message is still claimed");
     }
 }
 
@@ -41,12 +61,14 @@ pub(crate) struct Faulty<D> {
     pub(crate) truth: Arc<Mutex<Truth>>,
     /// Shared by all drivers of a run, and `None` once the faults have ended.
     pub(crate) faults: Arc<Mutex<Option<Random>>>,
+    /// A fault of every call, while it is set.
+    pub(crate) lasting: Arc<Mutex<Option<Fault>>>,
     /// The messages that were delivered.
     pub(crate) ids: Mutex<BTreeMap<u64, String>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Fault {
+pub(crate) enum Fault {
     None,
     /// The connection is lost before the broker gets the request.
     LostBefore,
@@ -58,8 +80,36 @@ enum Fault {
     Refused,
 }
 
-impl<D> Faulty<D> {
+impl<D: Driver<Token = u64>> Faulty<D> {
+    /// Wraps a driver of `queue`. It has no faults until the fields set some.
+    pub(crate) fn new(
+        driver: D,
+        queue: &MemoryQueue,
+        clock: &ControlledClock,
+        truth: &Arc<Mutex<Truth>>,
+    ) -> Self {
+        Self {
+            leased: driver.capabilities().lease.is_some(),
+            driver,
+            queue: queue.clone(),
+            largest_fetch: None,
+            clock: clock.clone(),
+            truth: Arc::clone(truth),
+            faults: Arc::default(),
+            lasting: Arc::default(),
+            ids: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn into_source(self) -> Arc<dyn MessageSource> {
+        let clock = Arc::new(self.clock.clone());
+        Arc::new(Engine::new(self, clock))
+    }
+
     fn draw(&self) -> Fault {
+        if let Some(fault) = *self.lasting.lock().unwrap() {
+            return fault;
+        }
         let mut faults = self.faults.lock().unwrap();
         let Some(random) = faults.as_mut() else { return Fault::None };
         if !random.percent(25) {
@@ -111,6 +161,9 @@ impl<D> Faulty<D> {
     fn record(&self, delivery: u64, action: &Action) {
         let id = self.ids.lock().unwrap()[&delivery].clone();
         let mut truth = self.truth.lock().unwrap();
+        if let Action::Retry { delay, .. } = action {
+            truth.delays.entry(id.clone()).or_default().push(*delay);
+        }
         match action {
             Action::Remove => truth.acked.push(id),
             Action::Retry { delay: LATER, .. } => {}

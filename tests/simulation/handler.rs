@@ -57,6 +57,7 @@ impl Limits {
     /// Adds a call. Returns the limit that it breaks.
     fn begin(&mut self, ids: &[String], now: Instant) -> Option<&'static str> {
         self.running.push(ids.to_vec());
+        let is_twice = |id: &String| self.running.iter().flatten().filter(|other| *other == id).count() > 1;
         self.starts.push(now);
         let running_of =
             |wanted| self.running.iter().flatten().filter(|id| key(id).as_ref() == Some(&wanted)).count();
@@ -65,6 +66,7 @@ impl Limits {
         let limits = [
             ("pause", self.is_paused),
             ("max_concurrent", self.running.len() > self.workers),
+            ("one call at a time for each message", ids.iter().any(is_twice)),
             ("max_batch_size", !(1..=self.batch_size).contains(&ids.len())),
             ("max_per_key", self.per_key.is_some_and(|max| most_of_a_key > max)),
             ("rate_limit", self.rate.is_some_and(|(calls, period)| started_within(period) > calls as usize)),

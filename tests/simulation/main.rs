@@ -5,10 +5,14 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
+mod decisions;
 mod faulty;
 mod handler;
 mod progress;
 mod random;
+mod shape;
+mod stalls;
+mod stream;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,6 +32,26 @@ fn no_fault_loses_a_message() {
 #[test]
 fn healthy_messages_finish_in_time_whatever_is_mixed_in() {
     for_each_seed("healthy_messages", 10, progress::simulate);
+}
+
+#[test]
+fn the_broker_gets_what_the_program_decides() {
+    for_each_seed("the_broker_gets", 10, decisions::simulate);
+}
+
+#[test]
+fn a_stall_is_reported_with_its_reason_and_progress_is_not() {
+    for_each_seed("a_stall", 8, stalls::simulate);
+}
+
+#[test]
+fn a_stream_loses_no_message_and_slows_down_dropped_ones() {
+    for_each_seed("a_stream", 4, stream::simulate);
+}
+
+/// Runs a simulation on one thread, so that its seed decides the order of all steps.
+fn block_on<T>(simulation: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(simulation)
 }
 
 /// Runs a simulation, of which one run counts as `weight` runs. `test` selects the calling test.
@@ -69,5 +93,6 @@ fn for_each_seed(test: &str, weight: u64, simulate: fn(u64, bool)) {
 fn a_seed_repeats_its_run() {
     for seed in 0..20 {
         assert_eq!(world::trace(seed), world::trace(seed), "seed {seed}");
+        assert_eq!(stream::trace(seed), stream::trace(seed), "seed {seed} of the stream");
     }
 }

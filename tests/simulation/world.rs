@@ -7,7 +7,6 @@ use tokio::task::JoinSet;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, Journal, RetryPolicy, ShutdownReport};
-use windlass::engine::Engine;
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::{BatchConsumer, BatchContext, Context, Error, ErrorKind, Message, QueueConsumer};
 
@@ -17,8 +16,7 @@ use crate::random::Random;
 
 /// Runs one simulation, and panics if a message is lost or treated wrongly.
 pub(crate) fn simulate(seed: u64, verbose: bool) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    crate::block_on(async {
         let mut world = World::new(seed, verbose);
         world.run().await;
         world.check().await;
@@ -27,8 +25,7 @@ pub(crate) fn simulate(seed: u64, verbose: bool) {
 
 /// Returns everything that happened in one simulation.
 pub(crate) fn trace(seed: u64) -> Vec<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    crate::block_on(async {
         let mut world = World::new(seed, false);
         world.run().await;
         world.check().await;
@@ -48,7 +45,6 @@ struct World {
     random: Random,
     clock: ControlledClock,
     queue: MemoryQueue,
-    leased: bool,
     truth: Arc<Mutex<Truth>>,
     faults: Arc<Mutex<Option<Random>>>,
     ledger: Arc<Ledger>,
@@ -66,8 +62,7 @@ impl World {
         let mut random = Random::new(seed);
         let clock = ControlledClock::new();
         let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
-        let leased = random.percent(50);
-        if leased {
+        if random.percent(50) {
             queue.set_lease(Duration::from_secs(5 + random.below(60)));
         }
         let faults = Arc::new(Mutex::new(Some(Random::new(random.next()))));
@@ -79,7 +74,6 @@ impl World {
             random,
             clock,
             queue,
-            leased,
             truth,
             faults,
             ledger,
@@ -201,9 +195,8 @@ impl World {
         *self.faults.lock().unwrap() = None;
         let _ = self.ready.send(true);
         self.resume();
-        let settled = |truth: &Truth| truth.acked.len() + truth.dead.len();
         for _ in 0..2_000 {
-            if settled(&self.truth.lock().unwrap()) >= self.published.len() {
+            if self.truth.lock().unwrap().finished() >= self.published.len() {
                 break;
             }
             self.clock.advance(Duration::from_secs(5)).await;
@@ -223,13 +216,7 @@ impl World {
         }
         assert_eq!(*self.ledger.broken.lock().unwrap(), None, "a message was handled against the rules");
         let truth = self.truth.lock().unwrap();
-        let mut gone: Vec<_> = truth.acked.iter().chain(truth.dead.iter().map(|(id, _)| id)).collect();
-        gone.sort();
-        let mut published: Vec<_> = self.published.iter().collect();
-        published.sort();
-        assert_eq!(gone, published, "these messages were acked or dead-lettered; all must be, once");
-        assert_eq!(self.queue.dead_letters().len(), truth.dead.len(), "dead letters are missing");
-        assert_eq!(self.queue.stats().in_flight, Some(0), "a message is still claimed");
+        truth.check_all_finished(&self.published, &self.queue);
         let results = self.ledger.results.lock().unwrap();
         for id in &truth.acked {
             assert!(results[id].contains("ok"), "{id} was acked, but no handler succeeded");
@@ -251,14 +238,9 @@ impl World {
 
     fn start_consumer(&mut self) -> Running {
         let driver = Faulty {
-            driver: self.queue.driver(),
-            queue: self.queue.clone(),
-            leased: self.leased,
             largest_fetch: self.random.percent(25).then(|| 1 + self.random.below(2) as usize),
-            clock: self.clock.clone(),
-            truth: Arc::clone(&self.truth),
             faults: Arc::clone(&self.faults),
-            ids: Mutex::default(),
+            ..Faulty::new(self.queue.driver(), &self.queue, &self.clock, &self.truth)
         };
         let (workers, rate) = (1 + self.random.below(5) as usize, self.draw_rate());
         let per_key = self.random.percent(50).then(|| [1, 1, 2, 3][self.random.below(4) as usize]);
@@ -296,7 +278,7 @@ impl World {
                     .unwrap()
             }};
         }
-        let source = Arc::new(Engine::new(driver, Arc::new(self.clock.clone())));
+        let source = driver.into_source();
         let handle = if batch_size == 1 {
             start!(QueueConsumer::with_codec(source, Raw, move |_: Bytes, context: Context| {
                 let simulated = Arc::clone(&simulated);
