@@ -79,7 +79,7 @@ impl Running {
     /// Returns true if a handler still runs for an earlier delivery of this message.
     ///
     /// Equal content is not enough, because a queue can hold the same message twice. The broker must also have taken
-    /// the earlier delivery back. Its source knows that, or else the later delivery has a higher count.
+    /// the earlier delivery back. Its source knows that, or else the counts of the two deliveries differ.
     pub(super) fn has_earlier_delivery(&self, InFlight { message, lease, .. }: &InFlight) -> bool {
         if !message.may_be_redelivered() {
             return false;
@@ -96,7 +96,7 @@ impl Running {
                 && match message.has_stored_id() {
                     true => {
                         entry.message.id() == message.id()
-                            && (counts(&entry.message) < counts(message) || has_ended())
+                            && (counts(&entry.message) != counts(message) || has_ended())
                     }
                     false => {
                         has_ended() && entry.message.fingerprint() == message.fingerprint() && !is_taken()

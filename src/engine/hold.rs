@@ -46,6 +46,15 @@ impl<D: Driver> Shared<D> {
         }
         let (due, bytes) = (after(self.clock.now(), delay), message.size() + OVERHEAD);
         state.recovery.held_bytes += bytes;
+        if state.recovery.held_bytes > state.budget.limits.bytes
+            && !replace(&mut state.recovery.has_filled_prefetch, true)
+        {
+            tracing::warn!(
+                target: LOG,
+                queue = self.driver.queue_name(),
+                "nothing is fetched while the retries in this process fill `max_prefetch_bytes`; allow the retries"
+            );
+        }
         self.driver.set_in_use(&claim.token, false);
         let receipt = state.buffer.hold(message.with_unsettled_deliveries(0), claim, due);
         state.spawn(Arc::clone(self).hold_until(receipt, due, bytes));

@@ -49,6 +49,8 @@ pub(super) struct Recovery<C> {
     pub(super) refused: usize,
     /// True after the warning that retries wait in this process.
     pub(super) has_held_retries: bool,
+    /// True after the warning that they stop the fetching.
+    pub(super) has_filled_prefetch: bool,
     /// True after the error that the driver has panicked while it waited for messages.
     pub(super) has_polled_instead: bool,
     /// The memory of the messages that wait in this process.
@@ -62,6 +64,7 @@ impl<C> Recovery<C> {
             flow: Flow::Running,
             refused: 0,
             has_held_retries: false,
+            has_filled_prefetch: false,
             has_polled_instead: false,
             held_bytes: 0,
         }

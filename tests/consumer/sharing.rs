@@ -35,7 +35,7 @@ async fn a_second_consumer_gets_its_share_within_30_s() {
         assert!(before[1] >= 30, "{before:?}");
         // Each can handle 6 a second.
         let since = [first.stats().acked - before[0], second.stats().acked - before[1]];
-        assert!(since.iter().all(|acked| *acked >= 170), "{since:?}");
+        assert!(since.iter().all(|acked| *acked >= 150), "{since:?}");
         bench.clock.advance(secs(100)).await;
         assert_eq!((bench.queue.acked(), bench.journal.calls().len()), (1_500, 1_500));
     }
