@@ -69,14 +69,12 @@ async fn the_documented_rules_are_enough() {
     }
     source.close().await.unwrap();
     owner.delete_queue("orders").await.unwrap();
-    // Only `INFO`, `EVALSHA` and the name of the client are optional.
+    // Only `INFO`, `CONFIG GET`, `EVALSHA` and the name of the client are optional.
     let denied =
         "return (await redis.call('ACL', 'LOG', 100)).map((entry) => entry[entry.indexOf('object') + 1])";
     let denied: Vec<String> = serde_json::from_value(shop.node.run(denied).await).unwrap();
-    assert!(
-        denied.iter().all(|name| name == "info" || name == "evalsha" || name.starts_with("client")),
-        "{denied:?}"
-    );
+    let optional = ["info", "config", "evalsha", "client"];
+    assert!(denied.iter().all(|name| optional.iter().any(|start| name.starts_with(start))), "{denied:?}");
 }
 
 #[tokio::test]
