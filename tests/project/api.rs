@@ -47,10 +47,10 @@ fn current(released_paths: &BTreeSet<&str>) -> Api {
     let manifest: toml::Table = fs::read_to_string(MANIFEST).unwrap().parse().unwrap();
     let features = manifest["features"].as_table().unwrap();
     let rustdoc = Rustdoc::new();
-    let mut api = Api::from([(CORE.to_owned(), list(&rustdoc.json(&[]), released_paths))]);
+    let mut api = Api::from([(CORE.to_owned(), list(&rustdoc.json(&[]), released_paths, &BTreeSet::new()))]);
     for feature in features.keys() {
         let enabled = enabled_by(feature, features);
-        let mut lines = list(&rustdoc.json(&enabled), released_paths);
+        let mut lines = list(&rustdoc.json(&enabled), released_paths, &api[CORE]);
         lines.extend(enabled.iter().map(|feature| format!("feature {feature}")));
         api.insert(feature.clone(), lines);
     }

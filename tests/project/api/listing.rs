@@ -12,8 +12,13 @@ use serde_json::Value;
 /// Traits that rustdoc lists, but that stable Rust cannot name.
 const UNSTABLE: [&str; 3] = ["std::Freeze for", "std::UnsafeUnpin for", "std::StructuralPartialEq for"];
 
-/// Lists the API in a JSON file of rustdoc. A type with several paths is named by one of the `released_paths`.
-pub(super) fn list(json: &Path, released_paths: &BTreeSet<&str>) -> BTreeSet<String> {
+/// Lists the API in a JSON file of rustdoc. A type with several paths is named by one of the `released_paths`, and
+/// among those by one that needs no feature. So it has the same name with each feature.
+pub(super) fn list(
+    json: &Path,
+    released_paths: &BTreeSet<&str>,
+    core: &BTreeSet<String>,
+) -> BTreeSet<String> {
     let api = public_api::Builder::from_rustdoc_json(json).omit_blanket_impls(true).sorted(false).build();
     let api =
         api.expect("`public-api` cannot read the JSON of this rustdoc; update it, or use the Rust of CI");
@@ -29,8 +34,10 @@ pub(super) fn list(json: &Path, released_paths: &BTreeSet<&str>) -> BTreeSet<Str
     }
     let mut names = HashMap::new();
     for paths in exports.values() {
-        let name =
-            paths.iter().min_by_key(|path| (!released_paths.contains(path.as_str()), path.len(), *path));
+        let needs_feature = |path: &str| !core.contains(&format!("use {path}"));
+        let name = paths.iter().min_by_key(|path| {
+            (!released_paths.contains(path.as_str()), needs_feature(path), path.len(), *path)
+        });
         names.extend(paths.iter().map(|path| (path.as_str(), name.unwrap().as_str())));
     }
 
