@@ -365,7 +365,7 @@ impl Broker {
     {
         let span = tracing::info_span!(
             "send",
-            otel.name = %format_args!("send {destination}"),
+            otel.name = %Escaped(["send ", destination].concat()),
             otel.kind = "producer",
             otel.status_code = Empty,
             messaging.system = self.system(),

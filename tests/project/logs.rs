@@ -24,7 +24,8 @@ fn displays_raw_text(call: &str) -> bool {
     let mut names = call.split('{').skip(1).filter_map(|rest| rest.split_once('}')).map(|(name, _)| name);
     let is_variable =
         |name: &str| !name.is_empty() && name.chars().all(|letter| letter == '_' || letter.is_lowercase());
-    has_raw_field || names.any(|name| is_variable(name) && !call.contains(&format!("Escaped(&{name})")))
+    let is_escaped = |name: &str| call.replace('&', "").contains(&format!("Escaped({name})"));
+    has_raw_field || names.any(|name| is_variable(name) && !is_escaped(name))
 }
 
 #[test]
