@@ -29,6 +29,8 @@ pub(crate) enum Task {
     },
     /// Waits for one message on each of this many queues.
     Idle(usize),
+    #[cfg(feature = "json")]
+    Overhead(crate::workloads::overhead::Case),
     #[cfg(feature = "postgres")]
     Insert {
         traffic: Traffic,
@@ -69,6 +71,8 @@ impl Job {
             Task::Burst(count) => publish::run_burst(self, count).boxed_local(),
             Task::Latency { time, rest } => latency::run(self, time, rest).boxed_local(),
             Task::Idle(queues) => idle::run(self, queues).boxed_local(),
+            #[cfg(feature = "json")]
+            Task::Overhead(case) => crate::workloads::overhead::run(self.is_plain, case).boxed_local(),
             #[cfg(feature = "postgres")]
             Task::Insert { traffic, is_batched } => {
                 crate::workloads::batches::run(self, traffic, is_batched).boxed_local()

@@ -22,7 +22,7 @@ pub(crate) fn rate(turns: &[Measurement]) -> String {
     let rates = Sorted::new(turns.iter().map(Measurement::rate));
     let range = format!("({:.0} to {:.0})", rates.quantile(0.0), rates.quantile(1.0));
     let cpu = median(turns, Measurement::cpu_per_message);
-    format!("{:>8.0}/s {range:<20} {cpu:>7.1} us CPU/message", rates.quantile(0.5))
+    format!("{:>8.0}/s {range:<20} {cpu:>7.2} us CPU/message", rates.quantile(0.5))
 }
 
 /// Describes the figure of windlass, divided by that of another side.

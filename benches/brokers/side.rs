@@ -1,5 +1,6 @@
 //! The programs that are compared, and their processes.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
@@ -38,11 +39,19 @@ impl Side {
 
     /// Starts the process for a job. A peer prepares its own queue, over `direct_port`.
     pub(crate) fn spawn(&self, job: &Job, direct_port: u16) -> Client {
-        let mut command = Command::new(match self {
+        self.spawn_under(&[], job, direct_port)
+    }
+
+    /// Starts the process under another program, such as valgrind. `prefix` has that program and its arguments.
+    pub(crate) fn spawn_under(&self, prefix: &[&str], job: &Job, direct_port: u16) -> Client {
+        let program = match self {
             Self::Windlass | Self::Plain => std::env::current_exe().unwrap(),
             Self::Baseline(program) => program.clone(),
             Self::Peer(_) => PEERS.into(),
-        });
+        };
+        let mut words = prefix.iter().map(OsStr::new).chain([program.as_os_str()]);
+        let mut command = Command::new(words.next().unwrap());
+        command.args(words);
         if let Self::Peer(name) = self {
             let (task, amount, rest) = peer_task(job.task);
             command.args([*name, task]);
@@ -92,14 +101,20 @@ impl Client {
         within(&SystemClock, TURN_LIMIT, self.output.next_line()).await.expect("the turn ends").unwrap()
     }
 
-    /// Waits until the client has ended. Returns the measurement in its last line.
-    pub(crate) async fn finish(mut self) -> Measurement {
-        let mut last = String::new();
+    /// Waits until the client has ended. Returns the remaining lines of its output.
+    pub(crate) async fn output(mut self) -> Vec<String> {
+        let mut lines = Vec::new();
         while let Some(line) = self.next_line().await {
-            last = line;
+            lines.push(line);
         }
         let status = self.process.wait().await.unwrap();
         assert!(status.success(), "the client ended with {status}");
+        lines
+    }
+
+    /// Waits until the client has ended. Returns the measurement in its last line.
+    pub(crate) async fn finish(self) -> Measurement {
+        let last = self.output().await.pop().unwrap_or_default();
         serde_json::from_str(&last).expect(&last)
     }
 }

@@ -12,6 +12,8 @@ mod limits;
 mod mixed;
 #[cfg(feature = "bullmq")]
 pub(crate) mod outages;
+#[cfg(feature = "json")]
+pub(crate) mod overhead;
 pub(crate) mod publish;
 
 use futures::future::LocalBoxFuture;
@@ -44,6 +46,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "the same in the order of 1,000 keys; on Kafka also 20 keys with handlers of 0 to 5 ms",
         runs_on: |broker| broker != "sqs",
         measure: |stage| Box::pin(drain::measure_keys(stage)),
+    },
+    #[cfg(feature = "json")]
+    Workload {
+        name: "overhead",
+        summary: "CPU time, instructions and allocations on a driver that costs nothing; 16 workers",
+        runs_on: |broker| broker == "memory",
+        measure: |stage| Box::pin(overhead::measure(stage)),
     },
     Workload {
         name: "publish",
