@@ -132,17 +132,21 @@ impl<T, C: Codec<T>> Codec<T> for ContentType<C> {
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
-        let without_parameters =
-            |text: &str| text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-        let expected = &self.content_type;
-        match message.content_type() {
-            None if message.is_tombstone() => self.codec.decode(message),
-            None => Err(format!("the message has no content type, expected `{expected}`").into()),
-            Some(found) if without_parameters(found) != without_parameters(expected) => {
-                Err(format!("the content type is `{found}`, expected `{expected}`").into())
-            }
-            Some(_) => self.codec.decode(message),
+        check_content_type(message, &self.content_type)?;
+        self.codec.decode(message)
+    }
+}
+
+fn check_content_type(message: &Message, expected: &str) -> Result<(), BoxError> {
+    let without_parameters =
+        |text: &str| text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    match message.content_type() {
+        None if message.is_tombstone() => Ok(()),
+        None => Err(format!("the message has no content type, expected `{expected}`").into()),
+        Some(found) if without_parameters(found) != without_parameters(expected) => {
+            Err(format!("the content type is `{found}`, expected `{expected}`").into())
         }
+        Some(_) => Ok(()),
     }
 }
 

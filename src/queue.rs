@@ -119,31 +119,33 @@ impl<T, C> Queue<T, C> {
     where
         Self: Codec<T>,
     {
-        self.encode(payload).map_err(|error| {
-            Error::new(ErrorKind::Invalid, "encode").with_context("queue", self.name()).with_source(error)
-        })
+        self.encode(payload).map_err(|error| not_encoded(self.name(), error))
     }
+}
 
-    fn check_size(&self, message: &Message) -> Result<(), BoxError> {
-        let (bytes, max) = (message.body().len(), self.max_body_bytes);
-        if bytes > max {
-            return Err(
-                format!("the body has {bytes} bytes, at most {max} are allowed (`max_body_bytes`)").into()
-            );
-        }
-        Ok(())
+fn not_encoded(queue: &str, error: BoxError) -> Error {
+    Error::new(ErrorKind::Invalid, "encode").with_context("queue", queue).with_source(error)
+}
+
+fn check_size(message: &Message, max: usize) -> Result<(), BoxError> {
+    let bytes = message.body().len();
+    if bytes > max {
+        return Err(
+            format!("the body has {bytes} bytes, at most {max} are allowed (`max_body_bytes`)").into()
+        );
     }
+    Ok(())
 }
 
 impl<T: 'static, C: Codec<T>> Codec<T> for Queue<T, C> {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
         let message = self.codec.encode(payload)?;
-        self.check_size(&message)?;
+        check_size(&message, self.max_body_bytes)?;
         Ok(message)
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
-        self.check_size(message)?;
+        check_size(message, self.max_body_bytes)?;
         self.codec.decode(message)
     }
 }

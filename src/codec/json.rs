@@ -1,5 +1,6 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_path_to_error::{Path, Track};
 
 use super::{Codec, Json, compression};
 use crate::error::BoxError;
@@ -7,7 +8,7 @@ use crate::message::Message;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
-        Ok(Message::new(serde_json::to_vec(payload)?).with_content_type("application/json"))
+        to_message(serde_json::to_vec(payload))
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
@@ -15,11 +16,22 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     }
 }
 
+fn to_message(body: serde_json::Result<Vec<u8>>) -> Result<Message, BoxError> {
+    Ok(Message::new(body?).with_content_type("application/json"))
+}
+
 /// Decodes a body. Payloads that are only received need no `Serialize`.
+///
+/// The code of serde is compiled for each payload type and each kind of input. So a tombstone is read from a slice, too.
 pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, BoxError> {
+    let json = json_of(message)?;
+    serde_json::from_slice(json).map_err(|error| explain(message, json, error, find_field::<T>))
+}
+
+/// Returns the text to decode, which is `null` for a tombstone.
+fn json_of(message: &Message) -> Result<&[u8], BoxError> {
     if message.is_tombstone() {
-        let explain = |_| "the record is a tombstone; let the handler take an `Option`".into();
-        return serde_json::from_str("null").map_err(explain);
+        return Ok(b"null");
     }
     if let Some(label) = compression(message) {
         return Err(format!("the body is compressed as `{label}`, expected JSON").into());
@@ -29,18 +41,28 @@ pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, BoxErr
     if body.is_empty() {
         return Err("the body is empty, expected JSON".into());
     }
-    serde_json::from_slice(body).map_err(|error| explain::<T>(body, &error))
+    Ok(body)
 }
 
-/// Decodes again to find the field. Valid bodies do not pay for it.
+/// Decodes again to find the field of an error. Valid bodies do not pay for it.
+fn find_field<T: DeserializeOwned>(json: &[u8]) -> Option<Path> {
+    let mut track = Track::new();
+    let mut json = serde_json::Deserializer::from_slice(json);
+    let failed = T::deserialize(serde_path_to_error::Deserializer::new(&mut json, &mut track)).is_err();
+    if failed { Some(track.path()) } else { None }
+}
+
 #[cold]
-fn explain<T: DeserializeOwned>(body: &[u8], error: &serde_json::Error) -> BoxError {
-    let mut again = serde_json::Deserializer::from_slice(body);
-    let path = match serde_path_to_error::deserialize::<_, T>(&mut again) {
-        Err(found) => found.path().to_string(),
-        Ok(_) => String::new(),
-    };
-    match path.as_str() {
+fn explain(
+    message: &Message,
+    json: &[u8],
+    error: serde_json::Error,
+    find_field: fn(&[u8]) -> Option<Path>,
+) -> BoxError {
+    if message.is_tombstone() {
+        return "the record is a tombstone; let the handler take an `Option`".into();
+    }
+    match find_field(json).map(|path| path.to_string()).unwrap_or_default().as_str() {
         "" | "." | "?" => format!("invalid JSON: {error}").into(),
         path => format!("invalid JSON at `{path}`: {error}").into(),
     }

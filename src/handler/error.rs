@@ -153,7 +153,10 @@ impl HandlerError {
     /// Converts any error. Keeps the variant of a `HandlerError` in its chain. Other errors become
     /// [`Failed`](Self::Failed).
     pub fn from_error(error: impl Into<BoxError>) -> Self {
-        let error = error.into();
+        Self::from_boxed(error.into())
+    }
+
+    fn from_boxed(error: BoxError) -> Self {
         match Self::find(&*error) {
             Ok(class) => class.with(error),
             Err(Some(own)) => own,
@@ -178,7 +181,7 @@ impl HandlerError {
 
     /// Like [`from_error`](Self::from_error), but also finds the outermost error of an `anyhow::Error`.
     pub(crate) fn from_owned(error: impl Into<BoxError> + 'static) -> Self {
-        Self::from_error(boxed(error))
+        Self::from_boxed(boxed(error))
     }
 
     /// Returns a short name for logs and metric labels, such as `terminal`.

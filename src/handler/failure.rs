@@ -73,10 +73,15 @@ impl fmt::Debug for Anyhow {
 
 /// Boxes an error, so that [`chain`] finds the type of each link.
 pub(super) fn boxed(mut error: impl Into<BoxError> + 'static) -> BoxError {
-    match (&mut error as &mut dyn Any).downcast_mut() {
-        Some(anyhow) => Box::new(Anyhow(replace(anyhow, anyhow::Error::msg("moved")))),
+    match take_anyhow(&mut error) {
+        Some(anyhow) => anyhow,
         None => error.into(),
     }
+}
+
+/// Moves an error of anyhow into a box. Leaves errors of other types as they are.
+fn take_anyhow(error: &mut dyn Any) -> Option<BoxError> {
+    Some(Box::new(Anyhow(replace(error.downcast_mut()?, anyhow::Error::msg("moved")))))
 }
 
 /// Returns an error and its causes.
