@@ -87,6 +87,7 @@ use self::api::Api;
 use self::plan::Survey;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{ErrorKind, Result};
+use crate::precompiled::Precompiled;
 
 /// A user name or a password. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
@@ -164,10 +165,17 @@ impl Admin {
     /// - `Unauthorized` if the broker refuses the login, and `Refused` if the user is no administrator.
     /// - `Disconnected` and `Timeout` if the broker does not answer.
     pub async fn plan(&self, deployment: &Deployment) -> Result<Plan> {
-        let operation = "plan deployment";
-        deployment.check(operation)?;
-        let api = Api::new(self, deployment, operation)?;
-        Ok(Survey::new(&api, deployment, Scope::All).await?.plan())
+        self.plan_boxed(deployment).await
+    }
+
+    #[inline(never)]
+    fn plan_boxed<'a>(&'a self, deployment: &'a Deployment) -> Precompiled<'a, Result<Plan>> {
+        Box::pin(async move {
+            let operation = "plan deployment";
+            deployment.check(operation)?;
+            let api = Api::new(self, deployment, operation)?;
+            Ok(Survey::new(&api, deployment, Scope::All).await?.plan())
+        })
     }
 
     /// Creates what is missing and updates what differs. Returns the changes and the remaining conflicts.
@@ -179,7 +187,12 @@ impl Admin {
     /// The errors of [`plan`](Self::plan), and `Refused` if the broker refuses a change. The error names the change.
     /// Earlier changes stay, and the next `apply` continues after them.
     pub async fn apply(&self, deployment: &Deployment) -> Result<Plan> {
-        self.apply_within(Scope::All, deployment).await
+        self.apply_boxed(deployment).await
+    }
+
+    #[inline(never)]
+    fn apply_boxed<'a>(&'a self, deployment: &'a Deployment) -> Precompiled<'a, Result<Plan>> {
+        Box::pin(self.apply_within(Scope::All, deployment))
     }
 
     pub(crate) async fn apply_within(&self, scope: Scope, deployment: &Deployment) -> Result<Plan> {

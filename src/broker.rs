@@ -11,8 +11,8 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tracing::Instrument;
 use tracing::field::Empty;
+use tracing::{Instrument, Span};
 
 pub use backend::{Backend, QueueStats};
 pub(crate) use creation::Deploy;
@@ -26,6 +26,7 @@ use crate::clock::Clock;
 use crate::codec::Codec;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
+use crate::precompiled::Precompiled;
 use crate::queue::{Queue, Topic, check_name, missing};
 use crate::source::{MessageSource, SourceOptions};
 
@@ -348,9 +349,16 @@ impl Broker {
     ///
     /// The first error on the way. The connection is closed anyway.
     pub async fn close(&self) -> Result<()> {
-        let closed = self.0.sources.close().await;
-        self.0.backend.close().await;
-        closed
+        self.close_boxed().await
+    }
+
+    #[inline(never)]
+    fn close_boxed(&self) -> Precompiled<'_, Result<()>> {
+        Box::pin(async move {
+            let closed = self.0.sources.close().await;
+            self.0.backend.close().await;
+            closed
+        })
     }
 
     /// Runs `publish` in a span, and puts the trace context of the span on the message.
@@ -363,6 +371,13 @@ impl Broker {
     where
         F: Future<Output = Result<()>>,
     {
+        let (span, message) = self.start_span(destination, message);
+        let sent = publish(message).instrument(span.clone()).await;
+        sent.inspect_err(|error| record_failure(&span, error))
+    }
+
+    /// Returns the span for publishing a message, and the message as a first attempt in that span.
+    fn start_span(&self, destination: &str, message: Message) -> (Span, Message) {
         let span = tracing::info_span!(
             "send",
             otel.name = %Escaped(["send ", destination].concat()),
@@ -378,14 +393,14 @@ impl Broker {
             error.type = Empty,
         );
         let message = span.in_scope(|| message.with_attempt(1).with_unsettled_deliveries(0).traced());
-        let sent = publish(message).instrument(span.clone()).await;
-        if let Err(error) = &sent {
-            span.record("error.type", error.kind().name());
-            span.record("otel.status_code", "ERROR");
-            tracing::debug!(parent: &span, error = %Escaped(Chain(error)), "could not publish the message");
-        }
-        sent
+        (span, message)
     }
+}
+
+fn record_failure(span: &Span, error: &Error) {
+    span.record("error.type", error.kind().name());
+    span.record("otel.status_code", "ERROR");
+    tracing::debug!(parent: span, error = %Escaped(Chain(error)), "could not publish the message");
 }
 
 /// Returns a function that names the missing queue in an error of publishing.

@@ -100,6 +100,7 @@ pub mod message;
 pub mod metrics;
 mod open;
 mod operations;
+mod precompiled;
 pub mod queue;
 mod renamed;
 pub mod source;

@@ -20,6 +20,7 @@ use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
 use crate::drivers::common::url::{Dialect, split_scheme};
 use crate::error::{Error, ErrorKind, Result};
+use crate::precompiled::Precompiled;
 
 /// Connects to the broker of this URL. Tries for up to 30 s while the broker does not answer.
 ///
@@ -49,7 +50,7 @@ use crate::error::{Error, ErrorKind, Result};
 ///
 /// `Invalid` for an unknown URL, and the errors of the broker. No error contains the password.
 pub async fn open(url: &str) -> Result<Broker> {
-    Connector::new(Settings::new(url)).connect().await
+    Connector::new(Settings::new(url)).connect_boxed().await
 }
 
 /// Connects to any broker, with changing credentials or an observer of its connections.
@@ -114,6 +115,16 @@ impl Connector {
     /// `Disconnected` if the connection cannot be encrypted. After
     /// [`startup_timeout_ms`](Settings::startup_timeout_ms): the last error of each host.
     pub async fn connect(self) -> Result<Broker> {
+        self.connect_boxed().await
+    }
+
+    #[inline(never)]
+    fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
+        Box::pin(self.run_driver())
+    }
+
+    /// Connects with the driver for the scheme of the URL.
+    async fn run_driver(self) -> Result<Broker> {
         let (scheme, rest) = split_scheme(&self.settings.url);
         let Some(feature) = schemes::feature(&scheme) else { return self.run_registered(&scheme).await };
         match feature {

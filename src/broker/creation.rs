@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 
 use super::Broker;
 use crate::error::{Error, Result};
+use crate::precompiled::Precompiled;
 use crate::queue::check_name;
 
 const CREATE: &str = "create queue";
@@ -22,7 +23,7 @@ impl Broker {
     /// `Unsupported` if the queue exists and cannot retry messages, such as a stream of RabbitMQ.
     pub async fn create_queue(&self, queue: &str) -> Result<()> {
         if self.0.deploy.get().is_some() {
-            return self.create_queues([queue]).await;
+            return self.create_queues_boxed(vec![queue.to_owned()]).await;
         }
         check_name(CREATE, queue)?;
         self.backend(CREATE)?.create_queue(queue).await
@@ -62,8 +63,12 @@ impl Broker {
         queues: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> impl Future<Output = Result<()>> + Send {
         // With copies of the names, the future is `Send` for any iterator.
-        let queues: Vec<_> = queues.into_iter().map(|queue| queue.as_ref().to_owned()).collect();
-        async move {
+        self.create_queues_boxed(queues.into_iter().map(|queue| queue.as_ref().to_owned()).collect())
+    }
+
+    #[inline(never)]
+    fn create_queues_boxed(&self, queues: Vec<String>) -> Precompiled<'_, Result<()>> {
+        Box::pin(async move {
             let backend = self.backend(CREATE)?;
             for queue in &queues {
                 check_name(CREATE, queue)?;
@@ -77,7 +82,7 @@ impl Broker {
                 backend.create_queue(queue).await.map_err(with_queue(queue))?;
             }
             Ok(())
-        }
+        })
     }
 
     /// Makes a new connection create its queues with `deploy`.

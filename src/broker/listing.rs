@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 
 use super::{Broker, QueueStats};
 use crate::error::Result;
+use crate::precompiled::Precompiled;
 
 /// Lists queues by other means than the connection.
 pub(crate) type Catalog = Box<dyn Fn() -> BoxFuture<'static, Result<Vec<ListedQueue>>> + Send + Sync>;
@@ -48,11 +49,19 @@ impl Broker {
     /// `Refused` if a permission is missing. `Unsupported` on RabbitMQ, unless the connection has a
     /// `Connector::management_api`.
     pub async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        let backend = self.backend("list queues")?;
-        let mut queues = self.0.catalog.get().map_or_else(|| backend.list_queues(), |list| list()).await?;
-        queues.sort_by(|one, other| (&one.name, &one.group).cmp(&(&other.name, &other.group)));
-        queues.dedup();
-        Ok(queues)
+        self.list_queues_boxed().await
+    }
+
+    #[inline(never)]
+    fn list_queues_boxed(&self) -> Precompiled<'_, Result<Vec<ListedQueue>>> {
+        Box::pin(async move {
+            let backend = self.backend("list queues")?;
+            let mut queues =
+                self.0.catalog.get().map_or_else(|| backend.list_queues(), |list| list()).await?;
+            queues.sort_by(|one, other| (&one.name, &one.group).cmp(&(&other.name, &other.group)));
+            queues.dedup();
+            Ok(queues)
+        })
     }
 
     /// Makes a new connection list its queues with `catalog`.

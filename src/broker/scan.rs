@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use super::{Backend, Broker};
 use crate::error::Result;
 use crate::message::Message;
+use crate::precompiled::Precompiled;
 use crate::source::SourceOptions;
 
 /// The limits for the number of messages in a page.
@@ -86,7 +87,17 @@ impl Broker {
         options: &SourceOptions,
         limit: usize,
     ) -> Result<Vec<Message>> {
-        collect(self.backend("browse")?, queue, options, limit).await
+        self.browse_with_boxed(queue, options, limit).await
+    }
+
+    #[inline(never)]
+    fn browse_with_boxed<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        limit: usize,
+    ) -> Precompiled<'a, Result<Vec<Message>>> {
+        Box::pin(async move { collect(self.backend("browse")?, queue, options, limit).await })
     }
 }
 

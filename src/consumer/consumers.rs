@@ -7,6 +7,7 @@ use futures::future::join_all;
 use super::handle::ConsumerHandle;
 use super::status::ShutdownReport;
 use crate::error::Result;
+use crate::precompiled::Precompiled;
 
 /// Controls several consumers with one call. Clones control the same consumers.
 ///
@@ -40,7 +41,14 @@ impl Consumers {
 
     /// [Pauses](ConsumerHandle::pause) all consumers at once.
     pub async fn pause(&self) {
-        join_all(self.0.iter().map(ConsumerHandle::pause)).await;
+        self.pause_boxed().await
+    }
+
+    #[inline(never)]
+    fn pause_boxed(&self) -> Precompiled<'_, ()> {
+        Box::pin(async move {
+            join_all(self.0.iter().map(ConsumerHandle::pause)).await;
+        })
     }
 
     /// [Resumes](ConsumerHandle::resume) all consumers.
@@ -60,7 +68,12 @@ impl Consumers {
 
     /// [Stops](ConsumerHandle::stop) all consumers at once. Returns their reports in the order of the handles.
     pub async fn stop(&self) -> Vec<ShutdownReport> {
-        join_all(self.0.iter().map(ConsumerHandle::stop)).await
+        self.stop_boxed().await
+    }
+
+    #[inline(never)]
+    fn stop_boxed(&self) -> Precompiled<'_, Vec<ShutdownReport>> {
+        Box::pin(async move { join_all(self.0.iter().map(ConsumerHandle::stop)).await })
     }
 }
 

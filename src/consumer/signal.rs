@@ -1,16 +1,29 @@
 //! Stops consumers when the process is asked to end.
 
+use std::pin::Pin;
+
 use futures::future::select_all;
 
 use super::consumers::Consumers;
 use super::handle::ConsumerHandle;
 use super::status::ShutdownReport;
+use crate::precompiled::Precompiled;
 
 /// Waits until the process is asked to stop, by Ctrl-C or SIGTERM.
 ///
 /// Once this future has been polled, these signals no longer end the process by themselves. So a second Ctrl-C has no
 /// effect.
 pub async fn shutdown_signal() {
+    shutdown_signal_boxed().await;
+}
+
+/// Like a [`Precompiled`] future, but also `Sync`, because callers pass it to servers that may need that.
+#[inline(never)]
+fn shutdown_signal_boxed() -> Pin<Box<dyn Future<Output = ()> + Send + Sync>> {
+    Box::pin(wait_for_signal())
+}
+
+async fn wait_for_signal() {
     let interrupted = async {
         if tokio::signal::ctrl_c().await.is_err() {
             std::future::pending().await
@@ -46,14 +59,20 @@ pub async fn shutdown_signal() {
 /// # }
 /// ```
 pub async fn run(consumers: impl IntoIterator<Item = ConsumerHandle>) -> Vec<ShutdownReport> {
-    let consumers = Consumers::new(consumers);
-    if consumers.handles().is_empty() {
-        return Vec::new();
-    }
-    let ended = select_all(consumers.handles().iter().map(|consumer| Box::pin(consumer.wait())));
-    tokio::select! {
-        () = shutdown_signal() => {}
-        _ = ended => {}
-    }
-    consumers.stop().await
+    run_boxed(Consumers::new(consumers)).await
+}
+
+#[inline(never)]
+fn run_boxed(consumers: Consumers) -> Precompiled<'static, Vec<ShutdownReport>> {
+    Box::pin(async move {
+        if consumers.handles().is_empty() {
+            return Vec::new();
+        }
+        let ended = select_all(consumers.handles().iter().map(|consumer| Box::pin(consumer.wait())));
+        tokio::select! {
+            () = shutdown_signal() => {}
+            _ = ended => {}
+        }
+        consumers.stop().await
+    })
 }

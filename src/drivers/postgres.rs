@@ -36,6 +36,7 @@ use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::{Clarity, Dialect, invalid, split_scheme};
 use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
+use crate::precompiled::Precompiled;
 
 /// The SQL script that creates the schema `windlass` with its tables and functions. It can run again.
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");
@@ -141,8 +142,15 @@ impl Postgres {
     /// `Invalid` for a wrong option, `Unauthorized` for a wrong login, and `NotFound` for a missing database, at once.
     /// `Disconnected` after 30 s, or at once if the connection cannot be encrypted.
     pub async fn connect(self) -> Result<Broker> {
-        let connected = Box::pin(backend::connect(self.options()?)).await;
-        connected.map_err(|error| self.endpoint.url.clarity.conceal(error))
+        self.connect_boxed().await
+    }
+
+    #[inline(never)]
+    fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
+        Box::pin(async move {
+            let connected = backend::connect(self.options()?).await;
+            connected.map_err(|error| self.endpoint.url.clarity.conceal(error))
+        })
     }
 
     fn options(&self) -> Result<Options> {

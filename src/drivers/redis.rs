@@ -21,6 +21,7 @@ use crate::drivers::common::redis::options::{DEFAULT_LEASE, Forms, Options};
 use crate::drivers::common::tls::Trust;
 use crate::drivers::common::url::{Dialect, split_scheme};
 use crate::error::Result;
+use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::redis";
 
@@ -74,20 +75,27 @@ impl Redis {
     /// `Invalid` for a wrong option and `Unauthorized` for a wrong login, at once. `Disconnected` or `Timeout` after
     /// 30 s, or `Disconnected` at once if the connection cannot be encrypted.
     pub async fn connect(self) -> Result<Broker> {
-        let url = match self.url.split_once('?') {
-            // The parameters of a socket are encoded like a form.
-            Some((start, query)) if split_scheme(start).0.ends_with("unix") => {
-                format!("{start}?{}", query.replace('+', "%20"))
-            }
-            _ => self.url,
-        };
-        let trust = if self.ca_file.is_some() { Trust::FileOnly } else { Trust::FileAndSystem };
-        let tls = self.ca_file.map(|file| Tls { ca_file: Some(file), ..Tls::default() });
-        let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) }, Dialect::STANDARD)?;
-        endpoint.lease = self.lease.or(endpoint.lease);
-        let clarity = endpoint.url.clarity;
-        let connecting = async { backend::connect(Options::new(endpoint, trust, FORMS)?).await };
-        Box::pin(connecting).await.map_err(|error| clarity.conceal(error))
+        self.connect_boxed().await
+    }
+
+    #[inline(never)]
+    fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
+        Box::pin(async move {
+            let url = match self.url.split_once('?') {
+                // The parameters of a socket are encoded like a form.
+                Some((start, query)) if split_scheme(start).0.ends_with("unix") => {
+                    format!("{start}?{}", query.replace('+', "%20"))
+                }
+                _ => self.url,
+            };
+            let trust = if self.ca_file.is_some() { Trust::FileOnly } else { Trust::FileAndSystem };
+            let tls = self.ca_file.map(|file| Tls { ca_file: Some(file), ..Tls::default() });
+            let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) }, Dialect::STANDARD)?;
+            endpoint.lease = self.lease.or(endpoint.lease);
+            let clarity = endpoint.url.clarity;
+            let connecting = async { backend::connect(Options::new(endpoint, trust, FORMS)?).await };
+            connecting.await.map_err(|error| clarity.conceal(error))
+        })
     }
 }
 

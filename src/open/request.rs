@@ -10,6 +10,7 @@ use crate::connection::{ConnectionEvent, Credentials, Tls};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::{Clarity, Dialect, Url};
 use crate::error::{Escaped, Result};
+use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::broker::connect";
 
@@ -104,14 +105,21 @@ impl ConnectRequest {
     ///
     /// The error of the credentials function, `Timeout` if it takes over 10 s, and `Invalid` if the file cannot be read.
     pub async fn credentials(&self) -> Result<Credentials> {
-        let login = self.0.endpoint.login().await?;
-        if let Some(password) = &login.password {
-            let mut logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner);
-            logins.retain(|earlier| earlier != password);
-            logins.push_front(password.clone());
-            logins.truncate(REMEMBERED);
-        }
-        Ok(login)
+        self.credentials_boxed().await
+    }
+
+    #[inline(never)]
+    fn credentials_boxed(&self) -> Precompiled<'_, Result<Credentials>> {
+        Box::pin(async move {
+            let login = self.0.endpoint.login().await?;
+            if let Some(password) = &login.password {
+                let mut logins = self.0.logins.lock().unwrap_or_else(PoisonError::into_inner);
+                logins.retain(|earlier| earlier != password);
+                logins.push_front(password.clone());
+                logins.truncate(REMEMBERED);
+            }
+            Ok(login)
+        })
     }
 
     /// Logs an event, and passes it to the function of [`Connector::on_event`](crate::Connector::on_event). Removes

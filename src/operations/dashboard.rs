@@ -54,6 +54,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
 use self::access::Access;
 use self::jobs::Jobs;
@@ -61,6 +62,7 @@ use self::monitor::Monitor;
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
 use crate::overview::Overview;
+use crate::precompiled::Precompiled;
 
 /// The length of the shortest token.
 const MIN_TOKEN: usize = 16;
@@ -125,18 +127,32 @@ impl Dashboard {
     /// `Invalid` for a token of fewer than 16 bytes, and for a listener on another address than loopback without a
     /// token.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) -> Result<()> {
-        let failed = |error| Error::new(ErrorKind::Other, "serve dashboard").with_source(error);
-        self.check(listener.local_addr().map_err(failed)?)?;
-        let (router, app) = self.build()?;
-        let service = router.into_make_service_with_connect_info::<SocketAddr>();
-        let serving = axum::serve(listener, service).with_graceful_shutdown(app.jobs.stopping());
-        let mut serving = std::pin::pin!(serving.into_future());
+        let token = CancellationToken::new();
+        let mut serving = self.serve_boxed(listener, token.clone());
         tokio::select! {
-            served = &mut serving => return served.map_err(failed),
-            () = stop => {}
+            biased;
+            served = &mut serving => return served,
+            () = stop => token.cancel(),
         }
-        let stopped = async { tokio::join!(app.jobs.stop(), serving).1 };
-        within(&*app.overview.broker.clock(), STOP_LIMIT, stopped).await.unwrap_or(Ok(())).map_err(failed)
+        serving.await
+    }
+
+    #[inline(never)]
+    fn serve_boxed(self, listener: TcpListener, stop: CancellationToken) -> Precompiled<'static, Result<()>> {
+        Box::pin(async move {
+            let failed = |error| Error::new(ErrorKind::Other, "serve dashboard").with_source(error);
+            self.check(listener.local_addr().map_err(failed)?)?;
+            let (router, app) = self.build()?;
+            let service = router.into_make_service_with_connect_info::<SocketAddr>();
+            let serving = axum::serve(listener, service).with_graceful_shutdown(app.jobs.stopping());
+            let mut serving = std::pin::pin!(serving.into_future());
+            tokio::select! {
+                served = &mut serving => return served.map_err(failed),
+                () = stop.cancelled() => {}
+            }
+            let stopped = async { tokio::join!(app.jobs.stop(), serving).1 };
+            within(&*app.overview.broker.clock(), STOP_LIMIT, stopped).await.unwrap_or(Ok(())).map_err(failed)
+        })
     }
 
     /// Returns the error that [`serve`](Self::serve) would return for a listener on this address.

@@ -84,6 +84,7 @@ pub(super) use {breakdown::Tally, filter::fingerprint};
 use self::filter::{Filter, Selector};
 use crate::broker::Broker;
 use crate::error::Result;
+use crate::precompiled::Precompiled;
 use crate::queue::{dead_letter_queue, origin_of};
 use crate::source::SourceOptions;
 
@@ -225,7 +226,12 @@ impl DeadLetters {
     ///
     /// `NotFound` if the dead-letter queue does not exist.
     pub async fn count(&self) -> Result<u64> {
-        self.count_in(&self.find().await?).await
+        self.count_boxed().await
+    }
+
+    #[inline(never)]
+    fn count_boxed(&self) -> Precompiled<'_, Result<u64>> {
+        Box::pin(async move { self.count_in(&self.find().await?).await })
     }
 
     pub(super) async fn find(&self) -> Result<Location> {

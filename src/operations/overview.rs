@@ -25,6 +25,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use crate::broker::{Broker, ListedQueue, QueueStats};
 use crate::dead_letters::{DeadLetters, Location};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::precompiled::Precompiled;
 use crate::queue::origin_of;
 use crate::source::SourceOptions;
 
@@ -102,19 +103,27 @@ impl Overview {
     ///
     /// The errors of [`Broker::list_queues`], and `Disconnected` if the broker cannot be reached.
     pub async fn read(&self) -> Result<Vec<QueueStatus>> {
-        let listed = self.list().await?;
-        let locations = self.choose(&listed).into_iter().map(|queue| self.locate(queue));
-        let mut entries: Vec<_> =
-            stream::iter(Vec::from_iter(locations)).buffered(MAX_CONCURRENT).try_collect().await?;
-        if self.names.is_empty() {
-            remove_dead_letter_queues(&mut entries);
-        }
-        let listed = listed.iter().map(|queue| (&*queue.name, queue)).collect();
-        let counts = Vec::from_iter(entries.into_iter().map(|entry| self.status(entry, &listed)));
-        let mut statuses: Vec<_> = stream::iter(counts).buffered(MAX_CONCURRENT).try_collect().await?;
-        // A listed queue can be deleted before it is counted.
-        statuses.retain(|status| !self.names.is_empty() || !has_kind(&status.counts, ErrorKind::NotFound));
-        Ok(statuses)
+        self.read_boxed().await
+    }
+
+    #[inline(never)]
+    fn read_boxed(&self) -> Precompiled<'_, Result<Vec<QueueStatus>>> {
+        Box::pin(async move {
+            let listed = self.list().await?;
+            let locations = self.choose(&listed).into_iter().map(|queue| self.locate(queue));
+            let mut entries: Vec<_> =
+                stream::iter(Vec::from_iter(locations)).buffered(MAX_CONCURRENT).try_collect().await?;
+            if self.names.is_empty() {
+                remove_dead_letter_queues(&mut entries);
+            }
+            let listed = listed.iter().map(|queue| (&*queue.name, queue)).collect();
+            let counts = Vec::from_iter(entries.into_iter().map(|entry| self.status(entry, &listed)));
+            let mut statuses: Vec<_> = stream::iter(counts).buffered(MAX_CONCURRENT).try_collect().await?;
+            // A listed queue can be deleted before it is counted.
+            statuses
+                .retain(|status| !self.names.is_empty() || !has_kind(&status.counts, ErrorKind::NotFound));
+            Ok(statuses)
+        })
     }
 
     /// Named queues need the list only for the further numbers of a management API.

@@ -39,6 +39,7 @@ use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::operations::pacer::Pacer;
+use crate::precompiled::Precompiled;
 use crate::source::{Delivery, Lease, MessageSource, Receipt, SourceOptions};
 
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
@@ -144,21 +145,28 @@ impl Transfer {
     ///
     /// The first error of either broker, unless it is about a single message. Call this again to continue.
     pub async fn run(&self) -> Result<Progress> {
-        let mut progress = Progress { left: self.count().await?, ..Progress::default() };
-        while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
-            progress.total = progress.moved + wanted;
-            progress.refused.clear();
-            (self.on_progress)(&progress);
-            let has_received_all = self.run_round(wanted, &mut progress).await?;
-            let before = std::mem::replace(&mut progress.left, self.count().await?);
-            let refused = progress.refused.len() as u64;
-            let is_shrinking = refused < progress.left && progress.left < before;
-            if !has_received_all || !is_shrinking || progress.moved + refused >= self.limit {
-                break;
+        self.run_boxed().await
+    }
+
+    #[inline(never)]
+    fn run_boxed(&self) -> Precompiled<'_, Result<Progress>> {
+        Box::pin(async move {
+            let mut progress = Progress { left: self.count().await?, ..Progress::default() };
+            while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
+                progress.total = progress.moved + wanted;
+                progress.refused.clear();
+                (self.on_progress)(&progress);
+                let has_received_all = self.run_round(wanted, &mut progress).await?;
+                let before = std::mem::replace(&mut progress.left, self.count().await?);
+                let refused = progress.refused.len() as u64;
+                let is_shrinking = refused < progress.left && progress.left < before;
+                if !has_received_all || !is_shrinking || progress.moved + refused >= self.limit {
+                    break;
+                }
             }
-        }
-        progress.ended_early = progress.left > 0 && progress.moved < self.limit;
-        Ok(progress)
+            progress.ended_early = progress.left > 0 && progress.moved < self.limit;
+            Ok(progress)
+        })
     }
 
     async fn count(&self) -> Result<u64> {

@@ -19,6 +19,7 @@ mod package;
 mod passwords;
 #[cfg(feature = "cli")]
 mod permissions;
+mod precompiled;
 #[cfg(feature = "json")]
 #[rustfmt::skip] // as in the README
 mod readme;

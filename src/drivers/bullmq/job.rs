@@ -14,6 +14,7 @@ use super::queue::Queue;
 use super::scripts;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::precompiled::Precompiled;
 use crate::source::Cause;
 
 /// The header of a message that stands for the name of its job. Without it, a published job has the name `default`.
@@ -110,9 +111,7 @@ impl Job {
     /// `Invalid` if a value is no `T`, and the errors of Redis.
     pub async fn results_of_children<T: DeserializeOwned>(&self) -> Result<BTreeMap<String, T>> {
         const OPERATION: &str = "read results of children";
-        let queue = &self.0.queue;
-        let key = queue.key(&format!("{}:processed", self.id()));
-        let results: BTreeMap<String, Bytes> = queue.run(OPERATION, cmd("HGETALL").arg(key)).await?;
+        let results = self.read_results(OPERATION).await?;
         let decode = |(child, result): (String, Bytes)| match serde_json::from_slice(&result) {
             Ok(result) => Ok((child, result)),
             Err(error) => Err(Error::new(ErrorKind::Invalid, OPERATION)
@@ -123,11 +122,26 @@ impl Job {
         results.into_iter().map(decode).collect()
     }
 
-    async fn store(&self, kind: &str, operation: &'static str, text: &str) -> Result<()> {
-        let Lease { queue, id, token, .. } = &*self.0;
-        let mut note = queue.script(&scripts::NOTE);
-        note.arg(kind).arg(&id[..]).arg(&**token).arg(text);
-        queue.outcome(operation, &queue.run::<String>(operation, &note).await?)
+    #[inline(never)]
+    fn read_results(&self, operation: &'static str) -> Precompiled<'_, Result<BTreeMap<String, Bytes>>> {
+        let queue = &self.0.queue;
+        let key = queue.key(&format!("{}:processed", self.id()));
+        Box::pin(async move { queue.run(operation, cmd("HGETALL").arg(key)).await })
+    }
+
+    #[inline(never)]
+    fn store<'a>(
+        &'a self,
+        kind: &'a str,
+        operation: &'static str,
+        text: &'a str,
+    ) -> Precompiled<'a, Result<()>> {
+        Box::pin(async move {
+            let Lease { queue, id, token, .. } = &*self.0;
+            let mut note = queue.script(&scripts::NOTE);
+            note.arg(kind).arg(&id[..]).arg(&**token).arg(text);
+            queue.outcome(operation, &queue.run::<String>(operation, &note).await?)
+        })
     }
 
     pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {

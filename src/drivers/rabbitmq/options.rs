@@ -10,6 +10,7 @@ use crate::connection::ConnectionEvent;
 use crate::drivers::common::dialer::{Dialer, log_events};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::error::Result;
+use crate::precompiled::Precompiled;
 
 /// Opens `amqp://` or `amqps://`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -62,13 +63,21 @@ impl RabbitMq {
     ///
     /// At once: `Invalid`, `Unauthorized`, or `NotFound` for the virtual host. After 30 s: the last error of each host.
     pub async fn connect(self) -> Result<Broker> {
-        let dialer = Dialer::new(&self.endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
-        let [consuming, publishing] =
-            ["consume", "publish"].map(|purpose| Connection::new(&dialer, &self.config, purpose));
-        let channel = dialer.start(|| consuming.channel()).await?;
-        let _ = channel.close(200, "".into()).await;
-        publishing.set_publish_timeout(consuming.publish_timeout());
-        Ok(super::broker(consuming, publishing))
+        self.connect_boxed().await
+    }
+
+    #[inline(never)]
+    fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
+        Box::pin(async move {
+            let dialer =
+                Dialer::new(&self.endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
+            let [consuming, publishing] =
+                ["consume", "publish"].map(|purpose| Connection::new(&dialer, &self.config, purpose));
+            let channel = dialer.start(|| consuming.channel()).await?;
+            let _ = channel.close(200, "".into()).await;
+            publishing.set_publish_timeout(consuming.publish_timeout());
+            Ok(super::broker(consuming, publishing))
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use super::breakdown::{Breakdown, Tally};
 use super::filter::fingerprint;
 use super::{DeadLetters, Summary};
 use crate::error::Result;
+use crate::precompiled::Precompiled;
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
 ///
@@ -51,18 +52,21 @@ impl DeadLetters {
         self.plan(Action::Delete).await
     }
 
-    pub(crate) async fn plan(&self, action: Action) -> Result<Plan> {
-        let mut letters = Self { now: Some(self.broker.clock().wall()), ..self.clone() };
-        let (mut tally, mut found) = (Tally::default(), HashSet::new());
-        let note = |message| {
-            tally.add(&message);
-            found.insert(fingerprint(&message));
-            ControlFlow::Continue(())
-        };
-        let summary = letters.scan_for(Some(action), note).await?;
-        letters.filter.fingerprints = Some(Arc::new(found));
-        let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
-        Ok(Plan { letters, action, breakdown: tally.finish(summary) })
+    #[inline(never)]
+    pub(crate) fn plan(&self, action: Action) -> Precompiled<'_, Result<Plan>> {
+        Box::pin(async move {
+            let mut letters = Self { now: Some(self.broker.clock().wall()), ..self.clone() };
+            let (mut tally, mut found) = (Tally::default(), HashSet::new());
+            let note = |message| {
+                tally.add(&message);
+                found.insert(fingerprint(&message));
+                ControlFlow::Continue(())
+            };
+            let summary = letters.scan_for(Some(action), note).await?;
+            letters.filter.fingerprints = Some(Arc::new(found));
+            let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
+            Ok(Plan { letters, action, breakdown: tally.finish(summary) })
+        })
     }
 }
 

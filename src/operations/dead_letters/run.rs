@@ -9,6 +9,7 @@ use super::pass::Pass;
 use super::{DeadLetters, Summary};
 use crate::error::Result;
 use crate::operations::pacer::Pacer;
+use crate::precompiled::Precompiled;
 use crate::source::Delivery;
 
 /// The limits for the dead letters whose action has started.
@@ -17,15 +18,18 @@ const MAX_BYTES: usize = 16 << 20;
 
 impl DeadLetters {
     /// Passes through at least `known` dead letters, even if the broker counts fewer.
-    pub(super) async fn run(&self, action: Action, known: u64) -> Result<Summary> {
-        let location = &self.find().await?;
-        let total = self.count_in(location).await?.max(known);
-        let source = &*self.broker.open_source(&location.queue, &location.options).await?;
-        let actor =
-            Actor { broker: &self.broker, queue: &self.queue, options: &self.options, location, source };
-        let result = self.act_on_each(&actor, action, total).await;
-        let closed = source.close().await;
-        result.and_then(|summary| closed.map(|()| summary))
+    #[inline(never)]
+    pub(super) fn run(&self, action: Action, known: u64) -> Precompiled<'_, Result<Summary>> {
+        Box::pin(async move {
+            let location = &self.find().await?;
+            let total = self.count_in(location).await?.max(known);
+            let source = &*self.broker.open_source(&location.queue, &location.options).await?;
+            let actor =
+                Actor { broker: &self.broker, queue: &self.queue, options: &self.options, location, source };
+            let result = self.act_on_each(&actor, action, total).await;
+            let closed = source.close().await;
+            result.and_then(|summary| closed.map(|()| summary))
+        })
     }
 
     /// After an error, completes the actions that have started.

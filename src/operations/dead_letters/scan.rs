@@ -12,6 +12,7 @@ use super::{DeadLetters, Location, Summary};
 use crate::broker::Visitor;
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
+use crate::precompiled::Precompiled;
 use crate::source::DeadLetter;
 
 /// A scan ends early after twice the counted dead letters, and this many more.
@@ -27,13 +28,20 @@ impl DeadLetters {
     ///
     /// The errors of [`Broker::browse`](crate::Broker::browse).
     pub async fn list(&self) -> Result<Vec<Message>> {
-        let (quiet, mut messages) = (self.clone().until(pending()).on_progress(|_| {}), Vec::new());
-        let keep = |message| {
-            messages.push(message);
-            ControlFlow::Continue(())
-        };
-        quiet.look(&self.find().await?, None, None, keep).await?;
-        Ok(messages)
+        self.list_boxed().await
+    }
+
+    #[inline(never)]
+    fn list_boxed(&self) -> Precompiled<'_, Result<Vec<Message>>> {
+        Box::pin(async move {
+            let (quiet, mut messages) = (self.clone().until(pending()).on_progress(|_| {}), Vec::new());
+            let keep = |message| {
+                messages.push(message);
+                ControlFlow::Continue(())
+            };
+            quiet.look(&self.find().await?, None, None, keep).await?;
+            Ok(messages)
+        })
     }
 
     /// Passes each selected dead letter to `visit`, until that breaks, and leaves them in the queue. Reads them page by
@@ -44,8 +52,16 @@ impl DeadLetters {
     /// # Errors
     ///
     /// The errors of [`Broker::browse`](crate::Broker::browse).
-    pub async fn scan(&self, visit: impl FnMut(Message) -> ControlFlow<()> + Send) -> Result<Summary> {
-        self.scan_for(None, visit).await
+    pub async fn scan(&self, mut visit: impl FnMut(Message) -> ControlFlow<()> + Send) -> Result<Summary> {
+        self.scan_boxed(&mut visit).await
+    }
+
+    #[inline(never)]
+    fn scan_boxed<'a>(
+        &'a self,
+        visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send),
+    ) -> Precompiled<'a, Result<Summary>> {
+        Box::pin(self.scan_for(None, visit))
     }
 
     /// Counts the selected dead letters by their cause and their last error.
@@ -54,13 +70,20 @@ impl DeadLetters {
     ///
     /// The errors of [`Broker::browse`](crate::Broker::browse).
     pub async fn breakdown(&self) -> Result<Breakdown> {
-        let mut tally = Tally::default();
-        let count = |message| {
-            tally.add(&message);
-            ControlFlow::Continue(())
-        };
-        let summary = self.scan(count).await?;
-        Ok(tally.finish(summary))
+        self.breakdown_boxed().await
+    }
+
+    #[inline(never)]
+    fn breakdown_boxed(&self) -> Precompiled<'_, Result<Breakdown>> {
+        Box::pin(async move {
+            let mut tally = Tally::default();
+            let count = |message| {
+                tally.add(&message);
+                ControlFlow::Continue(())
+            };
+            let summary = self.scan(count).await?;
+            Ok(tally.finish(summary))
+        })
     }
 
     /// Visits the dead letters that `action` would take.

@@ -36,6 +36,10 @@ fn consumers(handle: &ConsumerHandle) {
     is_send((StreamDelivery::ack(any()), StreamDelivery::nack(any(), any()), StreamDelivery::extend(any())));
 }
 
+fn the_signal_is_also_sync() -> impl Sync {
+    windlass::shutdown_signal()
+}
+
 fn brokers(broker: &Broker) {
     is_send((windlass::open(""), RabbitMq::connect(any()), Postgres::connect(any()), Redis::connect(any())));
     is_send((broker.source(""), broker.subscribe(""), broker.claim(""), broker.close()));
