@@ -46,13 +46,15 @@ impl Checkpoint {
     }
 
     pub(super) fn is_finished(&self, offset: i64) -> bool {
-        offset < self.offset || self.above.get(&offset) == Some(&State::Finished)
+        self.crashes(offset).is_none()
     }
 
-    pub(super) fn crashes(&self, offset: i64) -> u8 {
+    /// Returns the number of deliveries that ended with a crash, or `None` if the offset is finished.
+    pub(super) fn crashes(&self, offset: i64) -> Option<u8> {
         match self.above.get(&offset) {
-            Some(State::InFlight(crashes) | State::Waiting(crashes)) => *crashes,
-            Some(State::Finished) | None => 0,
+            Some(State::InFlight(crashes) | State::Waiting(crashes)) => Some(*crashes),
+            Some(State::Finished) => None,
+            None => (self.offset <= offset).then_some(0),
         }
     }
 
@@ -218,7 +220,10 @@ mod tests {
         checkpoint.finish(8..5_007);
         checkpoint.requeue(5_007..5_008, 0);
         assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:b192Ha2b");
-        assert_eq!([7, 5_007, 5_009].map(|offset| stored(&checkpoint, 99).crashes(offset)), [1, 0, 1]);
+        assert_eq!(
+            [7, 5_007, 5_009].map(|offset| stored(&checkpoint, 99).crashes(offset)),
+            [1, 0, 1].map(Some)
+        );
         checkpoint.requeue_all();
         assert_eq!(checkpoint.write(LONGEST_TEXT), "windlass1:7:a192H");
     }

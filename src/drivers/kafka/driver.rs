@@ -1,5 +1,6 @@
 //! Joins the members of a source into one [`Driver`].
 
+use std::iter::{once, repeat_n};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -61,14 +62,36 @@ impl KafkaDriver {
         }
     }
 
+    fn member_of(&self, token: &Token) -> Result<&Member> {
+        self.members.iter().find(|member| member.role() == token.role()).ok_or_else(stale)
+    }
+
     /// Records an action in the progress of its partition.
     fn apply(&self, token: &Token, action: &Action) -> Result<()> {
-        let member = self.members.iter().find(|member| member.role() == token.role()).ok_or_else(stale)?;
+        let member = self.member_of(token)?;
         match action {
-            Action::Remove | Action::Retry { .. } | Action::DeadLetter(_) => member.finish(token),
+            Action::Remove | Action::Retry { .. } | Action::DeadLetter(_) => member.finish(once(token)),
             Action::Requeue => member.requeue(token),
             Action::Extend => Ok(()),
         }
+    }
+
+    /// Records all actions. Consecutive acks for one partition share a lock, and mostly one change of its progress.
+    fn apply_all(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
+        let mut results = Vec::with_capacity(batch.len());
+        let runs = batch.chunk_by(|a, b| {
+            matches!((&a.1, &b.1), (Action::Remove, Action::Remove)) && a.0.has_same_owner(&b.0)
+        });
+        for run in runs {
+            let result = match run {
+                [(token, action)] => self.apply(token, action),
+                _ => self
+                    .member_of(&run[0].0)
+                    .and_then(|member| member.finish(run.iter().map(|(token, _)| token))),
+            };
+            results.extend(repeat_n(result, run.len()));
+        }
+        results
     }
 }
 
@@ -108,7 +131,7 @@ impl Driver for KafkaDriver {
             matches!(action, Action::Remove | Action::Requeue) && token.role() != Role::DeadLetters
         };
         if batch.iter().all(is_local) {
-            return Ok(batch.iter().map(|(token, action)| self.apply(token, action)).collect());
+            return Ok(self.apply_all(batch));
         }
         let settled = batch.iter().map(|(token, action)| async move {
             self.store(token, action).await?;

@@ -137,8 +137,11 @@ impl Member {
         fetched.extend(tokens.into_iter().map(|token| (token.message(&self.shared.topic), token)));
     }
 
-    pub(super) fn finish(&self, token: &Token) -> Result<()> {
-        self.shared.assignment().of(token).ok_or_else(stale)?.finish(token);
+    /// Finishes deliveries that all have the [same owner](Token::has_same_owner), so they are lost together.
+    pub(super) fn finish<'a>(&self, tokens: impl Iterator<Item = &'a Token>) -> Result<()> {
+        let mut tokens = tokens.peekable();
+        let Some(first) = tokens.peek() else { return Ok(()) };
+        self.shared.assignment().of(first).ok_or_else(stale)?.finish(tokens);
         Ok(())
     }
 

@@ -1,7 +1,6 @@
 //! Converts between messages and records. Does no I/O.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -116,7 +115,7 @@ fn present<const N: usize>(
 }
 
 /// Returns the stored form of a value, unless it needs JSON.
-fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
+pub(super) fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
     match value {
         HeaderValue::Null => Some(None),
         HeaderValue::Text(text) => Some(Some(text.as_bytes())),
@@ -180,26 +179,44 @@ impl Stored {
         let here = || (record.partition, record.offset, record.timestamp.and_then(time));
         let (partition, offset, timestamp) = origin.and_then(read_origin).unwrap_or_else(here);
         let id = id.map_or_else(|| place(&topic.name, partition, offset), str::to_owned);
-        let message = Message::identified(id, record.share(record.value().unwrap_or_default()));
+        let mut message = Message::identified(id, record.to_bytes(record.value().unwrap_or_default()));
         let public: Vec<_> = record.headers().filter(|(name, _)| !PRIVATE.contains(name)).collect();
-        let mut headers = read_headers(&public, as_json);
-        if !self.is_copy {
-            set_key_and_tombstone(&mut headers, record);
+        // Most records have no headers but ours, and many have no key.
+        if !public.is_empty() || record.key().is_some() || record.value().is_none() {
+            let mut headers = read_headers(&public, as_json);
+            if !self.is_copy {
+                set_key_and_tombstone(&mut headers, record);
+            }
+            message = with_headers_and_properties(message, headers);
+        }
+        if let Some(id) = correlation_id {
+            message = message.with_correlation_id(id);
         }
         let raw = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE].contains(name));
-        let raw = raw.map(|(name, value)| (name.to_owned(), value.map(|value| record.share(value))));
-        with_properties(message, headers, correlation_id)
+        let raw = raw.map(|(name, value)| (name.to_owned(), value.map(|value| record.to_bytes(value))));
+        message
             .with_attempt(attempt.and_then(|attempt| attempt.parse().ok()).unwrap_or(1))
             .with_metadata(Record { partition, offset, timestamp, headers: raw.collect() })
     }
 }
 
-/// Returns the id of a record that has none.
+/// Returns the id of a record that has none, such as `orders-3-1700`. With `format!`, this would take longer than the rest
+/// of the conversion.
 fn place(topic: &str, partition: i32, offset: i64) -> String {
-    // `format!` would grow the text several times.
     let mut id = String::with_capacity(topic.len() + 16);
-    let _ = write!(id, "{topic}-{partition}-{offset}"); // writing to a string cannot fail
+    id.push_str(topic);
+    for number in [partition.into(), offset] {
+        id.push_str(if number < 0 { "--" } else { "-" });
+        push_digits(&mut id, number.unsigned_abs());
+    }
     id
+}
+
+fn push_digits(text: &mut String, number: u64) {
+    if number >= 10 {
+        push_digits(text, number / 10);
+    }
+    text.push(char::from(b'0' + (number % 10) as u8));
 }
 
 /// Returns the values of [`PRIVATE`].
@@ -237,7 +254,7 @@ fn set_key_and_tombstone(headers: &mut Headers, record: &Packed) {
     }
 }
 
-fn with_properties(mut message: Message, mut headers: Headers, correlation_id: Option<&str>) -> Message {
+fn with_headers_and_properties(mut message: Message, mut headers: Headers) -> Message {
     if let Some(HeaderValue::Text(text)) = headers.get(CONTENT_TYPE) {
         message = message.with_content_type(text);
         headers.remove(CONTENT_TYPE);
@@ -245,9 +262,6 @@ fn with_properties(mut message: Message, mut headers: Headers, correlation_id: O
     if let Some(HeaderValue::Text(text)) = headers.get(CONTENT_ENCODING) {
         message = message.with_content_encoding(text);
         headers.remove(CONTENT_ENCODING);
-    }
-    if let Some(id) = correlation_id {
-        message = message.with_correlation_id(id);
     }
     if headers.is_empty() { message } else { message.with_headers(headers) }
 }
@@ -269,4 +283,11 @@ fn time(millis: i64) -> Option<SystemTime> {
 pub(super) fn millis(time: SystemTime) -> i64 {
     let nanos = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     nanos.div_ceil(1_000_000).try_into().unwrap_or(i64::MAX)
+}
+
+#[test]
+fn a_record_without_an_id_is_named_after_its_place() {
+    for (partition, offset) in [(0, 0), (9, 10), (-1, 1_700), (i32::MAX, i64::MAX), (i32::MIN, i64::MIN)] {
+        assert_eq!(place("orders", partition, offset), format!("orders-{partition}-{offset}"));
+    }
 }

@@ -1,19 +1,26 @@
-//! Keeps a polled record in one allocation until it is delivered.
+//! Keeps a polled record in a compact form until it is delivered.
 //!
-//! A message has many allocations, and it is slow to free them on another thread than the one that created them. So the
-//! polling thread creates no messages.
+//! It is slow to free memory on another thread than the one that allocated it, because both then need the same lock of the
+//! allocator. So the polling thread creates no messages, and writes many small records into one block.
 
 use std::iter::from_fn;
 use std::panic::catch_unwind;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rdkafka::Message as _;
 use rdkafka::message::{BorrowedMessage, Header, Headers as _};
+use smallvec::SmallVec;
 
 use super::LOG;
 
 /// The length that stands for null. No field of a record has 4 GiB.
 const NULL: u32 = u32::MAX;
+
+/// The size of a block. It is small, because one unfinished record keeps its whole block in memory.
+const BLOCK: usize = 8 << 10;
+
+/// The size of the largest record that goes into a block.
+const SMALL: usize = BLOCK / 8;
 
 pub(super) type RawHeader<'a> = (&'a str, Option<&'a [u8]>);
 
@@ -27,20 +34,27 @@ pub(super) struct Packed {
     fields: Bytes,
 }
 
-impl Packed {
-    pub(super) fn new(record: &BorrowedMessage<'_>) -> Self {
-        let headers = headers(record);
-        let in_headers = headers.iter().flat_map(|(name, value)| [Some(name.as_bytes()), *value]);
-        let all = [record.key(), record.payload()].into_iter().chain(in_headers);
-        let size = all.clone().map(|field| size_of::<u32>() + field.map_or(0, <[u8]>::len)).sum();
-        let mut fields = Vec::with_capacity(size);
-        for field in all {
-            fields.put_u32(field.map_or(NULL, |bytes| bytes.len() as u32));
-            fields.put_slice(field.unwrap_or_default());
+/// The free part of the latest block.
+#[derive(Default)]
+pub(super) struct Block(BytesMut);
+
+impl Block {
+    /// Returns an empty buffer for `size` bytes.
+    fn reserve(&mut self, size: usize) -> &mut BytesMut {
+        if self.0.capacity() < size {
+            self.0 = BytesMut::with_capacity(BLOCK);
         }
+        &mut self.0
+    }
+}
+
+impl Packed {
+    /// Copies a record. A small one goes into `block`, if there is one.
+    pub(super) fn new(record: &BorrowedMessage<'_>, block: Option<&mut Block>) -> Self {
+        let fields = pack([record.key(), record.payload()], &headers(record), block);
         let (partition, offset, timestamp) =
             (record.partition(), record.offset(), record.timestamp().to_millis());
-        Self { partition, offset, timestamp, fields: fields.into() }
+        Self { partition, offset, timestamp, fields }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -60,9 +74,9 @@ impl Packed {
         from_fn(move || Some((str::from_utf8(fields.next()??).ok()?, fields.next()?)))
     }
 
-    /// Returns a field of this record without a copy.
-    pub(super) fn share(&self, field: &[u8]) -> Bytes {
-        self.fields.slice_ref(field)
+    /// Returns a field of this record. That of a small record is a copy, so that a message never keeps a block in memory.
+    pub(super) fn to_bytes(&self, field: &[u8]) -> Bytes {
+        if self.size() <= SMALL { Bytes::copy_from_slice(field) } else { self.fields.slice_ref(field) }
     }
 
     fn fields(&self) -> impl Iterator<Item = Option<&[u8]>> {
@@ -74,8 +88,25 @@ impl Packed {
     }
 }
 
-fn headers<'a>(record: &'a BorrowedMessage<'_>) -> Vec<RawHeader<'a>> {
-    let Some(headers) = record.headers() else { return Vec::new() };
+fn pack(key_and_value: [Option<&[u8]>; 2], headers: &[RawHeader<'_>], block: Option<&mut Block>) -> Bytes {
+    let in_headers = headers.iter().flat_map(|(name, value)| [Some(name.as_bytes()), *value]);
+    let fields = key_and_value.into_iter().chain(in_headers);
+    let size = fields.clone().map(|field| size_of::<u32>() + field.map_or(0, <[u8]>::len)).sum();
+    let write = |buffer: &mut BytesMut| {
+        fields.for_each(|field| {
+            buffer.put_u32(field.map_or(NULL, |bytes| bytes.len() as u32));
+            buffer.extend_from_slice(field.unwrap_or_default());
+        });
+        buffer.split().freeze()
+    };
+    match block {
+        Some(block) if size <= SMALL => write(block.reserve(size)),
+        _ => write(&mut BytesMut::with_capacity(size)),
+    }
+}
+
+fn headers<'a>(record: &'a BorrowedMessage<'_>) -> SmallVec<[RawHeader<'a>; 4]> {
+    let Some(headers) = record.headers() else { return SmallVec::new() };
     let read = |index| {
         // rdkafka panics on a name that is not UTF-8.
         let header = catch_unwind(|| headers.get(index)).ok().map(|Header { key, value }| (key, value));
@@ -86,4 +117,20 @@ fn headers<'a>(record: &'a BorrowedMessage<'_>) -> Vec<RawHeader<'a>> {
         header
     };
     (0..headers.count()).filter_map(read).collect()
+}
+
+#[test]
+fn records_of_all_sizes_stay_intact_and_no_body_keeps_a_block() {
+    let (mut block, headers) = (Block::default(), [("a", Some(&b"1"[..])), ("b", None)]);
+    let values = Vec::from_iter((1..2 * SMALL).map(|length| vec![length as u8; length]));
+    let records = Vec::from_iter(values.iter().map(|value| Packed {
+        fields: pack([None, Some(value)], &headers, Some(&mut block)),
+        ..Packed::default()
+    }));
+    for (record, value) in records.iter().zip(&values) {
+        assert!(record.key().is_none() && record.headers().eq(headers));
+        let body = record.to_bytes(record.value().unwrap());
+        assert_eq!(body, value);
+        assert!(body.is_unique() || record.size() > SMALL);
+    }
 }

@@ -229,7 +229,7 @@ impl<'a> Reader<'a> {
                 Some(Ok(record)) if is_wanted(record.partition()) => {
                     return Ok((
                         record.partition(),
-                        Some((record.offset(), read(Packed::new(&record), self.topic))),
+                        Some((record.offset(), read(Packed::new(&record, None), self.topic))),
                     ));
                 }
                 Some(Err(KafkaError::PartitionEOF(id))) if is_wanted(id) => return Ok((id, None)),

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::message::to_bytes;
+use super::message::{plain, to_bytes};
 use crate::message::Message;
 
 /// The header of a message that stands for the key of its record. A received key is text if it is UTF-8, or else bytes.
@@ -28,7 +28,17 @@ pub const TOMBSTONE: &str = Message::TOMBSTONE;
 ///
 /// The text is [escaped](slice::escape_ascii), so that binary keys stay distinct.
 pub fn record_key(message: &Message) -> Option<String> {
-    Some(to_bytes(KEY, message.headers().get(KEY)?).ok()??.escape_ascii().to_string())
+    let key = message.headers().get(KEY)?;
+    Some(match plain(key) {
+        Some(bytes) => escape(bytes?),
+        None => escape(&to_bytes(KEY, key).ok()??),
+    })
+}
+
+fn escape(key: &[u8]) -> String {
+    let mut text = String::with_capacity(key.len());
+    text.extend(key.escape_ascii().map(char::from));
+    text
 }
 
 /// The [metadata](Message::metadata) of a received message. Retries and redrives keep that of the first record.

@@ -153,13 +153,11 @@ impl Partition {
     }
 
     fn append(&mut self, offset: i64, incoming: Incoming, now: SystemTime) {
-        let stored = match incoming {
-            Incoming::Message(stored) if !self.checkpoint.is_finished(offset) => stored,
-            _ => return self.skip_to(offset + 1),
+        let (Incoming::Message(stored), Some(crashes)) = (incoming, self.checkpoint.crashes(offset)) else {
+            return self.skip_to(offset + 1);
         };
         let due = stored.due.filter(|due| now < *due);
-        let entry =
-            Entry { stored, offsets: self.position..offset + 1, crashes: self.checkpoint.crashes(offset) };
+        let entry = Entry { stored, offsets: self.position..offset + 1, crashes };
         self.position = offset + 1;
         match due {
             Some(due) => {
@@ -224,9 +222,13 @@ impl Partition {
         must_count && self.has_commits()
     }
 
-    pub(super) fn finish(&mut self, token: &Token) {
-        if let Some(entry) = token.settle() {
-            self.checkpoint.finish(entry.offsets.clone());
+    /// Finishes deliveries. Adjacent offsets finish together, because each change of the checkpoint is slow.
+    pub(super) fn finish<'a>(&mut self, tokens: impl IntoIterator<Item = &'a Token>) {
+        let mut ranges =
+            Vec::from_iter(tokens.into_iter().filter_map(|token| Some(&token.settle()?.offsets)));
+        ranges.sort_unstable_by_key(|range| range.start);
+        for run in ranges.chunk_by(|a, b| a.end == b.start) {
+            self.checkpoint.finish(run[0].start..run[run.len() - 1].end);
         }
     }
 
@@ -273,7 +275,7 @@ mod tests {
         assert!((0..5).all(|offset| push(&mut partition, offset, 7) == Arrival::InOrder));
         let mut tokens = take(&mut partition);
         let unfinished = tokens.remove(offset);
-        tokens.iter().for_each(|token| partition.finish(token));
+        partition.finish(&tokens);
         (partition, unfinished)
     }
 
@@ -285,6 +287,16 @@ mod tests {
             partition.take(1, &mut Room { records: 1, bytes: 1 }, &mut Vec::new())
         });
         assert!(counted.eq(0..120));
+    }
+
+    #[test]
+    fn a_batch_in_any_order_finishes_only_its_own_offsets() {
+        let mut partition = Partition::new(Role::Main, 0, Checkpoint::at(0));
+        assert!((0..7).all(|offset| push(&mut partition, offset, 7) == Arrival::InOrder));
+        let tokens = take(&mut partition);
+        partition.requeue(&tokens[2]);
+        partition.finish([4, 1, 2, 6, 0, 3, 1].map(|offset| &tokens[offset]));
+        assert_eq!(partition.checkpoint.write(99), "windlass1:2:aCbB");
     }
 
     #[test]

@@ -17,8 +17,9 @@ use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::client::{Cluster, partitions};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::message::read;
+use crate::drivers::kafka::names::Role;
 use crate::drivers::kafka::offsets::list;
-use crate::drivers::kafka::packed::Packed;
+use crate::drivers::kafka::packed::{Block, Packed};
 use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, with_logs};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -93,9 +94,9 @@ fn consume(
             .spawn_scoped(scope, commit)
             .map_err(cannot_spawn)?;
         let polling = ended.clone().drop_guard();
+        let (block, review_at) = (Block::default(), SystemClock.now());
         let result =
-            Session { consumer: &consumer, group, shared, review_at: SystemClock.now(), permission_at: None }
-                .run();
+            Session { consumer: &consumer, group, shared, block, review_at, permission_at: None }.run();
         drop(polling);
         drop(shared.commits.commit()); // wakes the committer
         result
@@ -129,6 +130,7 @@ struct Session<'a> {
     consumer: &'a Consumer,
     group: &'a Group,
     shared: &'a Shared,
+    block: Block,
     review_at: Instant,
     /// The time for the next check of a missing permission on the topic.
     permission_at: Option<Instant>,
@@ -171,12 +173,14 @@ impl Session<'_> {
     }
 
     /// Waits for the first record, and then takes those that are there, up to `limit` bytes. Returns their size.
-    fn poll(&self, limit: usize, mut wait: Duration) -> Result<usize, KafkaError> {
-        let mut bytes = 0;
+    fn poll(&mut self, limit: usize, mut wait: Duration) -> Result<usize, KafkaError> {
+        // The other topics have records that are skipped or wait for long, so a few of them would keep many blocks.
+        let (mut bytes, mut block) = (0, (self.shared.topic.role == Role::Main).then_some(&mut self.block));
         while bytes < limit
             && let Some(record) = self.consumer.poll(wait).transpose()?
         {
-            let packed @ Packed { partition, offset, timestamp, .. } = Packed::new(&record);
+            let packed @ Packed { partition, offset, timestamp, .. } =
+                Packed::new(&record, block.as_deref_mut());
             let polled = Polled { offset, timestamp, incoming: read(packed, &self.shared.topic) };
             (bytes, wait) = (bytes + polled.weight(), Duration::ZERO);
             lock(&self.group.polled).push((partition, polled));

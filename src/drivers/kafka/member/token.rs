@@ -92,6 +92,11 @@ impl Token {
         self.0.ownership.partition
     }
 
+    /// Returns true if both deliveries belong to the same assignment of a partition.
+    pub(crate) fn has_same_owner(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0.ownership, &other.0.ownership)
+    }
+
     pub(crate) fn is_lost(&self) -> bool {
         self.0.ownership.is_lost.load(SeqCst)
     }
