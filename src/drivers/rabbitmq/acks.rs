@@ -35,47 +35,126 @@ impl Burst {
     }
 }
 
+/// The length of the periods in which [`Turnover`] counts.
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// The number of acks in the current period and in the one before it.
+#[derive(Debug, Default)]
+pub(super) struct Turnover {
+    current: usize,
+    previous: usize,
+    started_at: Option<Instant>,
+}
+
+impl Turnover {
+    pub(super) fn add(&mut self, acks: usize, now: Instant) {
+        let age = self.started_at.map_or(Duration::MAX, |start| now.saturating_duration_since(start));
+        if age >= PERIOD {
+            let previous = if age < PERIOD * 2 { self.current } else { 0 };
+            *self = Self { current: 0, previous, started_at: Some(now) };
+        }
+        self.current += acks;
+    }
+
+    /// Returns true if the source settles this many messages within a moment, at its recent pace.
+    pub(super) fn soon_settles(&mut self, messages: usize, now: Instant) -> bool {
+        self.add(0, now);
+        (self.current + self.previous) * 2 >= messages
+    }
+}
+
 /// Groups acks, so that one frame settles many deliveries of a channel.
+///
+/// A frame with AMQP's `multiple` acks all tags up to its own, so it cannot pass an unsettled tag. Each ack behind such a
+/// gap needs its own frame, unless it waits until the gap has closed.
 #[derive(Debug, Default)]
 pub(super) struct Acks {
     /// The tags of the deliveries that are not settled. The broker closes the channel if one is settled twice.
     pub(super) unsettled: BTreeSet<u64>,
-    /// Acked tags whose frame is not sent.
-    pub(super) unsent: Vec<u64>,
+    /// Acked tags whose frame is not sent, with the time of the ack. Oldest first.
+    unsent: Vec<(u64, Instant)>,
     /// True while no frames may be sent, because the broker would push further messages.
     pub(super) are_withheld: bool,
 }
 
 impl Acks {
-    pub(super) fn ack(&mut self, tag: u64) {
+    pub(super) fn ack(&mut self, tag: u64, now: Instant) {
         self.unsettled.remove(&tag);
-        self.unsent.push(tag);
+        self.unsent.push((tag, now));
+    }
+
+    pub(super) fn unsent(&self) -> usize {
+        self.unsent.len()
+    }
+
+    /// Returns the time of the oldest ack that may be sent.
+    pub(super) fn waiting_since(&self) -> Option<Instant> {
+        self.unsent.first().filter(|_| !self.are_withheld).map(|(_, at)| *at)
     }
 
     /// Returns the number of deliveries after `tag` that are unsettled for the broker.
     pub(super) fn open_after(&self, tag: u64) -> usize {
-        self.unsettled.iter().chain(&self.unsent).filter(|other| **other > tag).count()
+        let unsent = self.unsent.iter().map(|(tag, _)| tag);
+        self.unsettled.iter().chain(unsent).filter(|other| **other > tag).count()
     }
 
-    /// Returns the frames to send, each as a tag and AMQP's `multiple`.
+    /// Takes the acks before the first gap. Returns their frame, as a tag and AMQP's `multiple`.
+    pub(super) fn frame_before_gap(&mut self) -> Option<(u64, bool)> {
+        let gap = self.unsettled.first().copied().unwrap_or(u64::MAX);
+        if self.are_withheld {
+            return None;
+        }
+        let (last, _) = self.unsent.extract_if(.., |(tag, _)| *tag < gap).max_by_key(|(tag, _)| *tag)?;
+        Some((last, true))
+    }
+
+    /// Takes all acks, and returns their frames.
     pub(super) fn frames(&mut self) -> impl Iterator<Item = (u64, bool)> + use<> {
-        let first = self.unsettled.first().copied().unwrap_or(u64::MAX);
-        let mut tags = if self.are_withheld { Vec::new() } else { std::mem::take(&mut self.unsent) };
-        tags.sort_unstable();
-        let singles = tags.split_off(tags.partition_point(|tag| *tag < first));
-        tags.pop().map(|last| (last, true)).into_iter().chain(singles.into_iter().map(|tag| (tag, false)))
+        let first = self.frame_before_gap();
+        let mut singles = if self.are_withheld { Vec::new() } else { std::mem::take(&mut self.unsent) };
+        singles.sort_unstable_by_key(|(tag, _)| *tag);
+        first.into_iter().chain(singles.into_iter().map(|(tag, _)| (tag, false)))
     }
 }
 
-#[test]
-fn one_frame_acks_all_tags_below_the_first_gap() {
-    let mut acks = Acks { unsettled: (1..=8).collect(), ..Acks::default() };
-    let mut ack = |tags: &[u64]| {
-        tags.iter().for_each(|tag| acks.ack(*tag));
-        acks.frames().collect::<Vec<_>>()
-    };
-    assert_eq!(ack(&[2, 1, 4]), [(2, true), (4, false)]);
-    assert_eq!(ack(&[3]), [(3, true)]);
-    assert_eq!(ack(&[6, 7]), [(6, false), (7, false)]);
-    assert_eq!(ack(&[5, 8]), [(8, true)]);
+#[cfg(test)]
+mod tests {
+    use super::{Acks, PERIOD, Turnover};
+    use crate::clock::{Clock, SystemClock};
+
+    #[test]
+    fn one_frame_acks_all_tags_below_the_first_gap() {
+        let mut acks = Acks { unsettled: (1..=8).collect(), ..Acks::default() };
+        let mut ack = |tags: &[u64]| {
+            tags.iter().for_each(|tag| acks.ack(*tag, SystemClock.now()));
+            acks.frames().collect::<Vec<_>>()
+        };
+        assert_eq!(ack(&[2, 1, 4]), [(2, true), (4, false)]);
+        assert_eq!(ack(&[3]), [(3, true)]);
+        assert_eq!(ack(&[6, 7]), [(6, false), (7, false)]);
+        assert_eq!(ack(&[5, 8]), [(8, true)]);
+    }
+
+    #[test]
+    fn acks_that_wait_behind_a_gap_share_the_frame_that_closes_it() {
+        let (mut acks, start) = (Acks { unsettled: (1..=5).collect(), ..Acks::default() }, SystemClock.now());
+        acks.ack(1, start);
+        [4, 3].into_iter().for_each(|tag| acks.ack(tag, start + PERIOD));
+        assert_eq!((acks.frame_before_gap(), acks.waiting_since()), (Some((1, true)), Some(start + PERIOD)));
+        acks.ack(2, start + PERIOD);
+        acks.are_withheld = true;
+        assert_eq!((acks.frame_before_gap(), acks.waiting_since()), (None, None));
+        acks.are_withheld = false;
+        assert_eq!((acks.frame_before_gap(), acks.unsent()), (Some((4, true)), 0));
+    }
+
+    #[test]
+    fn only_recent_acks_count_as_turnover() {
+        let (mut turnover, start) = (Turnover::default(), SystemClock.now());
+        turnover.add(50, start);
+        assert!(turnover.soon_settles(100, start + PERIOD) && !turnover.soon_settles(101, start + PERIOD));
+        assert!(!turnover.soon_settles(1, start + PERIOD * 2));
+        turnover.add(50, start + PERIOD * 2);
+        assert!(!turnover.soon_settles(1, start + PERIOD * 4));
+    }
 }

@@ -72,8 +72,8 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
     if is_dead_letter {
         message = record_death(message, &deaths);
     }
-    let (exchange, routing_key) = route
-        .map_or_else(|| (exchange.to_string(), routing_key.to_string()), |route| (route.exchange, route.key));
+    let delivered = || (exchange.as_str().to_owned(), routing_key.as_str().to_owned());
+    let (exchange, routing_key) = route.map_or_else(delivered, |route| (route.exchange, route.key));
     message.with_metadata(Properties {
         exchange,
         routing_key,

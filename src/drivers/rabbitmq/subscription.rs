@@ -15,11 +15,11 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
-use super::acks::{Acks, Burst};
+use super::acks::{Acks, Burst, Turnover};
 use super::connection::classify;
 use super::message::received;
 use super::profile::{Tenure, is_requeued_as_copy};
-use crate::clock::{Clock, SystemClock, within};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::pushed::Pushed;
 use crate::error::{Chain, Error, ErrorKind, Escaped};
 use crate::message::Message;
@@ -74,6 +74,7 @@ pub(super) struct Subscription {
     pub(super) fetched_at: Instant,
     pub(super) reading: Reading,
     pub(super) burst: Burst,
+    pub(super) turnover: Turnover,
     /// Oldest first. There are several only while one replaces another.
     consumers: Vec<Deliveries>,
     /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
@@ -123,6 +124,7 @@ impl Subscription {
             fetched_at: SystemClock.now(),
             reading,
             burst: Burst::default(),
+            turnover: Turnover::default(),
             consumers: Vec::new(),
             ended: None,
             limit: 0,
@@ -269,17 +271,44 @@ impl Subscription {
 
     /// Sends the acks that wait, after [`ACK_DELAY`] or earlier.
     pub(super) fn send_acks_soon(&mut self) {
-        if self.acks.unsent.len() * 4 >= self.limit {
+        let are_many = |open: &Self| open.acks.unsent() * 4 >= open.limit;
+        if are_many(self) {
+            self.send_acks_before_gap();
+        }
+        if are_many(self) {
             self.send_acks();
-        } else {
+        } else if self.acks.unsent() > 0 {
             self.signals.tending.notify_one();
         }
     }
 
-    /// Sends the acks that wait. Frames must be queued in the order of their tags, so the caller holds the lock.
+    /// Sends the acks that wait, except those behind a gap that may still close within [`ACK_DELAY`]. Returns the time
+    /// at which these are due.
+    fn send_due_acks(&mut self) -> Option<Instant> {
+        self.send_acks_before_gap();
+        let due = after(self.acks.waiting_since()?, ACK_DELAY);
+        if SystemClock.now() < due {
+            return Some(due);
+        }
+        self.send_acks();
+        None
+    }
+
+    fn send_acks_before_gap(&mut self) {
+        let frame = self.acks.frame_before_gap();
+        self.send_frames(frame);
+    }
+
+    /// Sends all acks that wait.
     pub(super) fn send_acks(&mut self) {
+        let frames = self.acks.frames();
+        self.send_frames(frames);
+    }
+
+    /// Frames must be queued in the order of their tags, so the caller holds the lock.
+    fn send_frames(&mut self, acks: impl IntoIterator<Item = (u64, bool)>) {
         let mut frames = 0;
-        for (tag, multiple) in self.acks.frames() {
+        for (tag, multiple) in acks {
             // The first poll queues the frame. The broker does not reply.
             let _ = self.channel.basic_ack(tag, BasicAckOptions { multiple }).now_or_never();
             frames += 1;
@@ -348,12 +377,14 @@ impl Drop for Subscription {
 
 /// Sends acks once they have waited for [`ACK_DELAY`]. Collects messages, because lapin buffers them without a limit.
 async fn tend(subscription: Weak<Mutex<Option<Subscription>>>, signals: Arc<Signals>) {
+    let mut due = None;
     loop {
-        let is_idle = within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
-        SystemClock.sleep(ACK_DELAY).await;
+        let is_idle = due.is_none()
+            && within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
+        SystemClock.sleep_until(due.take().unwrap_or_else(|| after(SystemClock.now(), ACK_DELAY))).await;
         let Some(subscription) = subscription.upgrade() else { return };
         if let Some(subscription) = &mut *subscription.lock().unwrap_or_else(PoisonError::into_inner) {
-            subscription.send_acks();
+            due = subscription.send_due_acks();
             subscription.collect();
             if is_idle {
                 subscription.relieve_anchor();

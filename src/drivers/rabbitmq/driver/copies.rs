@@ -67,7 +67,7 @@ impl RabbitDriver {
     /// Acks without a delay, because a crash before the ack duplicates the message.
     pub(super) fn ack_original(&self, token: &Token) -> Result<()> {
         self.with(token, |open| {
-            open.acks.ack(token.tag);
+            open.acks.ack(token.tag, SystemClock.now());
             open.send_acks();
         })
     }

@@ -116,9 +116,16 @@ impl RabbitDriver {
         self.use_up_credit(|open| limits.ordered && open.may_have_returns).await;
         self.unsubscribe().await?;
         self.requeue_pushed(if shrinks && !limits.ordered { 0 } else { usize::MAX }).await?;
-        let total = if (1..wanted).contains(&limit) { wanted * 2 - limit } else { wanted };
-        let earlier = self.lock().as_ref().map_or(0, |open| open.acks.unsettled.len());
-        match total.saturating_sub(earlier) {
+        let grows = (1..wanted).contains(&limit);
+        let total = if grows { wanted * 2 - limit } else { wanted };
+        let (earlier, soon_settles) = self.lock().as_mut().map_or((0, false), |open| {
+            let earlier = open.acks.unsettled.len();
+            (earlier, open.turnover.soon_settles(earlier, SystemClock.now()))
+        });
+        // The ack of an earlier message gives the new consumer no credit. So a fast source would need yet another consumer
+        // at once, and each change stops the deliveries. Its total may be higher for a moment instead.
+        let peak = if grows && soon_settles { limits.messages.min(wanted * 2).max(total) } else { total };
+        match peak.saturating_sub(earlier).min(total) {
             // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.
             1.. if total >= limits.messages => self.subscribe(limits.messages).await,
             missing => self.subscribe(missing).await,

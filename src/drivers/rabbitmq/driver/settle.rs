@@ -34,16 +34,18 @@ impl RabbitDriver {
     /// Records acks. They are sent a moment later, with others.
     fn ack<'a>(&self, tokens: impl Iterator<Item = &'a Token>) -> Vec<Result<()>> {
         let mut subscription = self.lock();
-        let has_ended = subscription.as_mut().is_some_and(Subscription::has_ended);
+        let (has_ended, now) =
+            (subscription.as_mut().is_some_and(Subscription::has_ended), SystemClock.now());
         let results = tokens.map(|token| match &mut *subscription {
             Some(open) if open.has(token) && !has_ended => {
-                open.acks.ack(token.tag);
+                open.acks.ack(token.tag, now);
                 Ok(())
             }
             _ => Err(Error::new(ErrorKind::Stale, "settle")),
         });
-        let results = results.collect();
+        let results: Vec<_> = results.collect();
         if let Some(open) = &mut *subscription {
+            open.turnover.add(results.iter().flatten().count(), now);
             open.send_acks_soon();
         }
         results
