@@ -6,16 +6,16 @@
 //! To support another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
 //! `conformance_tests!`, from the feature `conformance`.
 
-// `fetch`, `settle`, `hold` and `release` are the tasks, which call the driver. They share a `State`, whose parts do no
-// I/O and take the time as an argument.
+// `fetch`, `settle`, `sweep` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
+// as an argument.
 
 mod batches;
 mod budget;
 mod buffer;
+mod delayed;
 mod driver;
 mod dropped;
 mod fetch;
-mod hold;
 #[cfg(any(
     feature = "bullmq",
     feature = "kafka",
@@ -27,20 +27,25 @@ mod hold;
 pub mod json;
 mod pace;
 mod parallel;
+mod receive;
 mod recovery;
 mod release;
+mod reply;
 mod settle;
 mod shared;
 mod state;
+mod sweep;
 
 use std::fmt;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 
 pub use driver::{Action, Driver};
 
 use self::recovery::Call;
+use self::reply::first_error;
 use self::shared::Shared;
 use crate::clock::Clock;
 use crate::error::{Chain, Result};
@@ -92,23 +97,27 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
-        Box::pin(self.0.receive(1))
+        Box::pin(self.0.receive(1, |state| self.0.deliver_one(state)))
     }
 
     fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
-        Box::pin(self.0.receive_batch(max))
+        Box::pin(self.0.receive(max, move |state| self.0.deliver_batch(state, max)))
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
-        self.0.settle("ack", &receipt, Settlement::Ack)
+        Box::pin(self.0.settle("ack", &[receipt], &Settlement::Ack).map(first_error))
+    }
+
+    fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
+        Box::pin(self.0.settle("ack", &receipts, &Settlement::Ack).map(|results| results.into_vec()))
     }
 
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
-        self.0.settle("nack", &receipt, nack.into())
+        Box::pin(self.0.settle("nack", &[receipt], &nack.into()).map(first_error))
     }
 
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
-        self.0.with(|state| self.0.extend(state, receipt.number()))
+        self.0.extend(receipt)
     }
 
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {

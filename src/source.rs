@@ -29,7 +29,7 @@ pub(crate) use lease::{Lease, Loss, Settled, WeakLease};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
 use crate::clock::{Clock, SystemClock};
-use crate::error::Result;
+use crate::error::{Result, catch_started};
 use crate::message::Message;
 
 /// One consumer's access to a queue: receive a message, then settle it once.
@@ -116,6 +116,13 @@ pub trait MessageSource: Send + Sync + 'static {
     /// `Stale` if the delivery is no longer in flight here, because its connection or lease has ended, or the source
     /// was closed. After every error, expect the message again.
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>>;
+
+    /// Acks several messages, and returns one result for each, in order. Starts at once, like [`ack`](Self::ack).
+    ///
+    /// This costs less than single acks. Default: calls `ack` for each message.
+    fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
+        Box::pin(join_all(receipts.into_iter().map(|receipt| catch_started("ack", || self.ack(receipt)))))
+    }
 
     /// Retries, dead-letters or requeues the message. Starts at once, like [`ack`](Self::ack).
     ///

@@ -1,5 +1,6 @@
 //! Groups actions into batches, and limits the size of calls that take too long.
 
+use std::mem::replace;
 use std::time::Duration;
 
 use super::driver::{Action, CALL_LIMIT};
@@ -40,16 +41,19 @@ pub(super) enum Lane {
     Others,
 }
 
-/// The actions that have started and not ended. Each has a value `P` of the caller.
+/// Actions with their tokens `T`, as the driver takes them, and a value `P` of the caller for each.
+pub(super) type Batch<T, P> = (Vec<(T, Action)>, Vec<P>);
+
+/// The actions that have started and not ended.
 ///
 /// A lane sends one batch at a time, in the order of its actions. It is `Idle` only while it has no actions.
-pub(super) struct Batches<P> {
-    lanes: [Line<P>; 2],
+pub(super) struct Batches<T, P> {
+    lanes: [LaneState<T, P>; 2],
     settling: usize,
 }
 
-struct Line<P> {
-    waiting: Vec<(Action, P)>,
+struct LaneState<T, P> {
+    waiting: Batch<T, P>,
     progress: Progress,
     size: BatchSize,
 }
@@ -69,9 +73,10 @@ fn is_settlement(action: &Action) -> bool {
     !matches!(action, Action::Extend)
 }
 
-impl<P> Batches<P> {
+impl<T, P> Batches<T, P> {
     pub(super) fn new() -> Self {
-        let line = || Line { waiting: Vec::new(), progress: Progress::Idle, size: BatchSize::Unlimited };
+        let line =
+            || LaneState { waiting: Batch::default(), progress: Progress::Idle, size: BatchSize::Unlimited };
         Self { lanes: [line(), line()], settling: 0 }
     }
 
@@ -85,11 +90,12 @@ impl<P> Batches<P> {
     }
 
     /// Adds an action. Returns its lane if the lane was idle, and needs a task.
-    pub(super) fn push(&mut self, action: Action, value: P) -> Option<Lane> {
+    pub(super) fn push(&mut self, token: T, action: Action, value: P) -> Option<Lane> {
         let lane = if matches!(action, Action::Remove) { Lane::Acks } else { Lane::Others };
         self.settling += usize::from(is_settlement(&action));
         let line = &mut self.lanes[lane as usize];
-        line.waiting.push((action, value));
+        line.waiting.0.push((token, action));
+        line.waiting.1.push(value);
         (line.progress == Progress::Idle).then(|| {
             line.progress = Progress::Due;
             lane
@@ -97,7 +103,7 @@ impl<P> Batches<P> {
     }
 
     /// Ends the last batch of a lane, which `took` this long, and returns the next one.
-    pub(super) fn next(&mut self, lane: Lane, took: Duration) -> Option<Vec<(Action, P)>> {
+    pub(super) fn next(&mut self, lane: Lane, took: Duration) -> Option<Batch<T, P>> {
         let line = &mut self.lanes[lane as usize];
         if let Progress::Sent { actions, settlements } = line.progress {
             self.settling -= settlements;
@@ -108,14 +114,16 @@ impl<P> Batches<P> {
                 line.size.was_fast(actions);
             }
         }
-        if line.waiting.is_empty() {
+        let (actions, values) = &mut line.waiting;
+        if actions.is_empty() {
             line.progress = Progress::Idle;
             return None;
         }
-        let batch: Vec<_> = line.waiting.drain(..line.size.limit(line.waiting.len())).collect();
-        let settlements = batch.iter().filter(|(action, _)| is_settlement(action)).count();
-        line.progress = Progress::Sent { actions: batch.len(), settlements };
-        Some(batch)
+        let size = line.size.limit(actions.len());
+        let settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
+        line.progress = Progress::Sent { actions: size, settlements };
+        let later = (actions.split_off(size), values.split_off(size));
+        Some(replace(&mut line.waiting, later))
     }
 }
 
@@ -129,10 +137,10 @@ mod tests {
     fn each_lane_needs_one_task_and_renewals_are_no_settlements() {
         let mut batches = Batches::new();
         let actions = [Action::Remove, Action::Remove, Action::Extend, Action::Requeue];
-        let tasks = actions.map(|action| batches.push(action, ()));
+        let tasks = actions.map(|action| batches.push((), action, ()));
         assert_eq!(tasks, [Some(Lane::Acks), None, Some(Lane::Others), None]);
         for (lane, settling) in [(Lane::Acks, 3), (Lane::Others, 1)] {
-            assert_eq!(batches.next(lane, Duration::ZERO).unwrap().len(), 2);
+            assert_eq!(batches.next(lane, Duration::ZERO).unwrap().0.len(), 2);
             assert_eq!((batches.settling(), batches.is_idle()), (settling, false));
             assert!(batches.next(lane, Duration::ZERO).is_none());
         }
@@ -144,9 +152,9 @@ mod tests {
         let mut batches = Batches::new();
         let sizes = [0, 5, 5, 3, 0, 0].map(|seconds| {
             for _ in 0..8 {
-                batches.push(Action::Remove, ());
+                batches.push((), Action::Remove, ());
             }
-            batches.next(Lane::Acks, Duration::from_secs(seconds)).unwrap().len()
+            batches.next(Lane::Acks, Duration::from_secs(seconds)).unwrap().0.len()
         });
         assert_eq!(sizes, [8, 4, 2, 2, 4, 8]);
     }

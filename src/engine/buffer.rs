@@ -1,8 +1,10 @@
 //! Holds the deliveries of a source, from their fetch until their settlement starts.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem::take;
 use std::time::Instant;
+
+use rustc_hash::FxHashMap;
 
 use crate::message::Message;
 use crate::source::{Delivery, Receipt};
@@ -27,16 +29,16 @@ pub(super) struct Held<T> {
 
 /// The deliveries that wait for `receive`, and those in flight.
 ///
-/// Receipts are numbered in the order of the queue, and both collections are sorted by them. `bytes` is their total size.
+/// Receipts are numbered in the order of the queue, and `ready` is sorted by them. `bytes` is the size of all messages.
 pub(super) struct Buffer<T> {
     ready: VecDeque<(Receipt, Held<T>)>,
-    in_flight: BTreeMap<u64, Held<T>>,
+    in_flight: FxHashMap<u64, Held<T>>,
     bytes: usize,
 }
 
 impl<T> Buffer<T> {
     pub(super) fn new() -> Self {
-        Self { ready: VecDeque::new(), in_flight: BTreeMap::new(), bytes: 0 }
+        Self { ready: VecDeque::new(), in_flight: FxHashMap::default(), bytes: 0 }
     }
 
     pub(super) fn ready(&self) -> usize {
@@ -143,10 +145,13 @@ impl<T> Buffer<T> {
         claims
     }
 
+    /// Takes all messages, oldest first.
     pub(super) fn take_all(&mut self) -> Vec<Claim<T>> {
         let ready = self.take_ready();
         self.bytes = 0;
-        take(&mut self.in_flight).into_values().map(|held| held.claim).chain(ready).collect()
+        let mut in_flight = Vec::from_iter(take(&mut self.in_flight));
+        in_flight.sort_unstable_by_key(|(number, _)| *number);
+        in_flight.into_iter().map(|(_, held)| held.claim).chain(ready).collect()
     }
 }
 

@@ -1,121 +1,28 @@
-//! Fills the buffer from the broker, and passes its messages to `receive`.
+//! Fills the buffer from the broker.
 
-use std::iter::from_fn;
 use std::mem::replace;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use tokio::runtime::Handle;
 
 use super::buffer::Claim;
 use super::driver::{Action, CALL_LIMIT, Driver, LATE_LIMIT};
-use super::pace::MAX_AHEAD;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
-use super::state::{Phase, Plan, Task};
+use super::state::Plan;
 use crate::clock::within;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
-use crate::source::{DeadLetter, Delivery, Prefetch};
+use crate::source::{DeadLetter, Prefetch};
 
 /// The longest time between two fetches while [`Driver::wait`] panics. A driver that waits may never ask for a poll.
 const FALLBACK_POLL: Duration = Duration::from_secs(1);
 
 impl<D: Driver> Shared<D> {
-    pub(super) async fn receive_batch(self: &Arc<Self>, max: usize) -> Result<Vec<Delivery>> {
-        let mut batch = vec![self.receive(max.clamp(1, MAX_AHEAD)).await?];
-        // The next call reports it if the source was closed meanwhile.
-        self.with(|state| {
-            batch.extend(from_fn(|| self.deliver(state).ok()?).take(max.saturating_sub(1)));
-        });
-        Ok(batch)
-    }
-
-    /// Waits for a message. The caller has room for `wanted` messages.
-    pub(super) async fn receive(self: &Arc<Self>, wanted: usize) -> Result<Delivery> {
-        self.runtime.get_or_init(Handle::current);
-        // In a busy queue, the next message is already there.
-        let (ready, failures) = self.with(|state| {
-            let delivery = self.deliver(state);
-            (delivery, state.recovery.fault(Call::Fetch).map(|fault| fault.in_a_row))
-        });
-        if let Some(delivery) = ready? {
-            return Ok(delivery);
-        }
-        loop {
-            let mut arrived = pin!(self.arrived.notified());
-            arrived.as_mut().enable();
-            if let Some(delivery) = self.with(|state| self.deliver_or_wait(state, wanted))? {
-                return Ok(delivery);
-            }
-            let _waiting = Waiting { source: self, wanted };
-            // Reports only failures that happen during this call.
-            self.with(|state| match state.recovery.fault(Call::Fetch) {
-                Some(fault) if Some(fault.in_a_row) != failures => Err(fault.error.clone()),
-                _ => Ok(()),
-            })?;
-            arrived.await;
-        }
-    }
-
-    /// Takes the next message from the buffer.
-    fn deliver(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Result<Option<Delivery>> {
-        match state.phase {
-            Phase::Open => {}
-            Phase::Released => {
-                state.phase = Phase::Open;
-                self.progressed.notify_waiters();
-                self.wake_receivers(state);
-            }
-            Phase::Closing { .. } => return Err(self.error(ErrorKind::Closed, "receive")),
-        }
-        if let Some(error) = &state.fatal {
-            return Err(error.clone());
-        }
-        if state.recovery.is_paused() {
-            return Ok(None);
-        }
-        let may_start = |claim: &Claim<_>| self.owns(claim) && self.driver.set_in_use(&claim.token, true);
-        let Some(delivery) = state.buffer.deliver(may_start) else { return Ok(None) };
-        state.pace.count_received();
-        if state.runs_low() {
-            self.fetch_if_needed(state);
-        }
-        Ok(Some(delivery))
-    }
-
-    /// Takes the next message. If there is none, counts the caller as waiting, until it drops a [`Waiting`].
-    fn deliver_or_wait(
-        self: &Arc<Self>,
-        state: &mut Locked<'_, D>,
-        wanted: usize,
-    ) -> Result<Option<Delivery>> {
-        let delivery = self.deliver(state)?;
-        if delivery.is_none() {
-            state.receivers.count += 1;
-            state.receivers.wanted += wanted;
-            if state.receivers.count == 2 {
-                state.parallel.allow(self.driver.concurrent_fetches(false));
-            }
-            // A consumer that keeps an order has one receiver, so all its free workers wait for this call.
-            if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
-                state.pace.starve(self.clock.now());
-            }
-            self.fetch_if_needed(state);
-        }
-        Ok(delivery)
-    }
-
-    pub(super) fn wake_receivers(&self, state: &Locked<'_, D>) {
-        for _ in 0..state.receivers.count.min(state.buffer.ready()) {
-            self.arrived.notify_one();
-        }
-    }
-
     pub(super) fn fetch_if_needed(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        if state.fetching == Task::Idle && state.room() > 0 {
+        if !state.is_fetching && state.room() > 0 {
             self.start_fetching(state);
         }
         self.start_extra_fetches(state);
@@ -129,7 +36,7 @@ impl<D: Driver> Shared<D> {
 
     /// Starts the task that fetches messages and sets the window of the broker, unless it runs.
     pub(super) fn start_fetching(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        if state.fetching.start() {
+        if !replace(&mut state.is_fetching, true) {
             if !state.parallel.has_extra() {
                 state.pace.measure(self.clock.now());
             }
@@ -203,7 +110,7 @@ impl<D: Driver> Shared<D> {
         let late = within(&*self.clock, LATE_LIMIT, fetch);
         if let Some(Some(Ok(late))) = self.closing.run_until_cancelled(late).await {
             let claims = late.into_iter().map(|(_, token)| Claim { token, leased_at });
-            self.with(|state| self.requeue(state, claims));
+            self.with(|state| claims.for_each(|claim| self.start(state, claim, Action::Requeue)));
         }
     }
 
@@ -212,7 +119,7 @@ impl<D: Driver> Shared<D> {
         self.with(|state| {
             let plan = state.plan(last, self.clock.now());
             if plan.is_none() {
-                state.fetching = Task::Idle;
+                state.is_fetching = false;
                 self.progressed.notify_waiters();
             }
             self.start_extra_fetches(state);
@@ -275,16 +182,16 @@ impl<D: Driver> Shared<D> {
             let claim = Claim { token, leased_at };
             state.budget.observe(message.size());
             if state.is_closing() {
-                self.requeue(state, [claim]);
+                self.start(state, claim, Action::Requeue);
             } else if let Some(letter) = DeadLetter::pending(&message) {
                 // The dead-letter queue refused this message before.
-                drop(self.start(state, claim, Action::DeadLetter(letter)));
+                self.start(state, claim, Action::DeadLetter(letter));
             } else {
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
                 state.buffer.push(message.with_attempt(attempt).with_received_at(received_at), claim, now);
             }
         }
-        self.start_tending(state);
+        self.start_reviews(state);
         self.wake_receivers(state);
     }
 
@@ -296,50 +203,11 @@ impl<D: Driver> Shared<D> {
                     state.fetch_size.was_slow(max);
                 }
             }
-            state.fetching = Task::Idle;
+            state.is_fetching = false;
             self.progressed.notify_waiters();
             let until = self.record(state, Call::Fetch, error);
-            self.pause(state, until, Vec::new());
+            self.pause(state, until);
         });
         self.arrived.notify_waiters();
-    }
-
-    /// Stops fetching and receiving for a while, after a failure. Then requeues the messages that `failed`.
-    pub(super) fn pause(
-        self: &Arc<Self>,
-        state: &mut Locked<'_, D>,
-        until: Instant,
-        failed: Vec<Claim<D::Token>>,
-    ) {
-        state.recovery.pause(until, failed);
-        state.spawn(Arc::clone(self).resume_at(until));
-        self.interrupt.notify_waiters();
-    }
-
-    async fn resume_at(self: Arc<Self>, until: Instant) {
-        self.closing.run_until_cancelled(self.clock.sleep_until(until)).await;
-        self.with(|state| {
-            let failed = state.recovery.resume(until);
-            self.requeue(state, failed);
-            self.wake_receivers(state);
-            self.fetch_if_needed(state);
-        });
-    }
-}
-
-/// A `receive` that waits.
-struct Waiting<'a, D: Driver> {
-    source: &'a Arc<Shared<D>>,
-    wanted: usize,
-}
-
-impl<D: Driver> Drop for Waiting<'_, D> {
-    fn drop(&mut self) {
-        self.source.with(|state| {
-            state.receivers.count -= 1;
-            state.receivers.wanted -= self.wanted;
-            state.receivers.left_at = self.source.clock.now();
-            self.source.start_tending(state);
-        });
     }
 }

@@ -1,6 +1,5 @@
 //! Remembers failed calls of the driver, and the pauses that follow from them.
 
-use std::mem::take;
 use std::time::{Duration, Instant};
 
 use crate::backoff::Backoff;
@@ -32,44 +31,21 @@ pub(super) struct Fault {
     at: Instant,
 }
 
-enum Flow<C> {
-    Running,
-    /// No message is fetched or received. `failed` has the claims whose settlement failed.
-    Paused {
-        until: Instant,
-        failed: Vec<C>,
-    },
-}
-
-/// The faults of a source. Each claim that enters with [`pause`](Self::pause) leaves with [`resume`](Self::resume).
-pub(super) struct Recovery<C> {
+/// The faults of a source.
+#[derive(Default)]
+pub(super) struct Recovery {
     faults: [Option<Fault>; 3],
-    flow: Flow<C>,
-    /// The number of messages whose retry was refused. They wait without pausing the others.
-    pub(super) refused: usize,
+    /// The end of a pause, in which no message is fetched or received.
+    pub(super) paused_until: Option<Instant>,
     /// True after the warning that retries wait in this process.
     pub(super) has_held_retries: bool,
     /// True after the warning that they stop the fetching.
     pub(super) has_filled_prefetch: bool,
     /// True after the error that the driver has panicked while it waited for messages.
     pub(super) has_polled_instead: bool,
-    /// The memory of the messages that wait in this process.
-    pub(super) held_bytes: usize,
 }
 
-impl<C> Recovery<C> {
-    pub(super) fn new() -> Self {
-        Self {
-            faults: [None, None, None],
-            flow: Flow::Running,
-            refused: 0,
-            has_held_retries: false,
-            has_filled_prefetch: false,
-            has_polled_instead: false,
-            held_bytes: 0,
-        }
-    }
-
+impl Recovery {
     pub(super) fn fault(&self, call: Call) -> Option<&Fault> {
         self.faults[call as usize].as_ref()
     }
@@ -91,27 +67,7 @@ impl<C> Recovery<C> {
     }
 
     pub(super) fn is_paused(&self) -> bool {
-        matches!(self.flow, Flow::Paused { .. })
-    }
-
-    pub(super) fn pause(&mut self, end: Instant, claims: Vec<C>) {
-        match &mut self.flow {
-            Flow::Running => self.flow = Flow::Paused { until: end, failed: claims },
-            Flow::Paused { until, failed } => {
-                *until = end.max(*until);
-                failed.extend(claims);
-            }
-        }
-    }
-
-    /// Ends the pause, unless it lasts beyond `end`. Returns the claims to requeue.
-    pub(super) fn resume(&mut self, end: Instant) -> Vec<C> {
-        let Flow::Paused { until, failed } = &mut self.flow else { return Vec::new() };
-        let failed = take(failed);
-        if *until <= end {
-            self.flow = Flow::Running;
-        }
-        failed
+        self.paused_until.is_some()
     }
 }
 
@@ -123,7 +79,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_until_the_same_kind_of_call_succeeds() {
-        let (mut recovery, now) = (Recovery::<()>::new(), SystemClock.now());
+        let (mut recovery, now) = (Recovery::default(), SystemClock.now());
         let pauses = [Call::Settle, Call::Settle, Call::DeadLetter, Call::Fetch].map(|succeeded| {
             recovery.succeed(succeeded);
             (recovery.fail(Call::Fetch, Error::new(ErrorKind::Refused, "test"), now) - now).as_millis()
@@ -131,15 +87,5 @@ mod tests {
         assert_eq!(pauses, [50, 100, 200, 50]);
         assert!(recovery.recent_error(Call::Fetch, now).is_some());
         assert!(recovery.recent_error(Call::Fetch, now + FAULT_LIMIT).is_none());
-    }
-
-    #[test]
-    fn the_longer_of_two_pauses_holds_and_no_claim_is_left() {
-        let (mut recovery, early) = (Recovery::new(), SystemClock.now());
-        let late = early + FAULT_LIMIT;
-        recovery.pause(late, vec![1]);
-        recovery.pause(early, vec![2]);
-        assert_eq!((recovery.resume(early), recovery.is_paused()), (vec![1, 2], true));
-        assert_eq!((recovery.resume(late), recovery.is_paused()), (vec![], false));
     }
 }

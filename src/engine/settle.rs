@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use tokio::sync::oneshot;
+use smallvec::SmallVec;
 
 use super::batches::Lane;
 use super::buffer::{Claim, Held};
+use super::delayed::Delay;
 use super::driver::{Action, CALL_LIMIT, Driver};
-use super::hold::is_forbidden;
 use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES};
+use super::reply::{Reply, Results, first_error};
 use super::shared::{LOG, Locked, Shared};
-use super::state::Phase;
+use super::state::{Pending, Phase};
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::message::Message;
@@ -26,34 +28,42 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const MAX_BUSY_CALLS: u32 = 8;
 const MAX_DISCONNECTED_CALLS: u32 = 10;
 
-/// The result of work that has started. Dropping it does not stop the work.
-pub(super) type Started = BoxFuture<'static, Result<()>>;
-
-/// Returns the result that a task sends.
-pub(super) fn result_of(operation: &'static str, reply: oneshot::Receiver<Result<()>>) -> Started {
-    Box::pin(async move { reply.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, operation))) })
-}
-
 impl<D: Driver> Shared<D> {
+    /// Starts the same settlement for each receipt. Dropping the future of their results does not stop them.
     pub(super) fn settle(
         self: &Arc<Self>,
         operation: &'static str,
-        receipt: &Receipt,
-        settlement: Settlement,
-    ) -> Started {
-        self.with(|state| match state.buffer.remove(receipt).filter(|held| self.owns(&held.claim)) {
-            Some(Held { message, claim, .. }) => {
+        receipts: &[Receipt],
+        settlement: &Settlement,
+    ) -> impl Future<Output = Results> + Send + use<D> {
+        let (mut live, mut stale) = (SmallVec::<[_; 1]>::with_capacity(receipts.len()), Vec::new());
+        let started = self.with(|state| {
+            let owns = self.ownership();
+            for (place, receipt) in receipts.iter().enumerate() {
+                let Some(Held { message, claim, .. }) =
+                    state.buffer.remove(receipt).filter(|held| owns(&held.claim))
+                else {
+                    stale.push((place, self.error(ErrorKind::Stale, operation)));
+                    continue;
+                };
                 let attempt = message.attempt().saturating_add(receipt.retries());
-                self.driver.note_settlement(&claim.token, attempt, &settlement);
-                let action = self.action(state, message.with_attempt(attempt), settlement);
-                self.start(state, claim, action)
+                self.driver.note_settlement(&claim.token, attempt, settlement);
+                live.push((claim, self.action(state, message.with_attempt(attempt), settlement)));
             }
-            None => Box::pin(ready(Err(self.error(ErrorKind::Stale, operation)))),
+            let (replies, started) = Reply::for_call(live.len());
+            for ((claim, action), reply) in live.into_iter().zip(replies) {
+                self.start_with_reply(state, claim, action, reply);
+            }
+            started
+        });
+        started.map(|mut results| {
+            stale.into_iter().for_each(|(place, error)| results.insert(place, Err(error)));
+            results
         })
     }
 
-    fn action(&self, state: &mut Locked<'_, D>, message: Message, settlement: Settlement) -> Action {
-        match settlement {
+    fn action(&self, state: &mut Locked<'_, D>, message: Message, settlement: &Settlement) -> Action {
+        match *settlement {
             Settlement::Ack => {
                 state.postponements.remove(&message);
                 Action::Remove
@@ -62,14 +72,19 @@ impl<D: Driver> Shared<D> {
                 let attempt = message.attempt().saturating_add(1);
                 Action::Retry { message: message.with_attempt(attempt), delay: delay.unwrap_or_default() }
             }
-            Settlement::Nack(Nack::DeadLetter { cause }) => {
+            Settlement::Nack(Nack::DeadLetter { ref cause }) => {
                 state.postponements.remove(&message);
                 let queue = self.driver.queue_name().to_owned();
                 if is_dead_letter_queue(&queue) && DeadLetter::of(&message).is_some() {
                     // It stays in its dead-letter queue, with the first cause.
                     return Action::DeadLetter(message);
                 }
-                let letter = DeadLetter { cause, attempts: message.attempt(), queue, at: self.clock.wall() };
+                let letter = DeadLetter {
+                    cause: cause.clone(),
+                    attempts: message.attempt(),
+                    queue,
+                    at: self.clock.wall(),
+                };
                 Action::DeadLetter(letter.write_to(&message))
             }
             Settlement::Nack(Nack::RequeueNow { .. }) => Action::Requeue,
@@ -82,51 +97,51 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    /// Renews the lease that belongs to the number of a receipt.
-    pub(super) fn extend(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64) -> Started {
-        let Some(claim) = state.buffer.claim(number).filter(|claim| self.owns(claim)) else {
-            return Box::pin(ready(Err(self.error(ErrorKind::Stale, "extend"))));
-        };
-        if self.capabilities.lease.is_none() {
-            return Box::pin(ready(Ok(())));
-        }
-        let (claim, leased_at) = (claim.clone(), self.clock.now());
-        let extending = self.start(state, claim, Action::Extend);
-        let (shared, (reply, extended)) = (Arc::clone(self), oneshot::channel());
-        state.spawn(async move {
-            let result = extending.await;
-            if result.is_ok() {
-                shared.with(|state| state.buffer.claim(number).map(|claim| claim.leased_at = leased_at));
+    pub(super) fn extend(self: &Arc<Self>, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
+        self.with(|state| {
+            if !state.buffer.claim(receipt.number()).is_some_and(|claim| self.ownership()(claim)) {
+                return ready(Err(self.error(ErrorKind::Stale, "extend"))).boxed();
             }
-            shared.reply(reply, result);
-        });
-        result_of("extend", extended)
+            if self.capabilities.lease.is_none() {
+                return ready(Ok(())).boxed();
+            }
+            let (replies, extended) = Reply::for_call(1);
+            replies.for_each(|reply| self.renew(state, receipt.number(), reply));
+            extended.map(first_error).boxed()
+        })
     }
 
-    /// Returns messages to the queue.
-    pub(super) fn requeue(
+    /// Renews the lease that belongs to the number of a receipt, if the broker has leases.
+    pub(super) fn renew(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, reply: Reply) {
+        let claim = state.buffer.claim(number).filter(|_| self.capabilities.lease.is_some());
+        if let Some(Claim { token, leased_at }) = claim.cloned() {
+            self.push(state, token, Action::Extend, Pending { leased_at, renews: Some(number), reply });
+        }
+    }
+
+    /// Starts an action for whose result no caller waits.
+    pub(super) fn start(self: &Arc<Self>, state: &mut Locked<'_, D>, claim: Claim<D::Token>, action: Action) {
+        self.start_with_reply(state, claim, action, Reply::Unwanted);
+    }
+
+    pub(super) fn start_with_reply(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
-        claims: impl IntoIterator<Item = Claim<D::Token>>,
-    ) -> Vec<Started> {
-        claims.into_iter().map(|claim| self.start(state, claim, Action::Requeue)).collect()
+        Claim { token, leased_at }: Claim<D::Token>,
+        action: Action,
+        reply: Reply,
+    ) {
+        self.push(state, token, action, Pending { leased_at, renews: None, reply });
     }
 
     /// Adds an action to the next batch.
-    pub(super) fn start(
-        self: &Arc<Self>,
-        state: &mut Locked<'_, D>,
-        claim: Claim<D::Token>,
-        action: Action,
-    ) -> Started {
-        let (reply, result) = oneshot::channel();
+    fn push(self: &Arc<Self>, state: &mut Locked<'_, D>, token: D::Token, action: Action, pending: Pending) {
         if matches!(action, Action::Remove) {
             state.pace.count_acked();
         }
-        if let Some(lane) = state.batches.push(action, (claim, reply)) {
+        if let Some(lane) = state.batches.push(token, action, pending) {
             state.spawn(Arc::clone(self).run_lane(lane));
         }
-        result_of("settle", result)
     }
 
     /// Runs the task of a lane. If it panics, the waiting actions fail, because their callers would wait forever.
@@ -139,8 +154,8 @@ impl<D: Driver> Shared<D> {
 
     /// Settles the batches of a lane until there are no more actions. New actions wait for the next batch.
     async fn settle_batches(self: &Arc<Self>, lane: Lane) {
-        let mut took = Duration::ZERO;
-        while let Some(batch) = self.with(|state| {
+        let (mut took, mut gathered) = (Duration::ZERO, Results::new());
+        while let Some((actions, pending)) = self.with(|state| {
             let batch = state.batches.next(lane, took);
             if state.is_released() {
                 self.progressed.notify_waiters();
@@ -149,25 +164,21 @@ impl<D: Driver> Shared<D> {
             }
             batch
         }) {
-            let split = |(action, (Claim { token, leased_at }, reply))| ((token, action), (leased_at, reply));
-            let (actions, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
             let started = self.clock.now();
             let mut results = self.carry_out(&actions, after(started, CALL_LIMIT)).await;
             took = self.clock.now().saturating_duration_since(started);
-
-            let join = |((token, action), &(leased_at, _))| (Claim { token, leased_at }, action);
             self.with(|state| {
-                self.follow_up(state, actions.into_iter().zip(&replies).map(join), &mut results)
+                self.follow_up(state, actions.into_iter().zip(&pending), &mut results, started)
             });
-            for ((_, reply), result) in replies.into_iter().zip(results) {
-                self.reply(reply, result);
+            for (Pending { reply, .. }, result) in pending.into_iter().zip(results) {
+                self.reply(reply, result, &mut gathered);
             }
         }
     }
 
     /// Sends a result. Logs an error for which no caller waits.
-    pub(super) fn reply(&self, reply: oneshot::Sender<Result<()>>, result: Result<()>) {
-        if let Err(Err(error)) = reply.send(result) {
+    pub(super) fn reply(&self, reply: Reply, result: Result<()>, gathered: &mut Results) {
+        if let Err(error) = reply.send(result, gathered) {
             let (queue, error) = (self.driver.queue_name(), Chain(&error));
             tracing::debug!(target: LOG, queue, error = %Escaped(&error), "a settlement failed");
         }
@@ -227,36 +238,53 @@ impl<D: Driver> Shared<D> {
         results
     }
 
-    /// Handles the results of a batch. Messages whose settlement failed are requeued after a pause of the source, or
-    /// alone if only their retry was refused. A forbidden retry succeeds in this process instead.
-    fn follow_up(
+    /// Handles the results of a batch that was sent at the time `started`.
+    ///
+    /// After a failure, the source pauses, and then requeues the message. If only a retry was refused, for example because
+    /// the queue in which retries wait is full, other messages go on. A forbidden retry succeeds in this process instead.
+    fn follow_up<'a>(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
-        actions: impl Iterator<Item = (Claim<D::Token>, Action)>,
+        actions: impl Iterator<Item = ((D::Token, Action), &'a Pending)>,
         results: &mut [Result<()>],
+        started: Instant,
     ) {
-        let (mut failed, mut refused, mut last_error) = (Vec::new(), Vec::new(), None);
-        for ((claim, action), result) in actions.zip(results) {
-            let Some(error) = Self::note(state, &action, result).filter(|_| self.owns(&claim)).cloned()
+        let (mut failed, mut last_error) = (Vec::new(), None);
+        for (((token, action), pending), result) in actions.zip(results) {
+            if let Some(claim) =
+                pending.renews.filter(|_| result.is_ok()).and_then(|number| state.buffer.claim(number))
+            {
+                claim.leased_at = started;
+            }
+            let claim = Claim { token, leased_at: pending.leased_at };
+            let Some(error) =
+                Self::note(state, &action, result).filter(|_| self.ownership()(&claim)).cloned()
             else {
                 continue;
             };
+            let is_refused = error.kind() == ErrorKind::Refused;
             match action {
                 Action::DeadLetter(letter) => {
                     self.record(state, Call::DeadLetter, &error);
                     let message = DeadLetter::mark_pending(letter);
-                    drop(self.start(state, claim, Action::Retry { message, delay: DEAD_LETTER_DELAY }));
+                    self.start(state, claim, Action::Retry { message, delay: DEAD_LETTER_DELAY });
                     continue;
                 }
                 Action::Requeue if state.is_closing() => continue, // closing the driver returns the message
-                Action::Retry { message, delay } if is_forbidden(&error) && !state.is_closing() => {
-                    self.hold(state, claim, message, delay, &error);
+                Action::Retry { message, delay }
+                    if is_refused && !error.is_transient() && !state.is_closing() =>
+                {
+                    self.hold(state, claim, (message, delay), &error);
                     *result = Ok(());
                     continue;
                 }
                 Action::Retry { message, .. } => match DeadLetter::pending(&message) {
-                    None if error.kind() != ErrorKind::Refused => failed.push(claim),
-                    letter => refused.push((claim, letter)),
+                    None if !is_refused => failed.push(claim),
+                    // A dead letter does not return to the handler, but is offered to its queue again.
+                    letter => {
+                        let next = Delay::Action(claim, letter.map_or(Action::Requeue, Action::DeadLetter));
+                        self.delay(state, after(self.clock.now(), REFUSED_PAUSE), next);
+                    }
                 },
                 _ => failed.push(claim),
             }
@@ -264,12 +292,9 @@ impl<D: Driver> Shared<D> {
         }
         let Some(error) = last_error else { return };
         let until = self.record(state, Call::Settle, &error);
-        if !failed.is_empty() {
-            self.pause(state, until, failed);
-        }
-        if !refused.is_empty() {
-            state.recovery.refused += refused.len();
-            state.spawn(Arc::clone(self).requeue_refused(refused));
+        for claim in failed {
+            self.pause(state, until);
+            self.delay(state, until, Delay::Action(claim, Action::Requeue));
         }
     }
 
@@ -288,20 +313,5 @@ impl<D: Driver> Shared<D> {
             }
         }
         None
-    }
-
-    /// Requeues messages whose retry was refused, for example because the queue in which retries wait is full.
-    /// Dead letters do not return to the handler, but are offered to their queue again.
-    async fn requeue_refused(self: Arc<Self>, refused: Vec<(Claim<D::Token>, Option<Message>)>) {
-        self.closing.run_until_cancelled(self.clock.sleep(REFUSED_PAUSE)).await;
-        self.with(|state| {
-            state.recovery.refused -= refused.len();
-            // After its lease, the broker delivers a message again.
-            for (claim, letter) in refused.into_iter().filter(|(claim, _)| self.owns(claim)) {
-                let action =
-                    letter.filter(|_| !state.is_closing()).map_or(Action::Requeue, Action::DeadLetter);
-                drop(self.start(state, claim, action));
-            }
-        });
     }
 }

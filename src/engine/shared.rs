@@ -1,7 +1,8 @@
 //! Shares the driver and the state of a source among its tasks.
 //!
 //! A mutex protects the state, and is never held across an await. Only tasks fetch and settle, so dropping a future
-//! interrupts neither.
+//! interrupts neither. With the lock held, the engine calls only the clock and those methods of the driver that must not
+//! block. A consumer may hold its own lock while it calls the engine, but never the other way round.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -37,6 +38,8 @@ pub(super) struct Shared<D: Driver> {
     pub(super) interrupt: Notify,
     /// Wakes a release when a task has ended, or the phase has changed.
     pub(super) progressed: Notify,
+    /// Wakes the sweep before its time.
+    pub(super) sweep_now: Notify,
     /// Ends the waits of tasks.
     pub(super) closing: CancellationToken,
     /// The runtime of the first `receive`, which runs all tasks.
@@ -93,6 +96,7 @@ impl<D: Driver> Shared<D> {
             arrived: Notify::new(),
             interrupt: Notify::new(),
             progressed: Notify::new(),
+            sweep_now: Notify::new(),
             closing: CancellationToken::new(),
             runtime: OnceLock::new(),
             tasks: TaskTracker::new(),
@@ -132,10 +136,13 @@ impl<D: Driver> Shared<D> {
         self.runtime.get().cloned().or_else(|| Handle::try_current().ok())
     }
 
-    /// Returns true if the broker still reserves this message for this source.
-    pub(super) fn owns(&self, claim: &Claim<D::Token>) -> bool {
-        let in_time = |lease| self.clock.now() < after(claim.leased_at, lease);
-        !self.driver.is_lost(&claim.token) && self.capabilities.lease.is_none_or(in_time)
+    /// Returns a test for whether the broker still reserves a message for this source. It reads the clock only once.
+    pub(super) fn ownership(&self) -> impl Fn(&Claim<D::Token>) -> bool {
+        let lease = self.capabilities.lease.map(|length| (length, self.clock.now()));
+        move |claim| {
+            !self.driver.is_lost(&claim.token)
+                && lease.is_none_or(|(length, now)| now < after(claim.leased_at, length))
+        }
     }
 
     /// Records a failure, and logs the first one of its kind. Returns the time for the next try.

@@ -1,40 +1,49 @@
 //! Combines the parts of a source, and plans its next fetch.
 
-use std::mem::replace;
 use std::time::{Duration, Instant};
-
-use tokio::sync::oneshot;
 
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
-use super::buffer::{Buffer, Claim};
+use super::buffer::Buffer;
+use super::delayed::Delayed;
 use super::pace::Pace;
 use super::parallel::Parallel;
 use super::recovery::Recovery;
-use crate::error::{Error, Result};
+use super::reply::Reply;
+use crate::error::Error;
 use crate::message::RecentMessages;
 use crate::source::Prefetch;
 
-/// The channel for the result of an action.
-pub(super) type Reply = oneshot::Sender<Result<()>>;
+/// The facts about a started action that the driver does not need.
+pub(super) struct Pending {
+    pub(super) leased_at: Instant,
+    /// The number of the receipt whose lease the action renews.
+    pub(super) renews: Option<u64>,
+    pub(super) reply: Reply,
+}
 
-/// The state of a source. Each unsettled delivery is in `buffer`, in `batches` or in `recovery`.
+/// The state of a source. Each unsettled delivery is in `buffer`, in `batches` or in `delayed`.
 pub(super) struct State<T> {
     pub(super) phase: Phase,
     pub(super) receivers: Receivers,
     pub(super) pace: Pace,
     pub(super) budget: Budget,
     pub(super) buffer: Buffer<T>,
-    pub(super) batches: Batches<(Claim<T>, Reply)>,
-    pub(super) recovery: Recovery<Claim<T>>,
+    pub(super) batches: Batches<T, Pending>,
+    pub(super) delayed: Delayed<T>,
+    pub(super) recovery: Recovery,
     /// The number of deliveries of each delayed message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
     /// The error that ends all receiving, after a task has died and left this state incomplete.
     pub(super) fatal: Option<Error>,
     pub(super) fetch_size: BatchSize,
     pub(super) parallel: Parallel,
-    pub(super) fetching: Task,
-    pub(super) tending: Task,
+    /// True while the task runs that plans the fetches.
+    pub(super) is_fetching: bool,
+    /// The time of the next sweep. `None` if its task does not run.
+    pub(super) next_sweep: Option<Instant>,
+    /// The time at which a sweep next looks at the whole buffer. `None` while nothing in it can grow old.
+    pub(super) next_review: Option<Instant>,
 }
 
 pub(super) enum Phase {
@@ -54,20 +63,6 @@ pub(super) struct Receivers {
     pub(super) wanted: usize,
     /// The time at which the last one ended.
     pub(super) left_at: Instant,
-}
-
-/// A task of which at most one runs.
-#[derive(PartialEq)]
-pub(super) enum Task {
-    Idle,
-    Running,
-}
-
-impl Task {
-    /// Returns true if the caller must spawn the task.
-    pub(super) fn start(&mut self) -> bool {
-        replace(self, Self::Running) == Self::Idle
-    }
 }
 
 /// The next calls of the driver. `window` is the number of unsettled messages that the broker may push.
@@ -97,13 +92,15 @@ impl<T> State<T> {
             budget: Budget::default(),
             buffer: Buffer::new(),
             batches: Batches::new(),
-            recovery: Recovery::new(),
+            delayed: Delayed::new(),
+            recovery: Recovery::default(),
             postponements: RecentMessages::default(),
             fatal: None,
             fetch_size: BatchSize::Unlimited,
             parallel,
-            fetching: Task::Idle,
-            tending: Task::Idle,
+            is_fetching: false,
+            next_sweep: None,
+            next_review: None,
         }
     }
 
@@ -131,21 +128,33 @@ impl<T> State<T> {
     }
 
     /// Returns the number of messages that can be fetched now.
+    ///
+    /// The goal is one message for each that a receiver waits for, and a reserve that lasts until the next fetch returns.
+    /// Three things lower it:
+    ///
+    /// - The prefetch limits, but never below one message for each receiver. Otherwise, a large message could block all.
+    /// - Settlements that have not ended. One reserve of them is normal, because they overlap the next fetch. More of
+    ///   them mean that the broker is slow, and fetching at full speed would let them pile up.
+    /// - Messages that are ready or already requested.
+    ///
+    /// For example, 4 receivers wait for one message each, and the reserve is 100. The goal is 104, and 204 with the
+    /// normal settlements. If 150 settlements are open, 54 remain. If a running fetch has asked for 10, the room is 44.
     pub(super) fn room(&self) -> usize {
-        if !self.may_fetch() || self.recovery.held_bytes > self.budget.limits.bytes {
+        if !self.may_fetch() || self.delayed.held_bytes() > self.budget.limits.bytes {
             return 0;
         }
-        let within_limits = |wanted: usize| wanted.min(self.capacity()).max(self.receivers.count);
-        let (wanted, held) =
-            (self.receivers.wanted + self.pace.ahead(), self.buffer.ready() + self.parallel.requested());
-        // The next fetch can overlap the settlements of the last one. More of them mean a slow broker, and slow it down.
-        let with_settling = within_limits(wanted + self.pace.ahead()).saturating_sub(self.batches.settling());
-        within_limits(wanted).min(with_settling).saturating_sub(held)
+        let (capacity, reserve) = (self.capacity(), self.pace.ahead());
+        let within_limits = |goal: usize| goal.min(capacity).max(self.receivers.count);
+        let goal = self.receivers.wanted + reserve;
+        let beside_settlements = within_limits(goal + reserve).saturating_sub(self.batches.settling());
+        within_limits(goal)
+            .min(beside_settlements)
+            .saturating_sub(self.buffer.ready() + self.parallel.requested())
     }
 
     /// Returns true if no fetch runs.
     pub(super) fn has_stopped_fetching(&self) -> bool {
-        self.fetching == Task::Idle && !self.parallel.has_extra()
+        !self.is_fetching && !self.parallel.has_extra()
     }
 
     /// Begins an extra fetch, if one is due. Returns its limits in messages and in bytes.
@@ -159,7 +168,7 @@ impl<T> State<T> {
     pub(super) fn plan(&mut self, last: Option<Plan>, now: Instant) -> Option<(Plan, Prefetch)> {
         self.pace.measure_if_outdated(now);
         let max = self.fetch_size.limit(self.room());
-        let window = (max + self.buffer.len() + self.batches.settling() + self.recovery.refused).max(1);
+        let window = (max + self.buffer.len() + self.batches.settling() + self.delayed.actions()).max(1);
         let plan = match (&self.phase, last) {
             (Phase::Closing { .. }, _) | (Phase::Released, Some(Plan::StopDeliveries)) => return None,
             (Phase::Released, _) => Plan::StopDeliveries,

@@ -39,3 +39,16 @@ pub(crate) fn catch_async<F: Future>(
         .catch_unwind()
         .map(move |result| result.map_err(|panic| panicked(operation, panic)))
 }
+
+/// Calls a function that starts work, and returns the future of its result. A panic in either becomes an error.
+pub(crate) fn catch_started<T, F: Future<Output = Result<T>>>(
+    operation: &'static str,
+    start: impl FnOnce() -> F,
+) -> impl Future<Output = Result<T>> + 'static
+where
+    F: 'static,
+    T: 'static,
+{
+    let started = catch(operation, start);
+    async move { catch_async(operation, started?).await? }
+}

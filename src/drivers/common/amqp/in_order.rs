@@ -56,12 +56,20 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
         self.0.ack(receipt)
     }
 
+    fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
+        self.0.ack_batch(receipts)
+    }
+
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
         self.0.nack(receipt, nack)
     }
 
     fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
         self.0.extend(receipt)
+    }
+
+    fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
+        self.0.set_in_use(receipt, in_use)
     }
 
     fn release(&self) -> BoxFuture<'_, Result<()>> {

@@ -1,0 +1,60 @@
+//! Keeps the deliveries that wait for a point in time, because the broker did not take their settlement.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use super::buffer::Claim;
+use super::driver::Action;
+use crate::source::Receipt;
+
+pub(super) enum Delay<T> {
+    /// An action that follows a failed one.
+    Action(Claim<T>, Action),
+    /// A retry that the broker forbids. Its message stays in flight in the buffer, and takes `bytes` of memory.
+    Hold { receipt: Receipt, bytes: usize },
+}
+
+/// The delays by their end. `actions` and `held_bytes` are the sums over all of them.
+pub(super) struct Delayed<T> {
+    by_end: BTreeMap<Instant, Vec<Delay<T>>>,
+    actions: usize,
+    held_bytes: usize,
+}
+
+impl<T> Delayed<T> {
+    pub(super) fn new() -> Self {
+        Self { by_end: BTreeMap::new(), actions: 0, held_bytes: 0 }
+    }
+
+    pub(super) fn actions(&self) -> usize {
+        self.actions
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    pub(super) fn next_end(&self) -> Option<Instant> {
+        self.by_end.first_key_value().map(|(end, _)| *end)
+    }
+
+    pub(super) fn push(&mut self, end: Instant, delay: Delay<T>) {
+        match delay {
+            Delay::Action(..) => self.actions += 1,
+            Delay::Hold { bytes, .. } => self.held_bytes += bytes,
+        }
+        self.by_end.entry(end).or_insert_with(|| Vec::with_capacity(1)).push(delay);
+    }
+
+    /// Removes the delays that end first, if `is_over` accepts their end.
+    pub(super) fn pop(&mut self, is_over: impl Fn(Instant) -> bool) -> Option<(Instant, Vec<Delay<T>>)> {
+        let (end, delays) = self.by_end.first_entry().filter(|first| is_over(*first.key()))?.remove_entry();
+        for delay in &delays {
+            match delay {
+                Delay::Action(..) => self.actions -= 1,
+                Delay::Hold { bytes, .. } => self.held_bytes -= bytes,
+            }
+        }
+        Some((end, delays))
+    }
+}

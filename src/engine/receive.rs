@@ -1,0 +1,129 @@
+//! Passes the messages of the buffer to the callers of `receive`.
+
+use std::iter::from_fn;
+use std::pin::pin;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::buffer::Claim;
+use super::driver::Driver;
+use super::pace::MAX_AHEAD;
+use super::recovery::Call;
+use super::shared::{Locked, Shared};
+use super::state::Phase;
+use crate::error::{ErrorKind, Result};
+use crate::source::Delivery;
+
+impl<D: Driver> Shared<D> {
+    /// Waits until `deliver` takes something from the buffer. The caller has room for `wanted` messages.
+    pub(super) async fn receive<R>(
+        self: &Arc<Self>,
+        wanted: usize,
+        deliver: impl Fn(&mut Locked<'_, D>) -> Option<R>,
+    ) -> Result<R> {
+        self.runtime.get_or_init(Handle::current);
+        let wanted = wanted.clamp(1, MAX_AHEAD);
+        let take = |state: &mut Locked<'_, D>| -> Result<Option<R>> {
+            let taken = if self.may_deliver(state)? { deliver(state) } else { None };
+            if taken.is_some() && state.runs_low() {
+                self.fetch_if_needed(state);
+            }
+            Ok(taken)
+        };
+        // In a busy queue, the next message is already there.
+        let (taken, failures) =
+            self.with(|state| (take(state), state.recovery.fault(Call::Fetch).map(|fault| fault.in_a_row)));
+        if let Some(taken) = taken? {
+            return Ok(taken);
+        }
+        loop {
+            let mut arrived = pin!(self.arrived.notified());
+            arrived.as_mut().enable();
+            let taken = self.with(|state| {
+                take(state).inspect(|taken| {
+                    if taken.is_none() {
+                        self.begin_waiting(state, wanted);
+                    }
+                })
+            });
+            if let Some(taken) = taken? {
+                return Ok(taken);
+            }
+            let _waiting = Waiting { source: self, wanted };
+            // Reports only failures that happen during this call.
+            self.with(|state| match state.recovery.fault(Call::Fetch) {
+                Some(fault) if Some(fault.in_a_row) != failures => Err(fault.error.clone()),
+                _ => Ok(()),
+            })?;
+            arrived.await;
+        }
+    }
+
+    /// Opens a released source again. Returns false during a pause.
+    fn may_deliver(&self, state: &mut Locked<'_, D>) -> Result<bool> {
+        match state.phase {
+            Phase::Open => {}
+            Phase::Released => {
+                state.phase = Phase::Open;
+                self.progressed.notify_waiters();
+                self.wake_receivers(state);
+            }
+            Phase::Closing { .. } => return Err(self.error(ErrorKind::Closed, "receive")),
+        }
+        state.fatal.clone().map_or(Ok(!state.recovery.is_paused()), Err)
+    }
+
+    pub(super) fn deliver_one(&self, state: &mut Locked<'_, D>) -> Option<Delivery> {
+        self.deliveries(state).next()
+    }
+
+    pub(super) fn deliver_batch(&self, state: &mut Locked<'_, D>, max: usize) -> Option<Vec<Delivery>> {
+        let mut batch = Vec::with_capacity(max.min(state.buffer.ready()));
+        batch.extend(self.deliveries(state).take(max.max(1)));
+        (!batch.is_empty()).then_some(batch)
+    }
+
+    fn deliveries(&self, state: &mut Locked<'_, D>) -> impl Iterator<Item = Delivery> {
+        let owns = self.ownership();
+        let may_start = move |claim: &Claim<_>| owns(claim) && self.driver.set_in_use(&claim.token, true);
+        from_fn(move || state.buffer.deliver(&may_start).inspect(|_| state.pace.count_received()))
+    }
+
+    /// Counts the caller as waiting, until it drops a [`Waiting`].
+    fn begin_waiting(self: &Arc<Self>, state: &mut Locked<'_, D>, wanted: usize) {
+        state.receivers.count += 1;
+        state.receivers.wanted += wanted;
+        if state.receivers.count == 2 {
+            state.parallel.allow(self.driver.concurrent_fetches(false));
+        }
+        // A consumer that keeps an order has one receiver, so all its free workers wait for this call.
+        if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
+            state.pace.starve(self.clock.now());
+        }
+        self.fetch_if_needed(state);
+    }
+
+    pub(super) fn wake_receivers(&self, state: &Locked<'_, D>) {
+        for _ in 0..state.receivers.count.min(state.buffer.ready()) {
+            self.arrived.notify_one();
+        }
+    }
+}
+
+/// A `receive` that waits.
+struct Waiting<'a, D: Driver> {
+    source: &'a Arc<Shared<D>>,
+    wanted: usize,
+}
+
+impl<D: Driver> Drop for Waiting<'_, D> {
+    fn drop(&mut self) {
+        self.source.with(|state| {
+            state.receivers.count -= 1;
+            state.receivers.wanted -= self.wanted;
+            state.receivers.left_at = self.source.clock.now();
+            self.source.start_reviews(state);
+        });
+    }
+}

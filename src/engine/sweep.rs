@@ -1,0 +1,206 @@
+//! Does all that falls due inside of the engine, in one task: ends pauses and delays, and renews or requeues the messages
+//! that wait here.
+
+use std::mem::replace;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::buffer::Claim;
+use super::delayed::{Delay, Delayed};
+use super::driver::{Action, Driver};
+use super::reply::Reply;
+use super::shared::{LOG, Locked, Shared};
+use crate::clock::after;
+use crate::error::{Chain, Error, Escaped};
+use crate::message::Message;
+use crate::source::DeadLetter;
+
+/// After this time, a message in the buffer is requeued, and a source without `receive` calls is released. With short
+/// leases, the limit is a quarter of a lease.
+const MAX_BUFFERED: Duration = Duration::from_secs(10);
+
+/// The memory of a held message besides its content: its entries here and in the driver.
+const HOLD_OVERHEAD: usize = 2_048;
+
+/// Gives work to the sweep.
+impl<D: Driver> Shared<D> {
+    /// Stops fetching and receiving for a while, after a failure.
+    pub(super) fn pause(self: &Arc<Self>, state: &mut Locked<'_, D>, until: Instant) {
+        state.recovery.paused_until = state.recovery.paused_until.max(Some(until));
+        self.sweep_at(state, until);
+        self.interrupt.notify_waiters();
+    }
+
+    pub(super) fn delay(self: &Arc<Self>, state: &mut Locked<'_, D>, end: Instant, delay: Delay<D::Token>) {
+        state.delayed.push(end, delay);
+        self.sweep_at(state, end);
+    }
+
+    /// Lets a message wait in this process, because the broker forbids its retry.
+    ///
+    /// The delivery stays unsettled, and counts as in flight. So it returns to the queue if the source ends. While such
+    /// messages exceed the limit in bytes, the source fetches nothing.
+    pub(super) fn hold(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        claim: Claim<D::Token>,
+        (message, delay): (Message, Duration),
+        refusal: &Error,
+    ) {
+        let (queue, now) = (self.driver.queue_name(), self.clock.now());
+        // A refused dead letter has its own warning.
+        if DeadLetter::pending(&message).is_none() && !replace(&mut state.recovery.has_held_retries, true) {
+            tracing::warn!(
+                target: LOG, queue, error = %Escaped(Chain(refusal)),
+                "retries wait in this process, because the broker refuses them; a restart resets their attempts"
+            );
+        }
+        self.driver.set_in_use(&claim.token, false);
+        let (end, bytes) = (after(now, delay), message.size() + HOLD_OVERHEAD);
+        let receipt = state.buffer.hold(message.with_unsettled_deliveries(0), claim, end);
+        self.renew_hold(state, receipt.number(), now);
+        self.delay(state, end, Delay::Hold { receipt, bytes });
+        self.start_reviews(state);
+        if state.delayed.held_bytes() > state.budget.limits.bytes
+            && !replace(&mut state.recovery.has_filled_prefetch, true)
+        {
+            tracing::warn!(
+                target: LOG, queue,
+                "nothing is fetched while the retries in this process fill `max_prefetch_bytes`; allow the retries"
+            );
+        }
+    }
+
+    /// Begins the [reviews](Self::review) of the buffer, unless they go on.
+    pub(super) fn start_reviews(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if state.next_review.is_none() {
+            let at = after(self.clock.now(), self.patience());
+            state.next_review = Some(at);
+            self.sweep_at(state, at);
+        }
+    }
+
+    fn patience(&self) -> Duration {
+        self.capabilities.lease.map_or(MAX_BUFFERED, |lease| MAX_BUFFERED.min(lease / 4))
+    }
+
+    /// Makes sure that a sweep happens at this time or earlier.
+    fn sweep_at(self: &Arc<Self>, state: &mut Locked<'_, D>, at: Instant) {
+        match state.next_sweep {
+            Some(planned) if planned <= at => return,
+            Some(_) => self.sweep_now.notify_one(),
+            None => state.spawn(Arc::clone(self).run_sweeps()),
+        }
+        state.next_sweep = Some(at);
+    }
+}
+
+/// Sweeps.
+impl<D: Driver> Shared<D> {
+    async fn run_sweeps(self: Arc<Self>) {
+        while let Some(next) = self.with(|state| self.sweep(state)) {
+            tokio::select! {
+                biased;
+                () = self.closing.cancelled() => {}
+                () = self.sweep_now.notified() => {}
+                () = self.clock.sleep_until(next) => {}
+            }
+        }
+    }
+
+    /// Returns the time of the next sweep, or `None` if nothing waits for one. Closing ends all waits.
+    fn sweep(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Option<Instant> {
+        let (now, is_closing) = (self.clock.now(), state.is_closing());
+        let is_over = |end: Instant| end <= now || is_closing;
+        let held_bytes = state.delayed.held_bytes();
+        while let Some((_, delays)) = state.delayed.pop(is_over) {
+            delays.into_iter().for_each(|delay| self.end_delay(state, delay));
+        }
+        let has_resumed = state.recovery.paused_until.take_if(|end| is_over(*end)).is_some();
+        if state.next_review.is_some_and(is_over) {
+            state.next_review = if is_closing { None } else { self.review(state, now) };
+        }
+        if has_resumed || state.delayed.held_bytes() < held_bytes && state.receivers.count > 0 {
+            self.wake_receivers(state);
+            self.fetch_if_needed(state);
+        }
+        let times = [state.delayed.next_end(), state.recovery.paused_until, state.next_review];
+        state.next_sweep = times.into_iter().flatten().min();
+        state.next_sweep
+    }
+
+    fn end_delay(self: &Arc<Self>, state: &mut Locked<'_, D>, delay: Delay<D::Token>) {
+        let (claim, action) = match delay {
+            Delay::Action(claim, _) if state.is_closing() => (claim, Action::Requeue),
+            Delay::Action(claim, action) => (claim, action),
+            Delay::Hold { receipt, .. } => {
+                let Some(letter) = state.buffer.message(&receipt).and_then(DeadLetter::pending) else {
+                    return state.buffer.restore(receipt);
+                };
+                let Some(held) = state.buffer.remove(&receipt) else { return };
+                (held.claim, Action::DeadLetter(letter))
+            }
+        };
+        // Otherwise, the broker delivers the message again by itself.
+        if self.ownership()(&claim) {
+            self.start(state, claim, action);
+        }
+    }
+
+    /// Requeues or renews messages that stay in the buffer, and forgets deliveries that were lost. Releases a source
+    /// without `receive` calls, because the broker may have reserved the next message for it.
+    ///
+    /// Returns the time of the next review, if one is needed.
+    fn review(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) -> Option<Instant> {
+        let (owns, patience) = (self.ownership(), self.patience());
+        let is_old = |time| after(time, patience) <= now;
+        let is_stuck = state.buffer.ready_since().is_some_and(is_old);
+        if is_stuck && !state.budget.limits.ordered {
+            // All of them, or the later ones would overtake the old ones.
+            for claim in state.buffer.take_prefetched().into_iter().filter(&owns) {
+                self.start(state, claim, Action::Requeue);
+            }
+        }
+        if is_stuck {
+            for number in state.buffer.keep(now) {
+                if state.buffer.claim(number).is_some_and(|claim| owns(claim)) {
+                    self.renew(state, number, Reply::Unwanted);
+                }
+            }
+        }
+        state.buffer.forget_lost(&owns);
+        self.review_holds(state, now);
+        let (is_empty, is_awaited) = (state.buffer.len() == 0, state.receivers.count > 0);
+        if is_empty && !is_awaited && !state.is_released() && is_old(state.receivers.left_at) {
+            drop(self.start_release(state));
+        } else if is_stuck || is_old(state.pace.measured_at()) {
+            self.start_fetching(state); // lowers the window of the broker
+        }
+        let is_at_rest = is_empty && (is_awaited || state.is_released());
+        (!is_at_rest).then(|| after(state.buffer.ready_since().unwrap_or(now), patience))
+    }
+
+    /// Renews the leases of held messages, and frees the memory of those that the buffer has forgotten.
+    fn review_holds(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) {
+        let mut all = replace(&mut state.delayed, Delayed::new());
+        while let Some((end, delays)) = all.pop(|_| true) {
+            for delay in delays {
+                match &delay {
+                    Delay::Hold { receipt, .. } if state.buffer.message(receipt).is_none() => continue,
+                    Delay::Hold { receipt, .. } => self.renew_hold(state, receipt.number(), now),
+                    Delay::Action(..) => {}
+                }
+                state.delayed.push(end, delay);
+            }
+        }
+    }
+
+    /// Renews a lease of which a quarter has passed. The next review is at most another quarter away.
+    fn renew_hold(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, now: Instant) {
+        if let (Some(lease), Some(claim)) = (self.capabilities.lease, state.buffer.claim(number))
+            && after(claim.leased_at, lease / 4) <= now
+        {
+            self.renew(state, number, Reply::Unwanted);
+        }
+    }
+}
