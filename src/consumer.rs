@@ -17,7 +17,6 @@ mod consumers;
 mod control;
 mod decision;
 mod drain;
-mod duty;
 mod event;
 mod handle;
 mod in_flight;
@@ -25,15 +24,16 @@ mod journal;
 mod keys;
 mod limits;
 pub(crate) mod log;
-mod notes;
+mod losses;
 mod on_result;
 mod progress;
-mod recall;
+mod release;
 mod reporter;
 mod retry_policy;
 mod running;
 mod scheduler;
 mod settings;
+mod settler;
 mod signal;
 mod span;
 mod status;
@@ -41,6 +41,7 @@ mod supervisor;
 mod watchdog;
 mod worker;
 
+use std::any::type_name;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,8 +65,8 @@ pub use crate::handler::Outcome;
 #[allow(deprecated)]
 pub use crate::renamed::Report;
 
-use self::call::Decode;
-use self::callee::OneByOne;
+use self::callee::{Decode, OneByOne};
+use self::decision::erase;
 use self::keys::KeyOf;
 use self::scheduler::RateLimit;
 use self::settings::Settings;
@@ -112,7 +113,8 @@ use crate::source::{MessageSource, Settlement};
 #[must_use = "a consumer does nothing until it is started"]
 pub struct QueueConsumer<H: Handler<T>, T> {
     handler: H,
-    settings: Settings<T, H::Output>,
+    decode: Decode<T>,
+    settings: Settings,
 }
 
 impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
@@ -122,13 +124,13 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     where
         T: serde::de::DeserializeOwned,
     {
-        Self::with_decoder(source, Arc::new(crate::codec::decode_json::<T>), handler)
+        Self::with_decoder(source, Box::new(crate::codec::decode_json::<T>), handler)
     }
 
     /// Creates a consumer with another codec, such as [`Raw`](crate::codec::Raw). A typed [`Queue`] is a
     /// codec, too.
     pub fn with_codec(source: Arc<dyn MessageSource>, codec: impl Codec<T>, handler: H) -> Self {
-        Self::with_decoder(source, Arc::new(move |message: &Message| codec.decode(message)), handler)
+        Self::with_decoder(source, Box::new(move |message: &Message| codec.decode(message)), handler)
     }
 
     /// Opens a source for a typed queue, and creates a consumer with its codec.
@@ -141,7 +143,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 
     fn with_decoder(source: Arc<dyn MessageSource>, decode: Decode<T>, handler: H) -> Self {
-        Self { settings: Settings::new(source, decode, handler.handler_name()), handler }
+        Self { settings: Settings::new(source, handler.handler_name()), handler, decode }
     }
 
     /// Sets how many messages are handled at once. Default: 1.
@@ -218,7 +220,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     where
         F: Fn(&Result<H::Output, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     {
-        self.settings.on_result = Some(Arc::new(decide));
+        self.settings.on_result = Some(erase(decide));
         self
     }
 
@@ -331,7 +333,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// - `retry_in_place` is set without keys.
     pub fn start(self) -> Result<ConsumerHandle> {
         let breakers = self.handler.circuit_breakers();
-        self.settings.start(OneByOne(self.handler), breakers)
+        self.settings.start(Box::new(OneByOne(self.handler, self.decode)), type_name::<H::Output>(), breakers)
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub(crate) use escaped::{Escaped, OneLine};
-pub(crate) use panic::{catch, catch_async, catch_started, panic_text};
+pub(crate) use panic::{Caught, catch, catch_async, catch_started, panic_text};
 
 /// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -92,6 +92,8 @@ pub mod deliveries;
 mod drivers;
 pub mod engine;
 pub mod error;
+#[cfg(feature = "metrics")]
+mod exporters;
 #[cfg(all(any(doc, doctest), feature = "json"))]
 pub mod guide;
 pub mod handler;

@@ -34,14 +34,12 @@
 //! Each consumer sets the last two gauges by itself, with the name of its queue. The other metrics need the recorder,
 //! and change only when a message is settled.
 
-mod versions;
-
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use self::versions::for_each_version;
 use crate::clock::{Clock, SystemClock};
 use crate::consumer::{ConsumerEvent, Outcome};
+use crate::exporters::for_each_version;
 use crate::source::{Cause, Nack, Settlement};
 
 const MESSAGES: &str = "windlass_messages_total";
@@ -50,8 +48,6 @@ const SETTLE_ERRORS: &str = "windlass_settle_errors_total";
 const HANDLER_DURATION: &str = "windlass_handler_duration_seconds";
 const SETTLE_DURATION: &str = "windlass_settle_duration_seconds";
 const LAST_SUCCESS: &str = "windlass_last_success_timestamp_seconds";
-const HOLDING_BACK: &str = "windlass_consumers_holding_back";
-const STALLED: &str = "windlass_consumers_stalled";
 
 /// Suggested buckets for the histograms, from 100 µs to a minute.
 pub const SECONDS_BUCKETS: [f64; 14] =
@@ -66,26 +62,6 @@ pub fn recorder(queue: impl Into<String>) -> impl Fn(&ConsumerEvent) + Send + Sy
     describe();
     let queue = Arc::from(queue.into());
     move |event| record(&queue, event)
-}
-
-/// A gauge that consumers set by themselves.
-#[derive(Clone, Copy)]
-pub(crate) enum Gauge {
-    HoldingBack,
-    Stalled,
-}
-
-/// Counts a consumer that enters or leaves the state of a gauge for this reason.
-pub(crate) fn count(gauge: Gauge, queue: &str, reason: &'static str, enters: bool) {
-    let (name, description) = match gauge {
-        Gauge::HoldingBack => (HOLDING_BACK, "consumers that are paused or throttled, by reason"),
-        Gauge::Stalled => (STALLED, "consumers that make no progress, by reason"),
-    };
-    for_each_version!(|facade| {
-        facade::describe_gauge!(name, description);
-        let gauge = facade::gauge!(name, "queue" => queue.to_owned(), "reason" => reason);
-        if enters { gauge.increment(1) } else { gauge.decrement(1) }
-    });
 }
 
 fn describe() {

@@ -3,9 +3,10 @@
 //! You rarely implement [`MessageSource`]: a new broker needs only a [`Driver`](crate::engine::Driver), and the engine
 //! does the rest.
 
+mod background;
 pub(crate) mod crashes;
 mod dead_letter;
-mod lease;
+mod keeper;
 mod options;
 mod prefetch;
 mod settlement;
@@ -25,7 +26,8 @@ pub use settlement::{Cause, Nack, Settlement};
 #[allow(deprecated)]
 pub use crate::renamed::NackReason;
 
-pub(crate) use lease::{Lease, Loss, Settled, WeakLease};
+pub(crate) use background::BackgroundKeeper;
+pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
 use crate::clock::{Clock, SystemClock};

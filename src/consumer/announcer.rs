@@ -10,7 +10,7 @@ use super::running::RunningCall;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::error::Escaped;
 #[cfg(feature = "metrics")]
-use crate::metrics::{Gauge, count};
+use crate::exporters::{Gauge, count};
 
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);

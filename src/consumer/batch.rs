@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::call::Decode;
-use super::callee::Together;
+use super::callee::{Decode, Together};
+use super::decision::erase;
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
@@ -53,7 +53,8 @@ use crate::source::{MessageSource, Settlement};
 #[must_use = "a consumer does nothing until it is started"]
 pub struct BatchConsumer<H, T> {
     handler: H,
-    settings: Settings<T, ()>,
+    decode: Decode<T>,
+    settings: Settings,
 }
 
 impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
@@ -63,12 +64,12 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
     where
         T: serde::de::DeserializeOwned,
     {
-        Self::with_decoder(source, Arc::new(crate::codec::decode_json::<T>), handler)
+        Self::with_decoder(source, Box::new(crate::codec::decode_json::<T>), handler)
     }
 
     /// Creates a consumer with another codec.
     pub fn with_codec(source: Arc<dyn MessageSource>, codec: impl Codec<T>, handler: H) -> Self {
-        Self::with_decoder(source, Arc::new(move |message: &Message| codec.decode(message)), handler)
+        Self::with_decoder(source, Box::new(move |message: &Message| codec.decode(message)), handler)
     }
 
     /// Opens a source for a typed queue, and creates a consumer with its codec.
@@ -81,8 +82,8 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
     }
 
     fn with_decoder(source: Arc<dyn MessageSource>, decode: Decode<T>, handler: H) -> Self {
-        let settings = Settings::new(source, decode, handler.batch_handler_name());
-        Self { handler, settings }.max_batch_size(100).max_batch_wait(Duration::from_millis(100))
+        let settings = Settings::new(source, handler.batch_handler_name());
+        Self { handler, decode, settings }.max_batch_size(100).max_batch_wait(Duration::from_millis(100))
     }
 
     /// Sets the largest number of messages in a batch. Default: 100.
@@ -153,7 +154,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         mut self,
         decide: impl Fn(&Result<(), HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     ) -> Self {
-        self.settings.on_result = Some(Arc::new(decide));
+        self.settings.on_result = Some(erase(decide));
         self
     }
 
@@ -208,7 +209,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
     /// The errors of [`QueueConsumer::start`](super::QueueConsumer::start). `Invalid` if `max_batch_size` is 0 or over
     /// 10,000, or if `max_batch_wait` is over 10 minutes.
     pub fn start(self) -> Result<ConsumerHandle> {
-        self.settings.start(Together(self.handler), Vec::new())
+        self.settings.start(Box::new(Together(self.handler, self.decode)), "()", Vec::new())
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.

@@ -1,60 +1,68 @@
-//! Gives handlers of single messages and of batches one shape, so that the consumer treats both alike.
+//! The only code that depends on the user's types: decoding, and the call itself.
+//!
+//! The user's crate compiles this file again for each handler, so it leaves all other work to its caller.
 
-use smallvec::smallvec;
-use tokio_util::sync::CancellationToken;
+use std::any::Any;
 
-use super::scheduler::Batch;
+use futures::future::BoxFuture;
+
+use super::in_flight::Batch;
+use crate::error::BoxError;
 use crate::handler::{BatchContext, BatchHandler, BatchResult, Context, Handler, HandlerError};
+use crate::message::Message;
 
-pub(super) type Results<O> = Batch<Result<O, HandlerError>>;
+pub(super) type Decode<T> = Box<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
 
-pub(super) trait Callee<T>: Send + Sync + 'static {
-    type Output: Send + 'static;
+/// The value of a successful call. For `()`, the box allocates nothing.
+pub(super) type Output = Box<dyn Any + Send>;
 
-    /// Takes the payloads. Returns one result for each, or one error for all.
-    fn call(
-        &self,
-        payloads: &mut Batch<(T, Context)>,
-        cancellation: &CancellationToken,
-    ) -> impl Future<Output = Result<Results<Self::Output>, HandlerError>> + Send;
+pub(super) enum Results {
+    One(Result<Output, HandlerError>),
+    Batch(BatchResult),
 }
 
-pub(super) struct OneByOne<H>(pub(super) H);
+/// The messages of a call.
+pub(super) trait Messages {
+    /// Calls `decode` with each message. Returns the contexts of those for which it succeeds.
+    fn decode(&mut self, decode: &mut dyn FnMut(&Message) -> Result<(), BoxError>) -> Batch<Context>;
+}
 
-impl<H: Handler<T>, T: Send + 'static> Callee<T> for OneByOne<H> {
-    type Output = H::Output;
+/// A handler of single messages or of batches, with its codec.
+pub(super) trait Callee: Send + Sync {
+    /// Decodes the messages. Returns the call, which begins when it is polled, or `None` if there is no payload.
+    fn prepare(&self, messages: &mut dyn Messages) -> Option<BoxFuture<'_, Results>>;
+}
 
-    async fn call(
-        &self,
-        payloads: &mut Batch<(T, Context)>,
-        _: &CancellationToken,
-    ) -> Result<Results<H::Output>, HandlerError> {
-        let mut results = Batch::new();
-        for (payload, context) in payloads.drain(..) {
-            results.push(self.0.handle_owned(payload, context).await);
-        }
-        Ok(results)
+pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decode<T>);
+
+impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
+    fn prepare(&self, messages: &mut dyn Messages) -> Option<BoxFuture<'_, Results>> {
+        let mut payload = None;
+        let mut contexts = messages.decode(&mut |message| {
+            payload = Some(self.1(message)?);
+            Ok(())
+        });
+        let (payload, context) = (payload?, contexts.pop()?);
+        Some(Box::pin(async move {
+            Results::One(match self.0.handle_owned(payload, context).await {
+                Ok(output) => Ok(Box::new(output)),
+                Err(error) => Err(error),
+            })
+        }))
     }
 }
 
-pub(super) struct Together<H>(pub(super) H);
+pub(super) struct Together<H, T>(pub(super) H, pub(super) Decode<T>);
 
-impl<H: BatchHandler<T>, T: Send + 'static> Callee<T> for Together<H> {
-    type Output = ();
-
-    async fn call(
-        &self,
-        payloads: &mut Batch<(T, Context)>,
-        cancellation: &CancellationToken,
-    ) -> Result<Results<()>, HandlerError> {
-        let (count, (payloads, contexts)) = (payloads.len(), payloads.drain(..).unzip());
-        match self.0.handle_batch(payloads, BatchContext::for_queue(contexts, cancellation.clone())).await {
-            BatchResult::All(result) => Ok(smallvec![result; count]),
-            BatchResult::Each(results) if results.len() == count => Ok(results.into()),
-            BatchResult::Each(results) => Err(HandlerError::failed(format!(
-                "the handler returned {} results for {count} payloads; return one for each, or one for all",
-                results.len()
-            ))),
-        }
+impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
+    fn prepare(&self, messages: &mut dyn Messages) -> Option<BoxFuture<'_, Results>> {
+        let mut payloads = Vec::new();
+        let contexts = messages.decode(&mut |message| {
+            payloads.push(self.1(message)?);
+            Ok(())
+        });
+        let cancellation = contexts.first()?.cancellation().clone();
+        let context = BatchContext::for_queue(contexts.into_vec(), cancellation);
+        Some(Box::pin(async move { Results::Batch(self.0.handle_batch(payloads, context).await) }))
     }
 }

@@ -1,27 +1,36 @@
 //! Shares the scheduler among the tasks of a consumer, and wakes those for which its answer has changed.
+//!
+//! # Locks
+//!
+//! A consumer has one lock, around its [`State`]. With that lock held, it takes those of its circuit breakers, and its
+//! keeper calls the source, which takes the lock of the engine. Neither ever calls back. The handler, the codec and the
+//! user's other functions run without a lock.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
-use super::in_flight::InFlight;
-use super::notes::Notebook;
+use super::in_flight::{InFlight, Notes};
 use super::progress::Progress;
-use super::running::Running;
+use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Order, Rules, Scheduler};
 use super::status::{ShutdownReport, Stats, Status};
 use super::watchdog::Watchdog;
 use crate::clock::Clock;
 use crate::error::{Chain, Error, Escaped};
 use crate::handler::CircuitBreaker;
-use crate::source::{MessageSource, Prefetch};
+use crate::message::RecentMessages;
+use crate::source::{Capabilities, Keeper, MessageSource, Prefetch};
 
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";
 
 pub(super) struct Control {
     pub(super) source: Arc<dyn MessageSource>,
+    pub(super) capabilities: Capabilities,
+    pub(super) system: &'static str,
     pub(super) queue: Arc<str>,
     pub(super) handler_name: Arc<str>,
     pub(super) clock: Arc<dyn Clock>,
@@ -29,8 +38,8 @@ pub(super) struct Control {
     pub(super) rules: Rules,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) breakers: Vec<CircuitBreaker>,
-    pub(super) running: Running,
-    pub(super) notes: Notebook,
+    /// The parent of all tokens in contexts. Cancelled when a shutdown takes too long.
+    pub(super) shutdown: CancellationToken,
     state: Mutex<State>,
     /// Wakes workers that have nothing to do.
     pub(super) idle: Notify,
@@ -41,7 +50,12 @@ pub(super) struct Control {
 }
 
 pub(super) struct State {
-    pub(super) scheduler: Scheduler<Box<InFlight>>,
+    pub(super) scheduler: Scheduler,
+    pub(super) keeper: Keeper,
+    pub(super) running: Running,
+    pub(super) notes: RecentMessages<Notes>,
+    /// The messages whose acks wait for each other, oldest first. A free worker sends them.
+    pub(super) acks: Vec<Box<InFlight>>,
     /// The number of workers that have nothing to do.
     pub(super) idle: usize,
     pub(super) stats: Stats,
@@ -52,14 +66,22 @@ pub(super) struct State {
     pub(super) view: View,
 }
 
+impl State {
+    /// Returns a finished message to the scheduler, in which it keeps its key.
+    pub(super) fn delay(&mut self, in_flight: Box<InFlight>, until: Instant) {
+        self.keeper.park(in_flight.id);
+        self.scheduler.delay(in_flight, until);
+    }
+}
+
 /// The part of the state for which tasks other than workers wait.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct View {
     pub(super) status: Status,
     pub(super) concurrency: usize,
     pub(super) deadline: Option<Instant>,
-    pub(super) is_recalling: bool,
-    pub(super) may_recall: bool,
+    pub(super) is_releasing: bool,
+    pub(super) may_release: bool,
     /// True if a suspected outage cannot postpone some failed messages.
     pub(super) is_dead_lettering: bool,
 }
@@ -85,13 +107,17 @@ impl Control {
             status: Status::Running,
             concurrency: rules.concurrency,
             deadline: None,
-            is_recalling: false,
-            may_recall: false,
+            is_releasing: false,
+            may_release: false,
             is_dead_lettering: false,
         };
         let clock = source.clock();
         let state = State {
             scheduler: Scheduler::new(rules),
+            keeper: Keeper::new(Arc::clone(&source)),
+            running: Running::default(),
+            notes: RecentMessages::default(),
+            acks: Vec::new(),
             idle: 0,
             stats: Stats::default(),
             report: None,
@@ -101,8 +127,9 @@ impl Control {
         };
         Arc::new(Self {
             queue: source.queue_name().into(),
-            running: Running::new(Arc::clone(&handler_name)),
-            notes: Notebook::default(),
+            capabilities: source.capabilities(),
+            system: source.system(),
+            shutdown: CancellationToken::new(),
             handler_name,
             clock,
             source,
@@ -132,15 +159,19 @@ impl Control {
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
         let result = change(state, now);
         state.scheduler.advance(now);
-        self.wake_workers(state, now);
+        let may_start = state.scheduler.may_start(now);
+        if !may_start {
+            state.keeper.park_new();
+        }
+        self.wake_workers(state, may_start || !state.acks.is_empty(), now);
         let status = if state.report.is_some() { Status::Stopped } else { state.scheduler.status(now) };
         state.watchdog.observe(status, state.scheduler.has_work(now), now);
         let view = View {
             status,
             concurrency: state.scheduler.concurrency(),
             deadline: state.scheduler.deadline(now).into_iter().chain(state.watchdog.next_check()).min(),
-            is_recalling: state.scheduler.is_recalling(),
-            may_recall: state.scheduler.may_recall(),
+            is_releasing: state.scheduler.is_releasing(),
+            may_release: state.scheduler.may_release(),
             is_dead_lettering: state.scheduler.is_dead_lettering(),
         };
         if std::mem::replace(&mut state.view, view) != view {
@@ -150,14 +181,14 @@ impl Control {
     }
 
     /// Wakes one worker if there is work. Its next step is an update, too, and wakes another one.
-    fn wake_workers(&self, State { scheduler, idle, .. }: &State, now: Instant) {
+    fn wake_workers(&self, State { scheduler, idle, .. }: &State, has_work: bool, now: Instant) {
         let receiving = scheduler.receiving();
         if receiving > 0 && receiving > scheduler.max_receiving(now) {
             self.receivers.notify_waiters();
         }
-        if *idle > 0 && (scheduler.may_start(now) || scheduler.wanted(now) > 0 || scheduler.is_stopping()) {
+        if *idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping()) {
             self.idle.notify_one();
-        } else if receiving > 0 && scheduler.may_start(now) {
+        } else if receiving > 0 && has_work {
             self.receivers.notify_one();
         }
     }
@@ -196,13 +227,18 @@ impl Control {
         });
     }
 
+    /// Returns the calls that run, oldest first.
+    pub(super) fn calls(&self) -> Vec<RunningCall> {
+        self.read(|state| state.running.calls(&self.handler_name))
+    }
+
     pub(super) fn progress(&self) -> Progress {
-        let (calls, now) = (self.running.calls(), self.update(|_, now| now));
+        let (calls, now) = (self.calls(), self.update(|_, now| now));
         self.read(|state| state.watchdog.progress(state.scheduler.obstacle(now), &calls, now))
     }
 
-    /// Waits until the recalled messages are in the queue. Cancel safe.
-    pub(super) async fn recalled(&self) {
-        self.until(|view| !view.is_recalling || view.status == Status::Stopped).await;
+    /// Waits until the released messages are in the queue. Cancel safe.
+    pub(super) async fn released(&self) {
+        self.until(|view| !view.is_releasing || view.status == Status::Stopped).await;
     }
 }

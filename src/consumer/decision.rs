@@ -1,112 +1,157 @@
-//! Turns the result of a message into its settlement, and into a verdict on the service behind the handler.
+//! Applies the consumer's rules to a message: when it arrives, when its call starts, and when it has a result.
 //!
-//! The program decides. The readiness and an outage replace only a settlement that the program has left open, and only
-//! for a message that may have further calls.
+//! The program decides on a result. The readiness and an outage replace only a settlement that the program has left open,
+//! and only for a message that may have further calls.
 
+use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::Span;
-
-use super::control::Control;
-use super::in_flight::{Call, InFlight};
+use super::callee::Output;
+use super::control::{Control, State};
+use super::in_flight::{Batch, Decision, InFlight};
 use super::on_result::default_on_result;
-use super::reporter::Report;
 use super::retry_policy::RetryPolicy;
-use super::scheduler::{Comeback, Verdict};
-use super::span::{self, LOG};
+use super::scheduler::{CallResult, RetryPosition, Rules};
+use super::span::LOG;
+use crate::clock::after;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{Direction, HandlerError, Outcome, Record};
 use crate::message::Message;
+use crate::source::crashes::{is_suspect, too_many_deliveries};
 use crate::source::{Cause, Nack, Settlement};
 
 /// From this attempt on, a message of a batch runs alone.
 const FIRST_ATTEMPT_ALONE: u32 = 3;
 
-pub(super) type OnResult<O> = Arc<dyn Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync>;
+/// The time between two checks whether the handler of a message's earlier delivery has ended.
+const EARLIER_CALL_CHECK: Duration = Duration::from_secs(1);
 
-/// The settlement for an outcome, before an outage or the retry policy changes it.
-pub(super) struct Decision {
-    outcome: Outcome,
-    settlement: Settlement,
-    /// True for a retryable failure for which the program has chosen no ack, dead letter or delay.
-    is_open: bool,
-    /// True if the message waits until the call for its earlier delivery ends.
-    pub(super) must_wait: bool,
-    pub(super) span: Span,
-    /// `None` if the handler does not get the message.
-    pub(super) record: Option<Arc<Record>>,
+pub(super) type OnResult = Box<dyn Fn(Result<Output, HandlerError>, &Message) -> Settlement + Send + Sync>;
+
+/// Turns the user's function for the results of a handler with the output `O` into one for any handler.
+pub(super) fn erase<O: 'static>(
+    decide: impl Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
+) -> OnResult {
+    Box::new(move |result, message| {
+        let result = match result {
+            Ok(output) => match output.downcast() {
+                Ok(output) => Ok(*output),
+                Err(_) => unreachable!("the builder takes the handler and this function for the same output"),
+            },
+            Err(error) => Err(error),
+        };
+        decide(&result, message)
+    })
 }
 
-impl Decision {
-    pub(super) fn not_called(nack: Nack) -> Self {
-        let (outcome, settlement) = (Outcome::NotCalled, nack.into());
-        Self { outcome, settlement, is_open: false, must_wait: false, span: Span::none(), record: None }
-    }
-
-    pub(super) fn behind_earlier_delivery() -> Self {
-        Self { must_wait: true, ..Self::not_called(Nack::requeue_now("still_running")) }
-    }
-
-    pub(super) fn interrupted(span: Span) -> Self {
-        Self { outcome: Outcome::Interrupted, span, ..Self::not_called(Nack::requeue_now("shutting_down")) }
-    }
-
-    pub(super) fn is_called(&self) -> bool {
-        self.record.is_some()
+/// Returns the size of the batch for a message, if it must be smaller than usual.
+///
+/// A bad message fails its whole batch. Retries in small batches, and then alone, find it with few calls. So it
+/// dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
+/// without a settlement.
+pub(super) fn small_batch(in_flight: &InFlight, rules: Rules, policy: &RetryPolicy) -> Option<usize> {
+    let InFlight { message, notes, .. } = in_flight;
+    match (rules.batch_size, message.attempt()) {
+        (1, _) => None,
+        _ if message.unsettled_deliveries().max(notes.losses) >= Message::SUSPICIOUS => Some(1),
+        (_, ..=1) => None,
+        (size, ..FIRST_ATTEMPT_ALONE) if !policy.is_last_attempt(message) => Some(size.isqrt()),
+        _ => Some(1),
     }
 }
 
-/// The user's rules for results of type `O`.
-pub(super) struct Decider<O> {
+pub(super) struct Decider {
     pub(super) control: Arc<Control>,
-    pub(super) on_result: OnResult<O>,
+    /// `None` for the default mapping.
+    pub(super) on_result: Option<OnResult>,
     pub(super) retry_policy: RetryPolicy,
 }
 
-impl<O> Decider<O> {
-    /// Returns the size of the batch for a message, if it must be smaller than usual.
-    ///
-    /// A bad message fails its whole batch. Retries in small batches, and then alone, find it with few calls. So it
-    /// dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
-    /// without a settlement.
-    pub(super) fn small_batch(&self, message: &Message, losses: u32) -> Option<usize> {
-        match (self.control.rules.batch_size, message.attempt()) {
-            (1, _) => None,
-            _ if message.unsettled_deliveries().max(losses) >= Message::SUSPICIOUS => Some(1),
-            (_, ..=1) => None,
-            (size, ..FIRST_ATTEMPT_ALONE) if !self.retry_policy.is_last_attempt(message) => {
-                Some(size.isqrt())
-            }
-            _ => Some(1),
+/// Before the call.
+impl Decider {
+    /// Passes a new message to the keeper and the scheduler.
+    pub(super) fn admit(&self, mut in_flight: Box<InFlight>, state: &mut State, now: Instant) {
+        let (rules, notes) = (self.control.rules, state.notes.get(&in_flight.message));
+        in_flight.notes = notes;
+        if let Some(receipt) = in_flight.receipt.take() {
+            in_flight.id = state.keeper.add_new(receipt, now);
+        }
+        in_flight.place.is_suspect = is_suspect(&in_flight.message, notes.losses);
+        // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
+        in_flight.place.may_be_offered =
+            rules.has_exact_attempts || !notes.was_offered && in_flight.message.attempt() == 1;
+        in_flight.place.small_batch = small_batch(&in_flight, rules, &self.retry_policy);
+        state.scheduler.arrive(in_flight);
+    }
+
+    /// Begins a call. Gives a record to each message that may reach the handler, and a settlement to the others.
+    pub(super) fn start(&self, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
+        let Control { rules, capabilities, system, .. } = *self.control;
+        let mut first: Option<Arc<Record>> = None;
+        for in_flight in batch {
+            in_flight.loss = state.keeper.start(in_flight.id, now);
+            // An earlier delivery can have ended since the message arrived.
+            in_flight.notes = state.notes.get(&in_flight.message);
+            in_flight.decision.began = now;
+            let nack = if let Some(loss) = in_flight.loss {
+                if rules.retries_in_place(in_flight) && capabilities.lease.is_some() {
+                    // Later messages of the key may still have their lease, and would overtake this one.
+                    state.scheduler.release_unpinned();
+                }
+                // The broker delivers earlier messages of its key again, too. They must be handled first.
+                Nack::requeue_now(loss.code())
+            } else if let Some(nack) =
+                too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
+            {
+                nack
+            } else if state.running.has_earlier_delivery(in_flight, &state.keeper) {
+                in_flight.decision.must_wait = true;
+                Nack::requeue_now("still_running")
+            } else {
+                let record = Record::new(system, now.saturating_duration_since(in_flight.since));
+                let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
+                in_flight.decision.record = Some(record);
+                // At once, because a later message of this batch can be its next delivery.
+                state.running.begin(in_flight, call);
+                continue;
+            };
+            in_flight.decision.settlement = nack.into();
+        }
+    }
+}
+
+/// After the call.
+impl Decider {
+    /// Asks the program for the settlement of a result. Needs no lock.
+    pub(super) fn decide(&self, in_flight: &mut InFlight, result: Result<Output, HandlerError>) {
+        let InFlight { message, decision, .. } = in_flight;
+        decision.outcome = Outcome::of(&result);
+        decision.settlement = self.settlement(result, message);
+        let Outcome::Failed(error) = &decision.outcome else { return };
+        let is_default = || decision.settlement == default_on_result::<()>(&Err(error.clone()));
+        let is_open = match (error, &decision.settlement) {
+            (_, Settlement::Nack(Nack::Retry { delay: None, .. })) => error.is_transient(),
+            (HandlerError::RetryExhausted { .. }, _) => is_default(),
+            _ => false,
+        };
+        let is_held_by_gate = matches!(error, HandlerError::CircuitOpen { .. })
+            && self.control.circuit_opens_until().is_some()
+            && is_default();
+        if is_held_by_gate {
+            // Nothing starts until the circuit closes, which can be earlier than the error says.
+            decision.settlement = Nack::requeue_now("circuit_open").into();
+        } else if is_open && self.retry_policy.allows_extra_calls(message) && !self.control.is_ready() {
+            decision.settlement = Nack::requeue_now("not_ready").into();
+        } else {
+            decision.is_open = is_open;
         }
     }
 
-    pub(super) fn decide(&self, decision: &mut Decision, result: Result<O, HandlerError>, message: &Message) {
-        let settlement = self.settlement(&result, message);
-        let is_default = || settlement == default_on_result(&result);
-        let is_open = match (&result, &settlement) {
-            (Err(error), Settlement::Nack(Nack::Retry { delay: None, .. })) => error.is_transient(),
-            (Err(HandlerError::RetryExhausted { .. }), _) => is_default(),
-            _ => false,
-        };
-        let is_held_by_gate = matches!(result, Err(HandlerError::CircuitOpen { .. }))
-            && self.control.circuit_opens_until().is_some()
-            && is_default();
-        decision.outcome = Outcome::of(&result);
-        (decision.settlement, decision.is_open) = if is_held_by_gate {
-            // Nothing starts until the circuit closes, which can be earlier than the error says.
-            (Nack::requeue_now("circuit_open").into(), false)
-        } else if is_open && self.retry_policy.allows_extra_calls(message) && !self.control.is_ready() {
-            (Nack::requeue_now("not_ready").into(), false)
-        } else {
-            (settlement, is_open)
-        };
-    }
-
-    fn settlement(&self, result: &Result<O, HandlerError>, message: &Message) -> Settlement {
-        catch_unwind(AssertUnwindSafe(|| (self.on_result)(result, message))).unwrap_or_else(|panic| {
+    fn settlement(&self, result: Result<Output, HandlerError>, message: &Message) -> Settlement {
+        let Some(on_result) = &self.on_result else { return default_on_result(&result) };
+        catch_unwind(AssertUnwindSafe(|| on_result(result, message))).unwrap_or_else(|panic| {
             let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
             let (queue, id) = (&*self.control.queue, message.id());
             tracing::error!(target: LOG, queue, id, cause = %Escaped(&cause), "`on_result` panicked");
@@ -114,20 +159,70 @@ impl<O> Decider<O> {
         })
     }
 
-    pub(super) fn verdict(&self, decision: &Decision, in_flight: &InFlight, comeback: Comeback) -> Verdict {
-        match &decision.outcome {
-            Outcome::Done => Verdict::Success,
+    /// Ends a call, and makes its settlements final: applies the delay of an outage, or else the retry policy.
+    ///
+    /// A message that waits for the handler of its earlier delivery leaves `batch`, and returns to the scheduler.
+    pub(super) fn conclude(&self, batch: &mut Vec<Box<InFlight>>, state: &mut State, now: Instant) {
+        let is_lost = |in_flight: &InFlight, state: &State| state.keeper.loss(in_flight.id).is_some();
+        let results: Batch<_> =
+            batch.iter().map(|in_flight| self.result(in_flight, is_lost(in_flight, state))).collect();
+        let is_last_attempt = |place: usize| self.retry_policy.is_last_attempt(&batch[place].message);
+        let delay = state.scheduler.finish(batch, CallResult::of_batch(&results, is_last_attempt), now);
+        let called = batch.iter().filter(|in_flight| in_flight.is_called()).count();
+        if called > 0 {
+            state.watchdog.note_movement(now);
+        }
+        for (in_flight, result) in batch.iter_mut().zip(&results) {
+            state.running.end(in_flight);
+            in_flight.has_started |= in_flight.is_called() || in_flight.decision.must_wait;
+            in_flight.decision.ended = now;
+            let Settlement::Nack(nack) = replace(&mut in_flight.decision.settlement, Settlement::Ack) else {
+                continue;
+            };
+            let nack = match delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. }))
+            {
+                Some(delay) => Nack::requeue_after(
+                    delay,
+                    Cause::new("suspected_outage").with_detail(nack.cause().to_string()),
+                ),
+                None => self.retry_policy.apply(nack, &in_flight.message),
+            };
+            if matches!(nack, Nack::Retry { .. }) && !is_lost(in_flight, state) {
+                self.note_retry(in_flight, called == 1, state);
+            }
+            in_flight.decision.settlement = nack.into();
+        }
+        // A consumer that pauses or stops must not keep the message.
+        if called < batch.len() && state.scheduler.is_running() {
+            for mut in_flight in batch.extract_if(.., |in_flight| in_flight.decision.must_wait) {
+                in_flight.decision = Decision::new(now);
+                in_flight.place.small_batch = small_batch(&in_flight, self.control.rules, &self.retry_policy);
+                state.delay(in_flight, after(now, EARLIER_CALL_CHECK));
+            }
+        }
+    }
+
+    /// Returns what the outcome of a message says about the service behind the handler.
+    fn result(&self, in_flight: &InFlight, is_lost: bool) -> CallResult {
+        match &in_flight.decision.outcome {
+            Outcome::Done => CallResult::Success,
             // A handler whose delivery is lost fails because its token is cancelled.
-            Outcome::Failed(_) if decision.is_open && !in_flight.lease.is_known_lost() => {
-                let is_evidence = matches!(comeback, Comeback::InPlace) || !self.is_known_to_fail(in_flight);
-                let comeback = self.retry_policy.allows_extra_calls(&in_flight.message).then_some(comeback);
-                Verdict::Failure { comeback, evidence: is_evidence.into() }
+            Outcome::Failed(_) if in_flight.decision.is_open && !is_lost => {
+                let position = match self.control.capabilities.retries_overtake {
+                    _ if self.control.rules.retries_in_place(in_flight) => RetryPosition::InPlace,
+                    true => RetryPosition::FrontOfQueue,
+                    false => RetryPosition::EndOfQueue,
+                };
+                let is_evidence =
+                    matches!(position, RetryPosition::InPlace) || !self.is_known_to_fail(in_flight);
+                let position = self.retry_policy.allows_extra_calls(&in_flight.message).then_some(position);
+                CallResult::Failure { position, evidence: is_evidence.into() }
             }
             Outcome::NotCalled
             | Outcome::Failed(HandlerError::Validation { direction: Direction::Input, .. }) => {
-                Verdict::Skipped
+                CallResult::Skipped
             }
-            Outcome::Failed(_) | Outcome::Interrupted => Verdict::Inconclusive,
+            Outcome::Failed(_) | Outcome::Interrupted => CallResult::Inconclusive,
         }
     }
 
@@ -143,33 +238,13 @@ impl<O> Decider<O> {
     }
 
     /// Notes a retry. `was_alone` is true if its call had no other message.
-    pub(super) fn note_retry(&self, InFlight { message, notes, .. }: &InFlight, was_alone: bool) {
+    fn note_retry(&self, InFlight { message, notes, .. }: &InFlight, was_alone: bool, state: &mut State) {
         let needs_note = was_alone && !self.has_failed_alone_before(message.attempt().saturating_add(1));
         if needs_note || notes.losses > 0 {
-            self.control.notes.update(message, |notes| {
+            state.notes.update(message, |notes| {
                 notes.has_failed_alone |= needs_note;
                 notes.losses = 0;
             });
         }
-    }
-
-    /// Applies the delay of an outage, or else the retry policy. Ends the span.
-    pub(super) fn conclude(
-        &self,
-        Decision { outcome, settlement, span, record, .. }: Decision,
-        postponed: Option<Duration>,
-        in_flight: &InFlight,
-        (began, ended): (Instant, Instant),
-    ) -> Report {
-        let settlement = match (settlement, postponed) {
-            (Settlement::Ack, _) => Settlement::Ack,
-            (Settlement::Nack(nack), None) => self.retry_policy.apply(nack, &in_flight.message).into(),
-            (Settlement::Nack(nack), Some(delay)) => {
-                let cause = Cause::new("suspected_outage").with_detail(nack.cause().to_string());
-                Nack::requeue_after(delay, cause).into()
-            }
-        };
-        span::record(&span, &outcome, &settlement);
-        Report::new(in_flight, outcome, record.map(|record| Call { record, began, ended }), settlement, ended)
     }
 }

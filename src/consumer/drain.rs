@@ -17,12 +17,12 @@ const GRACE: Duration = Duration::from_secs(1);
 /// The time limit for closing the source. The engine needs at most this long.
 const CLOSE_LIMIT: Duration = Duration::from_secs(7);
 
-/// The tasks of a consumer, and the tokens that end its handlers.
+/// The tasks of a consumer, and the token that drops its handlers.
 pub(super) struct Tasks {
     pub(super) workers: JoinSet<Result<()>>,
     pub(super) reporting: JoinSet<()>,
-    pub(super) recalling: JoinSet<()>,
-    pub(super) cancellation: CancellationToken,
+    pub(super) releasing: JoinSet<()>,
+    pub(super) sweeping: JoinSet<()>,
     pub(super) interrupt: CancellationToken,
 }
 
@@ -33,14 +33,14 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
         control.update(|state, now| (now, state.stats, state.scheduler.in_flight()));
     // With retries in place, a running message may fail, and must then return ahead of the others of its key.
     if rules.order != Order::ByKeyThroughRetries {
-        control.update(|state, _| state.scheduler.recall_all());
+        control.update(|state, _| state.scheduler.release_all());
     }
     end_workers(control, &mut tasks, timeout).await;
     if rules.order != Order::None {
         // Closing would return the messages, too, but not in order.
         let left = after(began, timeout.saturating_add(GRACE * 2)).saturating_duration_since(clock.now());
-        control.update(|state, _| state.scheduler.recall_all());
-        within(&**clock, left, control.recalled()).await;
+        control.update(|state, _| state.scheduler.release_all());
+        within(&**clock, left, control.released()).await;
     }
     let closed =
         within(&**clock, CLOSE_LIMIT, catch_async("close", async { control.source.close().await })).await;
@@ -48,10 +48,9 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
     if let Err(error) = &closed {
         tracing::warn!(target: LOG, queue = &**queue, error = %Escaped(Chain(error)), "could not close the source");
     }
-    let reported = async { tokio::join!(join(&mut tasks.reporting), control.recalled()) };
+    let reported = async { tokio::join!(join(&mut tasks.reporting), control.released()) };
     within(&**clock, GRACE, reported).await;
-    tasks.reporting.abort_all();
-    tasks.recalling.abort_all();
+    drop(tasks);
 
     let (stats, error) = control.read(|state| (state.stats, state.failure.clone()));
     let settled = |stats: Stats| stats.acked + stats.retried + stats.dead_lettered;
@@ -63,8 +62,8 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
 }
 
 /// Waits for the handlers, then cancels them, and then drops them.
-async fn end_workers(Control { clock, queue, .. }: &Control, tasks: &mut Tasks, timeout: Duration) {
-    for (limit, next_step) in [(timeout, &tasks.cancellation), (GRACE, &tasks.interrupt)] {
+async fn end_workers(Control { clock, queue, shutdown, .. }: &Control, tasks: &mut Tasks, timeout: Duration) {
+    for (limit, next_step) in [(timeout, shutdown), (GRACE, &tasks.interrupt)] {
         if within(&**clock, limit, join(&mut tasks.workers)).await.is_some() {
             return;
         }

@@ -58,7 +58,7 @@ impl ConsumerHandle {
     /// Stops receiving messages, and returns waiting and prefetched ones to the queue. Running handlers continue.
     pub async fn pause(&self) {
         self.0.0.set_mode(Mode::Paused);
-        self.0.0.recalled().await;
+        self.0.0.released().await;
     }
 
     /// Receives messages again after a [`pause`](Self::pause).
@@ -132,7 +132,7 @@ impl ConsumerHandle {
         let (failure, workers) = control.read(|state| (state.failure.clone(), state.scheduler.concurrency()));
         failure.map_or(Ok(()), Err)?;
         let Some(limit) = busy_limit.into() else { return Ok(()) };
-        let (calls, now) = (control.running.calls(), control.clock.now());
+        let (calls, now) = (control.calls(), control.clock.now());
         if calls.iter().filter(|call| now.saturating_duration_since(call.since) > limit).count() < workers {
             return Ok(());
         }

@@ -1,70 +1,149 @@
-//! A received message, which keeps its lease whether it waits or runs.
+//! A received message, with all that the consumer knows about it.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::notes::Notes;
+use smallvec::SmallVec;
+use tracing::Span;
+
 use crate::handler::{Outcome, Record};
 use crate::message::Message;
-use crate::source::{Delivery, Lease, Loss, MessageSource};
+use crate::source::{DeliveryId, FREE_RETRIES, Loss, Nack, Receipt, Settlement};
 
-/// A message and its lease. If it is dropped without a settlement, the message is requeued.
+/// A value for each message of a call. A single one needs no allocation.
+pub(super) type Batch<T> = SmallVec<[T; 1]>;
+
+/// A message from its arrival to the report of its settlement. It moves many times, so it stays in one box.
+///
+/// It has one owner at a time: the scheduler while it waits, then a worker, and then the reporter.
 pub(super) struct InFlight {
     pub(super) message: Message,
-    pub(super) lease: Lease,
+    /// The [quick hash](Message::quick_hash) of the message.
+    pub(super) hash: u64,
+    pub(super) id: DeliveryId,
+    /// `Some` only on the way into the keeper, and on the way from there to the settlement.
+    pub(super) receipt: Option<Receipt>,
+    pub(super) place: Place,
     /// The time at which the message was received, or its retry in place was due.
     pub(super) since: Instant,
     /// The number of times that it was requeued in place.
     pub(super) requeues: u32,
     /// The loss if the broker has taken the message back while it waited.
     pub(super) loss: Option<Loss>,
-    /// The notes from earlier deliveries.
     pub(super) notes: Notes,
     /// True once the handler has had the message, or it has waited for the handler of its earlier delivery. From then
     /// on, the message may be the reason for a loss.
     pub(super) has_started: bool,
-    /// The result to report if the message is recalled.
-    pub(super) unreported: Option<Box<(Outcome, Option<Call>)>>,
+    pub(super) decision: Decision,
 }
 
-/// The facts for the event of a call.
-pub(super) struct Call {
-    pub(super) record: Arc<Record>,
+/// The facts about a message that decide when it starts.
+pub(super) struct Place {
+    /// Grows in the order of arrival.
+    pub(super) number: u64,
+    pub(super) arrived_at: Instant,
+    /// The time that the message has waited in the source.
+    pub(super) age: Duration,
+    /// The hash of the key. If two keys had the same one, they would only wait for each other.
+    pub(super) key: Option<u64>,
+    pub(super) size: usize,
+    /// The size of its batch, if that must be smaller than usual.
+    pub(super) small_batch: Option<usize>,
+    /// True if the message may be killing the process.
+    pub(super) is_suspect: bool,
+    /// True if the message would lose its progress in the queue: its retries in place, or its turn to run alone.
+    pub(super) is_pinned: bool,
+    pub(super) may_be_offered: bool,
+}
+
+/// The facts from earlier deliveries that the broker does not count. Most messages have the default.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) struct Notes {
+    /// The number of deliveries of this attempt that the broker took back after their start.
+    pub(super) losses: u32,
+    /// True if the message was retried after a call that had no other message.
+    pub(super) has_failed_alone: bool,
+    /// True if the message was returned to the queue so that other consumers can take it.
+    pub(super) was_offered: bool,
+}
+
+/// The outcome of a message, and the settlement that follows from it. Each step of a call refines it.
+pub(super) struct Decision {
+    pub(super) outcome: Outcome,
+    pub(super) settlement: Settlement,
+    /// True for a retryable failure for which the program has chosen no ack, dead letter or delay.
+    pub(super) is_open: bool,
+    /// True if the message waits until the call for its earlier delivery ends.
+    pub(super) must_wait: bool,
+    /// True if one line of the log covers its whole batch.
+    pub(super) has_summary: bool,
+    pub(super) span: Span,
+    /// `None` if the handler does not get the message.
+    pub(super) record: Option<Arc<Record>>,
     pub(super) began: Instant,
     pub(super) ended: Instant,
 }
 
 impl InFlight {
-    /// Returns a box, because a message moves many times on its way.
-    pub(super) fn new(
-        delivery: Delivery,
-        notes: Notes,
-        source: Arc<dyn MessageSource>,
-        now: Instant,
-    ) -> Box<Self> {
-        let Delivery { message, receipt } = delivery;
-        let lease = Lease::new(receipt, source, now);
+    /// Creates a message that is about to be admitted to the scheduler, which completes it.
+    pub(super) fn new(message: Message, receipt: Receipt, now: Instant) -> Box<Self> {
+        let place = Place {
+            number: 0,
+            arrived_at: now,
+            age: Duration::ZERO,
+            key: None,
+            size: message.size(),
+            small_batch: None,
+            is_suspect: false,
+            is_pinned: false,
+            may_be_offered: true,
+        };
         Box::new(Self {
+            hash: message.quick_hash(),
             message,
-            lease,
+            id: DeliveryId::default(),
+            receipt: Some(receipt),
+            place,
             since: now,
             requeues: 0,
             loss: None,
-            notes,
+            notes: Notes::default(),
             has_started: false,
-            unreported: None,
+            decision: Decision::new(now),
         })
     }
 
-    /// Begins the next attempt within the same delivery.
-    pub(super) fn count_retry(&mut self) {
-        self.message = self.message.clone().with_attempt(self.message.attempt().saturating_add(1));
-        self.lease.count_retry();
+    pub(super) fn is_called(&self) -> bool {
+        self.decision.record.is_some()
+    }
+
+    pub(super) fn is_acked(&self) -> bool {
+        matches!(self.decision.settlement, Settlement::Ack)
+    }
+
+    /// Returns true if the message returns at once, and nothing limits how often that happens.
+    pub(super) fn circles(&self) -> bool {
+        match &self.decision.settlement {
+            Settlement::Ack => false,
+            Settlement::Nack(Nack::Retry { .. }) if self.message.attempt() <= FREE_RETRIES => false,
+            Settlement::Nack(nack) => nack.is_immediate(),
+        }
     }
 }
 
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.lease.requeue("worker_dropped");
+impl Decision {
+    /// Returns the decision that holds if the consumer stops before anything else happens to the message.
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            outcome: Outcome::NotCalled,
+            settlement: Nack::requeue_now("shutting_down").into(),
+            is_open: false,
+            must_wait: false,
+            has_summary: false,
+            span: Span::none(),
+            record: None,
+            began: now,
+            ended: now,
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Finds the key of a message, for `ordered_by` and `max_per_key`.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -54,7 +55,8 @@ impl KeyOf {
         Self { function: Box::new(move |message| key(message).map(Into::into)), keyless: AtomicU32::new(0) }
     }
 
-    pub(super) fn key(&self, queue: &str, message: &Message) -> Option<String> {
+    /// Returns the hash of the key.
+    pub(super) fn key(&self, queue: &str, message: &Message) -> Option<u64> {
         let key = catch_unwind(AssertUnwindSafe(|| (self.function)(message))).unwrap_or_else(|panic| {
             let (id, panic) = (message.id(), panic_text(panic));
             tracing::error!(
@@ -76,6 +78,6 @@ impl KeyOf {
                 );
             }
         }
-        key
+        key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
     }
 }

@@ -2,10 +2,10 @@
 
 use std::any::type_name;
 
-use crate::error::{Chain, Escaped, Result};
+use crate::error::{Chain, Escaped, Result, catch};
 use crate::handler::Forward;
 use crate::message::Message;
-use crate::source::{Nack, Settlement};
+use crate::source::{MessageSource, Nack, Receipt, Settlement};
 
 /// The target of these lines.
 const LOG: &str = "windlass::consumer::reporter";
@@ -66,11 +66,10 @@ pub(super) fn summarize<'a>(
     true
 }
 
-/// Warns if the default mapping would ack an `Ok` of type `O` that can stand for unfinished work.
+/// Warns if the default mapping would ack an `Ok` of the type `output` that can stand for unfinished work.
 ///
 /// Released programs with such handlers must still compile, so only the name of the type can show it.
-pub(crate) fn warn_about_output<O>(queue: &str) {
-    let output = type_name::<O>();
+pub(crate) fn warn_about_output(queue: &str, output: &str) {
     let has = |name: &str| output.contains(name.split('<').next().unwrap_or(name));
     let fix = if has(type_name::<Forward>()) {
         "its messages are not published; wrap the handler in `Forward::with`"
@@ -82,4 +81,26 @@ pub(crate) fn warn_about_output<O>(queue: &str) {
         return;
     };
     tracing::warn!(target: LOG, queue, output, "each `Ok` of this type is acked, and {}", Escaped(fix));
+}
+
+/// Warns about a source that has the default of a method on which the consumer depends, as older wrappers have.
+pub(super) fn warn_about_source(source: &dyn MessageSource, may_break_order: bool) {
+    let queue = source.queue_name();
+    if may_break_order {
+        tracing::warn!(
+            target: LOG, queue,
+            "the source ignores `set_prefetch`, so a busy key holds up the others, and a prefetched message can lose its \
+             place; if it wraps another source, forward `set_prefetch` and `release_with`"
+        );
+    }
+    // No source has delivered this receipt, so only the default accepts it.
+    let accepts_any =
+        || catch("set in use", || source.set_in_use(&Receipt::new(), true)).is_ok_and(|accepts| accepts);
+    if source.capabilities().partitioned && accepts_any() {
+        tracing::warn!(
+            target: LOG, queue,
+            "the source ignores `set_in_use`, so waiting messages delay a rebalance, and can be handled here although \
+             their partition is moving; if it wraps another source, forward `set_in_use`"
+        );
+    }
 }

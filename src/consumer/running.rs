@@ -1,34 +1,35 @@
 //! The calls of the handler that run, to report those that hang and to recognize their messages.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::in_flight::InFlight;
-use super::scheduler::Batch;
+use crate::handler::Record;
 use crate::message::Message;
-use crate::source::WeakLease;
+use crate::source::{DeliveryId, Keeper, Loss};
 
-/// The messages in running calls. Its lock is taken before that of a lease, and never with that of the scheduler.
-pub(super) struct Running {
-    handler: Arc<str>,
-    entries: Mutex<Entries>,
-}
-
+/// The messages in running calls, by their [quick hash](Message::quick_hash) and their delivery.
 #[derive(Default)]
-struct Entries {
-    /// The key is the [quick hash](Message::quick_hash) of the message, and a serial number.
-    by_message: BTreeMap<(u64, u64), Entry>,
-    serial: u64,
-}
+pub(super) struct Running(BTreeMap<(u64, DeliveryId), Entry>);
 
 struct Entry {
     message: Message,
-    lease: WeakLease,
-    /// The start of the call, for its first message only.
-    since: Option<Instant>,
+    /// The record that has the token of the call.
+    call: Arc<Record>,
+    since: Instant,
+    /// True for one message of each call.
+    is_first: bool,
     /// The later delivery of the message that waits for this call.
-    successor: Option<WeakLease>,
+    successor: Option<DeliveryId>,
+}
+
+/// A message that the broker has taken back from a running call.
+pub(super) struct LostMessage {
+    pub(super) message: Message,
+    pub(super) call: Arc<Record>,
+    pub(super) since: Instant,
+    pub(super) loss: Loss,
 }
 
 pub(super) struct RunningCall {
@@ -45,53 +46,54 @@ impl RunningCall {
     }
 }
 
-/// Removes a call when it ends or is dropped.
-pub(super) struct Registration<'a> {
-    running: &'a Running,
-    since: Instant,
-    keys: Batch<(u64, u64)>,
-}
-
 impl Running {
-    pub(super) fn new(handler: Arc<str>) -> Self {
-        Self { handler, entries: Mutex::default() }
+    pub(super) fn begin(&mut self, in_flight: &InFlight, call: Arc<Record>) {
+        let is_first = in_flight.decision.record.as_ref().is_some_and(|own| Arc::ptr_eq(own, &call));
+        let (message, since) = (in_flight.message.clone(), in_flight.decision.began);
+        self.0.insert(
+            (in_flight.hash, in_flight.id),
+            Entry { message, call, since, is_first, successor: None },
+        );
     }
 
-    /// Begins a call without messages.
-    pub(super) fn begin(&self, now: Instant) -> Registration<'_> {
-        Registration { running: self, since: now, keys: Batch::new() }
+    pub(super) fn end(&mut self, in_flight: &InFlight) {
+        self.0.remove(&(in_flight.hash, in_flight.id));
     }
 
     /// Returns the calls, oldest first.
-    pub(super) fn calls(&self) -> Vec<RunningCall> {
-        let call = |Entry { message, since, .. }: &Entry| {
-            Some(RunningCall {
-                since: (*since)?,
-                handler: Arc::clone(&self.handler),
-                message: message.clone(),
-            })
-        };
-        let mut calls: Vec<_> = self.lock().by_message.values().filter_map(call).collect();
+    pub(super) fn calls(&self, handler: &Arc<str>) -> Vec<RunningCall> {
+        let firsts = self.0.values().filter(|entry| entry.is_first);
+        let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, .. }| RunningCall {
+            since: *since,
+            handler: Arc::clone(handler),
+            message: message.clone(),
+        }));
         calls.sort_by_key(|call| call.since);
         calls
+    }
+
+    pub(super) fn lost(&self, keeper: &Keeper) -> Vec<LostMessage> {
+        let lost = self.0.iter().filter_map(|((_, id), Entry { message, call, since, .. })| {
+            let loss = keeper.loss(*id)?;
+            Some(LostMessage { message: message.clone(), call: Arc::clone(call), since: *since, loss })
+        });
+        lost.collect()
     }
 
     /// Returns true if a handler still runs for an earlier delivery of this message.
     ///
     /// Equal content is not enough, because a queue can hold the same message twice. The broker must also have taken
     /// the earlier delivery back. Its source knows that, or else the counts of the two deliveries differ.
-    pub(super) fn has_earlier_delivery(&self, InFlight { message, lease, .. }: &InFlight) -> bool {
+    pub(super) fn has_earlier_delivery(&mut self, later: &InFlight, keeper: &Keeper) -> bool {
+        let InFlight { message, hash, id, .. } = later;
         if !message.may_be_redelivered() {
             return false;
         }
-        let (mut entries, hash) = (self.lock(), message.quick_hash());
         let counts = |message: &Message| (message.attempt(), message.unsettled_deliveries());
-        let is_earlier = |entry: &&mut Entry| {
-            let has_ended = || !entry.lease.is_in_flight();
+        let is_earlier = |((_, earlier), entry): &(&(u64, DeliveryId), &mut Entry)| {
+            let has_ended = || !keeper.is_in_flight(*earlier);
             // Without ids, many messages can look the same, and only one of them is the later delivery.
-            let is_taken = || {
-                entry.successor.as_ref().is_some_and(|other| !other.is_view_of(lease) && other.is_in_flight())
-            };
+            let is_taken = || entry.successor.is_some_and(|other| other != *id && keeper.is_in_flight(other));
             entry.message.body() == message.body()
                 && match message.has_stored_id() {
                     true => {
@@ -103,32 +105,8 @@ impl Running {
                     }
                 }
         };
-        let mut alike = entries.by_message.range_mut((hash, 0)..=(hash, u64::MAX)).map(|(_, entry)| entry);
-        alike.find(is_earlier).map(|earlier| earlier.successor = Some(lease.downgrade())).is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Registration<'_> {
-    pub(super) fn add(&mut self, InFlight { message, lease, .. }: &InFlight) {
-        let mut entries = self.running.lock();
-        entries.serial += 1;
-        let (key, since) =
-            ((message.quick_hash(), entries.serial), self.keys.is_empty().then_some(self.since));
-        let entry = Entry { message: message.clone(), lease: lease.downgrade(), since, successor: None };
-        entries.by_message.insert(key, entry);
-        self.keys.push(key);
-    }
-}
-
-impl Drop for Registration<'_> {
-    fn drop(&mut self) {
-        let mut entries = self.running.lock();
-        for key in &self.keys {
-            entries.by_message.remove(key);
-        }
+        let mut alike =
+            self.0.range_mut((*hash, DeliveryId::default())..).take_while(|((other, _), _)| other == hash);
+        alike.find(is_earlier).map(|(_, earlier)| earlier.successor = Some(*id)).is_some()
     }
 }

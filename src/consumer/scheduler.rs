@@ -4,7 +4,7 @@
 //!            arrive            next            finish             leave
 //! receiving -------> waiting -------> running -------> settling ------->
 //!                     |   ^                               |
-//!              recall v   +------------- rest ------------+
+//!             release v   +------------- delay -----------+
 //! ```
 
 mod backlog;
@@ -18,11 +18,8 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use smallvec::SmallVec;
-
-pub(super) use backlog::{Profile, Ticket};
-pub(super) use gate::{Mode, Verdict};
-pub(super) use outage::Comeback;
+pub(super) use gate::{CallResult, Mode};
+pub(super) use outage::RetryPosition;
 pub(super) use rate::RateLimit;
 pub(super) use rules::{Order, Rules};
 
@@ -31,6 +28,7 @@ use self::gate::{Admission, Gate};
 use self::outage::Outage;
 use self::rate::Rate;
 use self::sharing::{LONG_WAIT, Offer, Sharing};
+use super::in_flight::InFlight;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::after;
@@ -42,12 +40,13 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The time by which messages are received before the rate limit lets them start. It hides the distance to the broker.
 const LOOKAHEAD: Duration = Duration::from_millis(100);
 
-/// A value for each message of a call. A single one needs no allocation.
-pub(super) type Batch<T> = SmallVec<[T; 1]>;
+/// The number of unfinished settlements, beyond one batch, at which nothing more is received.
+const MAX_SETTLING: usize = 8_192;
 
 /// The next step of a free worker.
-pub(super) enum Step<T> {
-    Start(Batch<Ticket>, Batch<T>),
+pub(super) enum Step {
+    /// Call the handler, and then [`Scheduler::finish`].
+    Start,
     /// Receive up to this number of messages, and then call [`Scheduler::end_receive`].
     Receive(usize),
     Wait,
@@ -64,21 +63,21 @@ enum Scope {
 
 /// The return of waiting and prefetched messages. Nothing starts meanwhile, or it could overtake them.
 #[derive(Clone, Copy, PartialEq)]
-enum Recall {
+enum Release {
     Idle,
     Wanted(Scope),
     Running { scope: Scope, messages: usize, next: Option<Scope> },
 }
 
-/// The messages that a recall returns to the queue, oldest first.
-pub(super) struct Recalled<T> {
-    pub(super) messages: Vec<T>,
+/// The messages that a release returns to the queue, oldest first.
+pub(super) struct Released {
+    pub(super) messages: Vec<Box<InFlight>>,
     /// True if they return only so that other consumers can take them.
     pub(super) is_offer: bool,
 }
 
 /// The steps for a message that may be killing the process. A crash counts against each message that the process holds,
-/// and duplicates one whose settlement is half done. So the suspect runs between two recalls.
+/// and duplicates one whose settlement is half done. So the suspect runs between two releases.
 #[derive(Clone, Copy, PartialEq)]
 enum Isolation {
     None,
@@ -93,22 +92,22 @@ struct Review {
     was_blocked: bool,
 }
 
-/// The messages of a consumer, each as a `T`.
+/// The messages of a consumer.
 ///
 /// A call has one message, or a batch. No call starts while `concurrency` calls run. At most `per_key` messages of a
 /// key run or settle. With keys, one worker receives at a time. A message is received only while a worker is free and
 /// no waiting message may start. Call [`advance`](Self::advance) after each change, and at the
 /// [`deadline`](Self::deadline).
-pub(super) struct Scheduler<T> {
+pub(super) struct Scheduler {
     rules: Rules,
     gate: Gate,
     rate: Option<Rate>,
-    backlog: Backlog<T>,
-    recall: Recall,
+    backlog: Backlog,
+    release: Release,
     isolation: Isolation,
     review: Option<Review>,
     sharing: Sharing,
-    /// True from a pause until its recall.
+    /// True from a pause until its release.
     is_pausing: bool,
     /// The number of messages that workers wait for.
     receiving: usize,
@@ -121,11 +120,13 @@ pub(super) struct Scheduler<T> {
 }
 
 /// Answers questions.
-impl<T> Scheduler<T> {
+impl Scheduler {
     /// Returns the messages that may start now. All decisions to start or to receive follow from this.
     fn admission(&self, now: Instant) -> Admission {
-        match (self.recall, self.isolation) {
-            (Recall::Idle, Isolation::None | Isolation::Cleared) if self.running < self.rules.concurrency => {
+        match (self.release, self.isolation) {
+            (Release::Idle, Isolation::None | Isolation::Cleared)
+                if self.running < self.rules.concurrency =>
+            {
                 self.gate.admission(now)
             }
             _ => Admission::None,
@@ -136,13 +137,25 @@ impl<T> Scheduler<T> {
         self.startable(now) > 0
     }
 
+    /// Returns true if a call may start, and another worker then stays free.
+    pub(super) fn has_spare_worker(&self, now: Instant) -> bool {
+        self.free() > 1 && self.may_start(now)
+    }
+
     /// Returns the number of messages in the call that may start now.
+    ///
+    /// Nothing starts without a free worker, an open gate and the consent of the rate limit. A trial has one message, and
+    /// messages that have failed before go in small batches. Otherwise, a full batch starts at once. An incomplete one
+    /// starts when its wait is over, or earlier if it cannot grow because the backlog is full.
+    ///
+    /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
+    /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
+    /// then while settlements run: each frees a key, whose next message can join the batch.
     fn startable(&self, now: Instant) -> usize {
         let (ready, size) = (self.backlog.ready(), self.rules.batch_size);
         if ready == 0 || self.next_start(now).is_some() {
             return 0;
         }
-        // Each settlement frees a key, whose next message can join the batch.
         let is_settled = || self.rules.order == Order::None || self.settling == 0;
         match (self.admission(now), self.backlog.small_batch()) {
             (Admission::None, _) => 0,
@@ -161,17 +174,7 @@ impl<T> Scheduler<T> {
 
     /// Returns the time at which an incomplete batch starts, if that is after `now`.
     fn batch_due(&self, now: Instant) -> Option<Instant> {
-        Some(after(self.backlog.peek()?.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
-    }
-
-    /// Returns true if a single message with this profile would start without waiting.
-    pub(super) fn would_start(&self, profile: &Profile, now: Instant) -> bool {
-        self.rules.batch_size == 1
-            && !profile.is_suspect
-            && !self.is_overdue(profile.age)
-            && self.backlog.would_lead(profile)
-            && self.admission(now) != Admission::None
-            && self.next_start(now).is_none()
+        Some(after(self.backlog.peek()?.place.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
     }
 
     /// Returns the number of messages that workers may wait for.
@@ -180,7 +183,9 @@ impl<T> Scheduler<T> {
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
             _ if self.isolation != Isolation::None => return 0,
-            _ if !self.sharing.may_receive() => return 0,
+            _ if !self.sharing.may_receive() || self.settling >= MAX_SETTLING + self.rules.batch_size => {
+                return 0;
+            }
             Admission::All => (self.free(), self.rules.batch_size),
             Admission::One => (1, 1),
         };
@@ -193,10 +198,11 @@ impl<T> Scheduler<T> {
         (calls * size).saturating_sub(gathered).min(self.room())
     }
 
-    /// Returns the number of messages that a free worker may ask for now.
-    pub(super) fn wanted(&self, now: Instant) -> usize {
+    /// Returns the number of messages that a free worker may ask for now: for itself, or `for_all` free workers.
+    pub(super) fn wanted(&self, for_all: bool, now: Instant) -> usize {
+        let limit = if for_all && self.rules.batch_size == 1 { usize::MAX } else { self.rules.batch_size };
         match self.rules.order {
-            Order::None => self.max_receiving(now).saturating_sub(self.receiving).min(self.rules.batch_size),
+            Order::None => self.max_receiving(now).saturating_sub(self.receiving).min(limit),
             // One worker receives for all, which keeps the order of the queue.
             _ if self.receiving > 0 => 0,
             _ => self.max_receiving(now),
@@ -207,7 +213,8 @@ impl<T> Scheduler<T> {
         self.rules.concurrency.saturating_sub(self.running)
     }
 
-    /// Returns the number of messages that fit into the backlog.
+    /// Returns the number of messages that fit into the backlog: the limit of the prefetch, and a batch for each free
+    /// worker. With a limit of 2,000, batches of 10, 3 free workers and 1,990 waiting messages, the room is 40.
     fn room(&self) -> usize {
         let Rules { max_waiting, max_waiting_bytes, batch_size, .. } = self.rules;
         let room = max_waiting.saturating_add(self.free() * batch_size).saturating_sub(self.backlog.len());
@@ -239,8 +246,8 @@ impl<T> Scheduler<T> {
 
     /// Returns the number of messages that are received and not settled.
     pub(super) fn in_flight(&self) -> usize {
-        let recalled = if let Recall::Running { messages, .. } = self.recall { messages } else { 0 };
-        self.backlog.len() + self.started + recalled
+        let released = if let Release::Running { messages, .. } = self.release { messages } else { 0 };
+        self.backlog.len() + self.started + released
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -257,7 +264,7 @@ impl<T> Scheduler<T> {
 
     /// Returns false if the consumer only waits for the next message.
     pub(super) fn has_work(&self, now: Instant) -> bool {
-        self.in_flight() > 0 || self.is_recalling() || self.next_start(now).is_some()
+        self.in_flight() > 0 || self.is_releasing() || self.next_start(now).is_some()
     }
 
     /// Returns the reason why no further message starts, although one may be waiting here or in the queue.
@@ -271,17 +278,17 @@ impl<T> Scheduler<T> {
             self.next_start(now).map(|_| StallReason::RateLimit),
             (self.backlog.ready() == 0 && (is_full || self.backlog.behind_keys() > 0))
                 .then_some(StallReason::KeysBusy),
-            matches!(self.recall, Recall::Running { .. }).then_some(StallReason::Source),
+            matches!(self.release, Release::Running { .. }).then_some(StallReason::Source),
         ];
         obstacles.into_iter().flatten().next()
     }
 
-    pub(super) fn is_recalling(&self) -> bool {
-        self.recall != Recall::Idle
+    pub(super) fn is_releasing(&self) -> bool {
+        self.release != Release::Idle
     }
 
-    pub(super) fn may_recall(&self) -> bool {
-        matches!(self.recall, Recall::Wanted(_)) && self.receiving == 0
+    pub(super) fn may_release(&self) -> bool {
+        matches!(self.release, Release::Wanted(_)) && self.receiving == 0
     }
 
     pub(super) fn status(&self, now: Instant) -> Status {
@@ -318,7 +325,7 @@ impl<T> Scheduler<T> {
 }
 
 /// Moves messages from state to state.
-impl<T> Scheduler<T> {
+impl Scheduler {
     pub(super) fn new(rules: Rules) -> Self {
         let outage =
             if rules.watches_outages { Outage::Unsuspected { failures: 0 } } else { Outage::Unwatched };
@@ -327,7 +334,7 @@ impl<T> Scheduler<T> {
             gate: Gate::new(outage),
             rate: None,
             backlog: Backlog::new(rules.per_key),
-            recall: Recall::Idle,
+            release: Release::Idle,
             isolation: Isolation::None,
             review: None,
             sharing: Sharing::default(),
@@ -361,27 +368,22 @@ impl<T> Scheduler<T> {
         self.gate.observe(is_ready, circuit);
     }
 
-    pub(super) fn next(&mut self, now: Instant) -> Step<T> {
+    /// Returns the next step of a free worker. For a start, moves the messages into its empty `batch`.
+    pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
         self.isolate(now);
-        let (size, mut tickets, mut items) = (self.startable(now), Batch::new(), Batch::new());
-        while tickets.len() < size
-            && let Some((ticket, item)) = self.backlog.pop()
-        {
-            self.started_bytes += ticket.profile.size;
-            tickets.push(ticket);
-            items.push(item);
-        }
-        if let Some(&Ticket { number, .. }) = tickets.first() {
+        batch.extend((0..self.startable(now)).map_while(|_| self.backlog.pop()));
+        if let Some(number) = batch.first().map(|first| first.place.number) {
             self.running += 1;
-            self.started += tickets.len();
+            self.started += batch.len();
+            self.started_bytes += batch.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
             self.gate.start(number, now);
             self.rate.iter_mut().for_each(|rate| rate.start(now));
             if self.isolation == Isolation::Cleared {
                 self.isolation = Isolation::Alone { number, until: after(now, ALONE_LIMIT) };
             }
-            return Step::Start(tickets, items);
+            return Step::Start;
         }
-        let wanted = self.wanted(now);
+        let wanted = self.wanted(for_all, now);
         if wanted > 0 {
             self.receiving += wanted;
             Step::Receive(wanted)
@@ -396,21 +398,26 @@ impl<T> Scheduler<T> {
         self.receiving -= wanted;
     }
 
-    pub(super) fn arrive(&mut self, profile: Profile, item: T, now: Instant) {
-        if self.is_overdue(profile.age) {
-            self.recall_unpinned();
+    pub(super) fn arrive(&mut self, in_flight: Box<InFlight>) {
+        if self.is_overdue(in_flight.place.age) {
+            self.release_unpinned();
         }
-        if profile.was_offered {
-            self.sharing.note_return(now);
+        if in_flight.notes.was_offered {
+            self.sharing.note_return(in_flight.place.arrived_at);
         }
-        self.backlog.push(profile, item, now);
+        self.backlog.push(in_flight);
     }
 
     /// Frees the worker of a call. Returns a delay if its failed messages are postponed because of an outage.
-    pub(super) fn finish(&mut self, tickets: &[Ticket], verdict: Verdict, now: Instant) -> Option<Duration> {
+    pub(super) fn finish(
+        &mut self,
+        batch: &[Box<InFlight>],
+        result: CallResult,
+        now: Instant,
+    ) -> Option<Duration> {
         self.running -= 1;
-        self.settling += tickets.len();
-        self.gate.finish(tickets.first()?.number, verdict, now)
+        self.settling += batch.len();
+        self.gate.finish(batch.first()?.place.number, result, now)
     }
 
     /// Records that a call has begun. If it has not reached the handler, it does not count toward the rate limit.
@@ -423,25 +430,25 @@ impl<T> Scheduler<T> {
     }
 
     /// Frees the key of a message whose settlement has ended.
-    pub(super) fn leave(&mut self, ticket: Ticket) {
-        self.end_turn(&ticket);
-        self.backlog.pass_key(&ticket);
+    pub(super) fn leave(&mut self, in_flight: &InFlight) {
+        self.end_turn(in_flight);
+        self.backlog.pass_key(&in_flight.place);
     }
 
-    /// Keeps a finished message for a retry in place.
-    pub(super) fn rest(&mut self, ticket: Ticket, item: T, small_batch: Option<usize>, until: Instant) {
-        self.end_turn(&ticket);
-        self.backlog.rest(ticket, item, small_batch, until);
+    /// Lets a finished message wait for its next call. It keeps its key.
+    pub(super) fn delay(&mut self, in_flight: Box<InFlight>, until: Instant) {
+        self.end_turn(&in_flight);
+        self.backlog.delay(in_flight, until);
     }
 
-    fn end_turn(&mut self, ticket: &Ticket) {
+    fn end_turn(&mut self, InFlight { place, .. }: &InFlight) {
         self.started -= 1;
-        self.started_bytes -= ticket.profile.size;
+        self.started_bytes -= place.size;
         self.settling -= 1;
         // Another message may run alone by now.
-        if matches!(self.isolation, Isolation::Alone { number, .. } if number == ticket.number) {
+        if matches!(self.isolation, Isolation::Alone { number, .. } if number == place.number) {
             self.isolation = Isolation::None;
-            self.recall_unpinned();
+            self.release_unpinned();
         }
     }
 
@@ -454,12 +461,12 @@ impl<T> Scheduler<T> {
         // With retries in place, a running message may fail, and must then return ahead of the others of its key.
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
-            self.recall_all();
+            self.release_all();
         }
     }
 
     fn isolate(&mut self, now: Instant) {
-        let is_needed = self.backlog.peek().is_some_and(|ticket| ticket.profile.is_suspect);
+        let is_needed = self.backlog.peek().is_some_and(|next| next.place.is_suspect);
         self.isolation = match self.isolation {
             Isolation::Alone { until, .. } if now < until => return,
             _ if !is_needed => Isolation::None,
@@ -472,46 +479,46 @@ impl<T> Scheduler<T> {
             && (self.started == 0 || until <= now)
         {
             self.backlog.pin_next();
-            self.recall_unpinned();
+            self.release_unpinned();
             self.isolation = Isolation::Cleared;
         }
     }
 }
 
 /// Returns messages to the queue.
-impl<T> Scheduler<T> {
-    pub(super) fn recall_all(&mut self) {
-        self.want_recall(Scope::All);
+impl Scheduler {
+    pub(super) fn release_all(&mut self) {
+        self.want_release(Scope::All);
     }
 
-    pub(super) fn recall_unpinned(&mut self) {
-        self.want_recall(Scope::Unpinned);
+    pub(super) fn release_unpinned(&mut self) {
+        self.want_release(Scope::Unpinned);
     }
 
-    fn want_recall(&mut self, scope: Scope) {
-        match &mut self.recall {
-            Recall::Idle => self.recall = Recall::Wanted(scope),
-            Recall::Wanted(wanted) => *wanted = scope.max(*wanted),
-            Recall::Running { next, .. } => *next = Some(scope).max(*next),
+    fn want_release(&mut self, scope: Scope) {
+        match &mut self.release {
+            Release::Idle => self.release = Release::Wanted(scope),
+            Release::Wanted(wanted) => *wanted = scope.max(*wanted),
+            Release::Running { next, .. } => *next = Some(scope).max(*next),
         }
     }
 
-    /// Returns the messages to requeue, if a recall can begin. Then the caller releases the source.
-    pub(super) fn begin_recall(&mut self) -> Option<Recalled<T>> {
-        let (Recall::Wanted(scope), true) = (self.recall, self.may_recall()) else { return None };
+    /// Returns the messages to requeue, if a release can begin. Then the caller releases the source.
+    pub(super) fn begin_release(&mut self) -> Option<Released> {
+        let (Release::Wanted(scope), true) = (self.release, self.may_release()) else { return None };
         let messages = match scope {
             Scope::Offered(Offer::Sample) => self.backlog.take_surplus(1),
             Scope::Offered(Offer::Half) => self.backlog.take_surplus(usize::MAX),
-            Scope::Unpinned => self.backlog.drain(|ticket| ticket.is_pinned),
+            Scope::Unpinned => self.backlog.drain(|place| place.is_pinned),
             Scope::All => self.backlog.drain(|_| false),
         };
-        self.recall = Recall::Running { scope, messages: messages.len(), next: None };
-        Some(Recalled { messages, is_offer: matches!(scope, Scope::Offered(_)) })
+        self.release = Release::Running { scope, messages: messages.len(), next: None };
+        Some(Released { messages, is_offer: matches!(scope, Scope::Offered(_)) })
     }
 
-    pub(super) fn end_recall(&mut self, now: Instant) {
-        let Recall::Running { scope, messages, next } = self.recall else { return };
-        self.recall = next.map_or(Recall::Idle, Recall::Wanted);
+    pub(super) fn end_release(&mut self, now: Instant) {
+        let Release::Running { scope, messages, next } = self.release else { return };
+        self.release = next.map_or(Release::Idle, Release::Wanted);
         if let (Scope::Offered(offer), 1..) = (scope, messages) {
             self.sharing.begin_head_start(offer, now);
         }
@@ -520,16 +527,16 @@ impl<T> Scheduler<T> {
     /// Offers messages that wait for long to other consumers. A full backlog has left others in the queue for them.
     fn share(&mut self, now: Instant) {
         if let Some(offer) = self.sharing.advance(self.rules.shares_backlog && self.backlog.len() > 1, now)
-            && self.recall == Recall::Idle
+            && self.release == Release::Idle
             && self.gate.status(now) == Status::Running
             && self.room() > 0
             && self.backlog.longest_wait(now) >= LONG_WAIT
         {
-            self.want_recall(Scope::Offered(offer));
+            self.want_release(Scope::Offered(offer));
         }
     }
 
-    /// Recalls messages that wait for too long, or that another consumer could handle while this one is blocked.
+    /// Releases messages that wait for too long, or that another consumer could handle while this one is blocked.
     fn review(&mut self, now: Instant) {
         let is_blocked = self.rules.order != Order::ByKeyThroughRetries
             && matches!(
@@ -537,12 +544,12 @@ impl<T> Scheduler<T> {
                 Status::Paused(PauseReason::NotReady | PauseReason::CircuitOpen)
             );
         if let Some(review) = self.review.take_if(|review| review.at <= now)
-            && !self.is_recalling()
+            && !self.is_releasing()
         {
             if review.was_blocked && is_blocked {
-                self.recall_all();
+                self.release_all();
             } else if self.is_overdue(self.backlog.longest_wait(now)) {
-                self.recall_unpinned();
+                self.release_unpinned();
             }
         }
         // An ordered source does not return its prefetched messages by itself.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::call::{Caller, Decode};
+use super::call::Caller;
 use super::callee::Callee;
 use super::control::{Control, LOG, prefetch};
 use super::decision::{Decider, OnResult};
@@ -14,8 +14,7 @@ use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
-use super::log::warn_about_output;
-use super::on_result::default_on_result;
+use super::log::{warn_about_output, warn_about_source};
 use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
@@ -34,12 +33,11 @@ const LONGEST_BATCH_WAIT: Duration = Duration::from_secs(10 * 60);
 
 const START: &str = "start consumer";
 
-pub(super) struct Settings<T, O> {
+pub(super) struct Settings {
     pub(super) source: Arc<dyn MessageSource>,
-    pub(super) decode: Decode<T>,
     pub(super) handler_name: Arc<str>,
     /// `None` for the default mapping.
-    pub(super) on_result: Option<OnResult<O>>,
+    pub(super) on_result: Option<OnResult>,
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
     pub(super) max_concurrent: usize,
     pub(super) rate_limit: Option<RateLimit>,
@@ -59,11 +57,10 @@ pub(super) struct Settings<T, O> {
     pub(super) max_prefetch_bytes: usize,
 }
 
-impl<T: Send + 'static, O: 'static> Settings<T, O> {
-    pub(super) fn new(source: Arc<dyn MessageSource>, decode: Decode<T>, handler_name: &str) -> Self {
+impl Settings {
+    pub(super) fn new(source: Arc<dyn MessageSource>, handler_name: &str) -> Self {
         Self {
             source,
-            decode,
             handler_name: handler_name.into(),
             on_result: None,
             on_event: Vec::new(),
@@ -85,15 +82,18 @@ impl<T: Send + 'static, O: 'static> Settings<T, O> {
         }
     }
 
-    /// Starts a consumer. `breakers` are those inside of the handler.
+    /// Starts a consumer. `breakers` are those inside of the handler, and `output` is the name of the type that it returns.
     pub(super) fn start(
         mut self,
-        handler: impl Callee<T, Output = O>,
+        handler: Box<dyn Callee>,
+        output: &str,
         mut breakers: Vec<CircuitBreaker>,
     ) -> Result<ConsumerHandle> {
         self.check()?;
         let mut rules = self.rules();
-        if !self.source.set_prefetch(prefetch(rules)) {
+        let takes_limits = self.source.set_prefetch(prefetch(rules));
+        warn_about_source(&*self.source, rules.order != Order::None && !takes_limits);
+        if !takes_limits {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         breakers.extend(self.circuit_breaker.clone());
@@ -105,18 +105,16 @@ impl<T: Send + 'static, O: 'static> Settings<T, O> {
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
-        let on_result = self.on_result.unwrap_or_else(|| {
-            warn_about_output::<O>(queue);
-            Arc::new(|result, _| default_on_result(result))
-        });
+        let on_result = self.on_result;
+        if on_result.is_none() {
+            warn_about_output(queue, output);
+        }
         let caller = Caller {
             control: Arc::clone(&control),
             handler,
-            decode: self.decode,
             timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
             decider: Decider { control: Arc::clone(&control), on_result, retry_policy: self.retry_policy },
-            cancellation: CancellationToken::new(),
             interrupt: CancellationToken::new(),
         };
         let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };

@@ -1,14 +1,16 @@
 //! The spans of a consumer, with the field names of OpenTelemetry.
 
+use std::mem::replace;
+
 use tracing::Span;
 use tracing::field::{Empty, display};
 
 use super::control::Control;
+use super::in_flight::Decision;
 use crate::error::Escaped;
 use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
 use crate::message::trace::set_sender;
-use crate::source::Settlement;
 
 /// The target of spans and logs about calls.
 pub(super) const LOG: &str = "windlass::consumer::worker";
@@ -21,7 +23,7 @@ macro_rules! process_span {
             otel.name = %Escaped(format_args!("process {}", $control.queue)),
             otel.kind = "consumer",
             otel.status_code = Empty,
-            messaging.system = $control.source.system(),
+            messaging.system = $control.system,
             messaging.operation.name = "process",
             messaging.operation.type = "process",
             messaging.destination.name = %Escaped(&$control.queue),
@@ -45,8 +47,11 @@ pub(super) fn of_message(control: &Control, message: &Message) -> Span {
     span
 }
 
-/// Returns the span for a call with several messages. It links to their spans.
-pub(super) fn of_batch<'a>(control: &Control, messages: impl Iterator<Item = &'a Span> + Clone) -> Span {
+/// Returns the span for a call: that of its only message, or a new one that links to the spans of all.
+pub(super) fn of_call<'a>(control: &Control, messages: impl Iterator<Item = &'a Span> + Clone) -> Span {
+    if let (Some(only), None) = (messages.clone().next(), messages.clone().nth(1)) {
+        return only.clone();
+    }
     let span = process_span!(control, messaging.batch.message_count = messages.clone().count());
     for message in messages {
         span.follows_from(message);
@@ -54,7 +59,9 @@ pub(super) fn of_batch<'a>(control: &Control, messages: impl Iterator<Item = &'a
     span
 }
 
-pub(super) fn record(span: &Span, outcome: &Outcome, settlement: &Settlement) {
+/// Records the final decision in the span of a message, and closes the span.
+pub(super) fn end(Decision { span, outcome, settlement, .. }: &mut Decision) {
+    let span = replace(span, Span::none());
     if span.is_disabled() {
         return;
     }

@@ -11,16 +11,16 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::announcer::Announcer;
 use super::call::Caller;
-use super::callee::Callee;
 use super::control::{Control, LOG, prefetch};
 use super::drain::{Tasks, drain};
 use super::keys::KeyOf;
 use super::progress::StallReason;
-use super::recall;
-use super::reporter::{MAX_SETTLING, Reporter};
+use super::reporter::Reporter;
 use super::scheduler::Rules;
+use super::settler::Settler;
 use super::status::{ShutdownReport, Status};
 use super::worker::Workers;
+use super::{losses, release};
 use crate::clock::Clock;
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
 use crate::handler::CircuitBreaker;
@@ -29,8 +29,8 @@ use crate::handler::CircuitBreaker;
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns the task that runs a consumer from its start to its report.
-pub(super) fn run<H: Callee<T>, T: Send + 'static>(
-    caller: Caller<H, T>,
+pub(super) fn run(
+    caller: Caller,
     key_of: Option<KeyOf>,
     reporter: Reporter,
     drain_timeout: Duration,
@@ -39,15 +39,16 @@ pub(super) fn run<H: Callee<T>, T: Send + 'static>(
     let guard = ReportGuard(Arc::clone(&caller.control));
     async move {
         let (control, reporter) = (&guard.0, Arc::new(reporter));
-        let (settling, reports) = mpsc::channel(MAX_SETTLING);
+        let (settling, started) = mpsc::unbounded_channel();
         let mut tasks = Tasks {
             workers: JoinSet::new(),
-            reporting: JoinSet::from_iter([Arc::clone(&reporter).run(reports)]),
-            recalling: JoinSet::from_iter([recall::run(Arc::clone(control), Arc::clone(&reporter))]),
-            cancellation: caller.cancellation.clone(),
+            reporting: JoinSet::from_iter([Arc::clone(&reporter).run(started)]),
+            releasing: JoinSet::from_iter([release::run(Arc::clone(&reporter))]),
+            sweeping: JoinSet::from_iter([losses::run(Arc::clone(control))]),
             interrupt: caller.interrupt.clone(),
         };
-        let workers = Arc::new(Workers { control: Arc::clone(control), caller, key_of, reporter, settling });
+        let settler = Settler { reporter, retry_policy: caller.decider.retry_policy.clone(), settling };
+        let workers = Arc::new(Workers { caller, key_of, settler });
         if let Err(panic) = catch_async("run consumer", supervise(workers, &mut tasks)).await {
             control.fail(panic);
         }
@@ -79,8 +80,8 @@ impl Drop for ReportGuard {
 }
 
 /// Keeps the workers running until the consumer must stop.
-async fn supervise<H: Callee<T>, T: Send + 'static>(workers: Arc<Workers<H, T>>, tasks: &mut Tasks) {
-    let control = &*workers.control;
+async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
+    let control = &*workers.caller.control;
     let (mut concurrency, mut announcer) =
         (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue)));
     let mut ready = control.readiness.clone();
@@ -96,12 +97,12 @@ async fn supervise<H: Callee<T>, T: Send + 'static>(workers: Arc<Workers<H, T>>,
         }
         // A program with a time limit has said how long a call may take.
         if is_check_due && workers.caller.timeout.is_none() {
-            announcer.announce_long_calls(&control.running.calls(), now);
+            announcer.announce_long_calls(&control.calls(), now);
         }
         if replace(&mut concurrency, view.concurrency) != concurrency {
             control.source.set_prefetch(prefetch(Rules { concurrency, ..control.rules }));
         }
-        // Workers beyond a lowered limit stay, and get no duty.
+        // Workers beyond a lowered limit stay, and are idle.
         while tasks.workers.len() < concurrency {
             tasks.workers.spawn(Arc::clone(&workers).run(Duration::ZERO));
         }
@@ -117,7 +118,8 @@ async fn supervise<H: Callee<T>, T: Send + 'static>(workers: Arc<Workers<H, T>>,
                 }
             },
             Some(ended) = tasks.reporting.join_next() => control.fail(died("report results", ended)),
-            Some(ended) = tasks.recalling.join_next() => control.fail(died("return messages", ended)),
+            Some(ended) = tasks.releasing.join_next() => control.fail(died("return messages", ended)),
+            Some(ended) = tasks.sweeping.join_next() => control.fail(died("renew leases", ended)),
             () = readiness_changed(&mut ready) => {}
             () = circuit_changed(&mut circuits) => {}
             () = reached(&*control.clock, view.deadline) => {}

@@ -23,7 +23,7 @@ const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 pub(super) struct Watchdog {
     status: Status,
     status_since: Instant,
-    /// The time at which a call or a settlement last ended, or a recall began.
+    /// The time at which a call or a settlement last ended, or a release began.
     moved_at: Instant,
     setbacks: Option<Setbacks>,
     has_work: bool,

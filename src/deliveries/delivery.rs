@@ -1,5 +1,6 @@
 //! A message that a stream has passed to its loop.
 
+use std::any::type_name;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,7 +10,7 @@ use crate::consumer::{RetryPolicy, default_on_result, log};
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::handler::HandlerError;
 use crate::message::Message;
-use crate::source::{Lease, Nack, Settlement};
+use crate::source::{DeliveryId, Nack, Receipt, Settlement, settle};
 
 /// A message of a [`Deliveries`](super::Deliveries) stream.
 ///
@@ -18,14 +19,14 @@ use crate::source::{Lease, Nack, Settlement};
 #[must_use = "a delivery that is dropped is requeued"]
 pub struct StreamDelivery {
     message: Message,
-    lease: Lease,
+    id: DeliveryId,
     tracker: Arc<Tracker>,
 }
 
 impl StreamDelivery {
-    pub(super) fn new(message: Message, lease: Lease, tracker: Arc<Tracker>) -> Self {
+    pub(super) fn new(message: Message, receipt: Receipt, tracker: Arc<Tracker>) -> Self {
         tracker.begin_holding();
-        Self { message, lease, tracker }
+        Self { message, id: tracker.keeper.add(receipt), tracker }
     }
 
     /// Returns the message.
@@ -68,7 +69,7 @@ impl StreamDelivery {
         policy: &RetryPolicy,
     ) -> impl Future<Output = Result<Settlement>> + Send + use<T, E> {
         if !self.tracker.has_checked_output.swap(true, Ordering::Relaxed) {
-            log::warn_about_output::<T>(self.tracker.source.queue_name());
+            log::warn_about_output(self.tracker.source.queue_name(), type_name::<T>());
         }
         let settlement = match default_on_result(&result.map_err(HandlerError::from_owned)) {
             Settlement::Ack => Settlement::Ack,
@@ -114,19 +115,24 @@ impl StreamDelivery {
     ///
     /// Like [`MessageSource::extend`](crate::MessageSource::extend).
     pub async fn extend(&self) -> Result<()> {
-        self.lease.extend().await
+        let extended = self.tracker.keeper.lock().extend(self.id);
+        extended.await
     }
 
     /// Starts a settlement that the stream has chosen. The future logs its result.
     pub(super) fn reject(self, nack: Nack) -> impl Future<Output = ()> + Send + use<> {
         let (settlement, message, tracker) = (nack.into(), self.message.clone(), Arc::clone(&self.tracker));
-        let settled = self.lease.settle(&settlement);
+        let settled = settle(&*tracker.source, self.take_receipt(), &settlement);
         tracker.forget(&message);
         async move { log::settled(tracker.source.queue_name(), &message, &settlement, &settled.await, false) }
     }
 
+    fn take_receipt(&self) -> Option<Receipt> {
+        self.tracker.keeper.lock().remove(self.id)
+    }
+
     async fn finish(&self, settlement: &Settlement) -> Result<()> {
-        let result = self.lease.settle(settlement).await;
+        let result = settle(&*self.tracker.source, self.take_receipt(), settlement).await;
         match (&result, settlement) {
             (Err(error), _) if error.kind() == ErrorKind::Stale => self.tracker.count_loss(&self.message),
             (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) => {
@@ -140,9 +146,9 @@ impl StreamDelivery {
 
 impl Drop for StreamDelivery {
     fn drop(&mut self) {
-        if !self.lease.is_settled() {
+        if let receipt @ Some(_) = self.take_receipt() {
             let requeue = self.tracker.pace_requeue(&self.message, Nack::requeue_now("dropped"));
-            drop(self.lease.settle(&requeue.into()));
+            drop(settle(&*self.tracker.source, receipt, &requeue.into()));
         }
         self.tracker.end_holding();
     }

@@ -17,7 +17,7 @@ use crate::handler::{HandlerError, caught};
 use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT, is_suspect, too_many_deliveries};
-use crate::source::{Delivery, Lease, MessageSource, Settlement};
+use crate::source::{Delivery, MessageSource, Settlement};
 
 /// The pause after an error.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -80,10 +80,8 @@ impl Receiver {
             let (Delivery { message, receipt }, source) = (self.receive().await?, &self.tracker.source);
             let losses = self.tracker.losses(&message);
             let hopeless = too_many_deliveries(&message, losses, source.capabilities());
-            let mut lease = Lease::new(receipt, Arc::clone(source), source.clock().now());
-            lease.renew_in_background();
             self.is_collecting &= self.tracker.held() > 0;
-            let delivery = StreamDelivery::new(message, lease, Arc::clone(&self.tracker));
+            let delivery = StreamDelivery::new(message, receipt, Arc::clone(&self.tracker));
             if let Some(nack) = hopeless.filter(|_| !self.reads_dead_letters()) {
                 self.rejecting.push(delivery.reject(nack).boxed());
                 continue;

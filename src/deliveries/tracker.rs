@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::backoff::Backoff;
 use crate::message::{Message, RecentMessages};
-use crate::source::{FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES};
+use crate::source::{BackgroundKeeper, FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES};
 
 /// The target of the logs of streams.
 pub(super) const LOG: &str = "windlass::deliveries";
@@ -20,6 +20,7 @@ const DELAYS: Backoff =
 /// The state that a stream shares with its deliveries.
 pub(super) struct Tracker {
     pub(super) source: Arc<dyn MessageSource>,
+    pub(super) keeper: BackgroundKeeper,
     counts: Mutex<RecentMessages<Counts>>,
     /// The number of deliveries that the loop or the stream holds.
     held: AtomicUsize,
@@ -43,6 +44,7 @@ struct Counts {
 impl Tracker {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
         Self {
+            keeper: BackgroundKeeper::new(Arc::clone(&source)),
             source,
             counts: Mutex::default(),
             held: AtomicUsize::new(0),

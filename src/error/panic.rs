@@ -2,8 +2,11 @@
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 
 use super::{Error, ErrorKind, Result};
 
@@ -41,14 +44,20 @@ pub(crate) fn catch_async<F: Future>(
 }
 
 /// Calls a function that starts work, and returns the future of its result. A panic in either becomes an error.
-pub(crate) fn catch_started<T, F: Future<Output = Result<T>>>(
+pub(crate) fn catch_started(
     operation: &'static str,
-    start: impl FnOnce() -> F,
-) -> impl Future<Output = Result<T>> + 'static
-where
-    F: 'static,
-    T: 'static,
-{
-    let started = catch(operation, start);
-    async move { catch_async(operation, started?).await? }
+    start: impl FnOnce() -> BoxFuture<'static, Result<()>>,
+) -> Caught {
+    Caught(operation, catch(operation, start).unwrap_or_else(|panic| Box::pin(ready(Err(panic)))))
+}
+
+/// The future of [`catch_started`].
+pub(crate) struct Caught(&'static str, BoxFuture<'static, Result<()>>);
+
+impl Future for Caught {
+    type Output = Result<()>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        catch(self.0, || self.1.poll_unpin(context))?
+    }
 }

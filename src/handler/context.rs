@@ -12,29 +12,36 @@ use crate::message::Message;
 #[derive(Clone)]
 pub struct Context {
     message: Message,
-    queue: Arc<str>,
-    cancellation: CancellationToken,
-    clock: Arc<dyn Clock>,
+    origin: Arc<Origin>,
     record: Arc<Record>,
+    /// `None` for the token of the record.
+    cancellation: Option<CancellationToken>,
+}
+
+/// The parts of a context that are the same for many calls.
+#[derive(Clone)]
+pub(crate) struct Origin {
+    pub(crate) queue: Arc<str>,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// The parent of the tokens of these calls.
+    pub(crate) shutdown: CancellationToken,
 }
 
 impl Context {
     /// Creates a context, to call a handler without a consumer.
     pub fn new(message: Message, cancellation: CancellationToken) -> Self {
-        Self::for_queue(
-            "".into(),
-            message,
-            cancellation,
-            Arc::new(SystemClock),
-            Record::new("direct", Duration::ZERO),
-        )
+        Self::without_queue("direct", message, cancellation)
     }
 
     /// Creates a context for a request that came over this transport, such as `http`. Pass it to
     /// [`WithPolicies::call_with`](super::WithPolicies::call_with).
     pub fn for_request(transport: &'static str) -> Self {
-        let record = Record::new(transport, Duration::ZERO);
-        Self::for_queue("".into(), Message::new(""), CancellationToken::new(), Arc::new(SystemClock), record)
+        Self::without_queue(transport, Message::new(""), CancellationToken::new())
+    }
+
+    fn without_queue(transport: &'static str, message: Message, token: CancellationToken) -> Self {
+        let origin = Origin { queue: "".into(), clock: Arc::new(SystemClock), shutdown: token.clone() };
+        Self::for_queue(message, Arc::new(origin), Record::new(transport, Duration::ZERO), Some(token))
     }
 
     /// Sets the [correlation id](Self::correlation_id). Default for a request: a random id.
@@ -47,23 +54,22 @@ impl Context {
     /// Sets the clock. Default: the real time.
     #[must_use]
     pub fn with_clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.clock = clock;
+        Arc::make_mut(&mut self.origin).clock = clock;
         self
     }
 
     pub(crate) fn for_queue(
-        queue: Arc<str>,
         message: Message,
-        cancellation: CancellationToken,
-        clock: Arc<dyn Clock>,
+        origin: Arc<Origin>,
         record: Arc<Record>,
+        cancellation: Option<CancellationToken>,
     ) -> Self {
-        Self { message, queue, cancellation, clock, record }
+        Self { message, origin, record, cancellation }
     }
 
-    /// Returns the context for another call, which has a separate event.
+    /// Returns the context for another call, which has a separate event and the same token.
     pub(super) fn fork(self) -> Self {
-        Self { record: self.record.fork(), ..self }
+        Self { record: self.record.fork(), cancellation: Some(self.cancellation().clone()), ..self }
     }
 
     pub(super) fn record(&self) -> &Arc<Record> {
@@ -72,7 +78,7 @@ impl Context {
 
     /// Returns the same context with a separate token.
     pub(super) fn child(&self) -> Self {
-        Self { cancellation: self.cancellation.child_token(), ..self.clone() }
+        Self { cancellation: Some(self.cancellation().child_token()), ..self.clone() }
     }
 
     /// Returns the message.
@@ -82,7 +88,7 @@ impl Context {
 
     /// Returns the name of the queue. Empty without a consumer.
     pub fn queue(&self) -> &str {
-        &self.queue
+        &self.origin.queue
     }
 
     /// Returns the [system](crate::MessageSource::system) of the broker, such as `rabbitmq`, or the transport of a
@@ -125,7 +131,7 @@ impl Context {
     /// Returns the clock of the queue. A handler that waits with it can be tested with a
     /// [`ControlledClock`](crate::clock::ControlledClock).
     pub fn clock(&self) -> &Arc<dyn Clock> {
-        &self.clock
+        &self.origin.clock
     }
 
     /// Returns a token that is cancelled when the handler must stop.
@@ -135,16 +141,16 @@ impl Context {
     /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an attempt,
     /// except on SQS and NATS.
     pub fn cancellation(&self) -> &CancellationToken {
-        &self.cancellation
+        self.cancellation.as_ref().unwrap_or_else(|| self.record.token(&self.origin.shutdown))
     }
 }
 
 impl fmt::Debug for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Context")
-            .field("queue", &self.queue)
+            .field("queue", &self.queue())
             .field("message", &self.message)
-            .field("cancelled", &self.cancellation.is_cancelled())
+            .field("cancelled", &self.cancellation().is_cancelled())
             .finish()
     }
 }

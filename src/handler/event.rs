@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
+
+use tokio_util::sync::CancellationToken;
 
 use super::error::HandlerError;
 use crate::error::OneLine;
@@ -109,13 +111,14 @@ impl Outcome {
     }
 }
 
-/// The facts that a call collects for its event. All clones of its context share them.
+/// The facts that a call collects for its event, and its token. All clones of its context share them.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(super) transport: &'static str,
     /// The wait in a consumer, before the call began.
     queued: Duration,
     notes: Mutex<Notes>,
+    token: OnceLock<CancellationToken>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -128,7 +131,12 @@ struct Notes {
 
 impl Record {
     pub(crate) fn new(transport: &'static str, queued: Duration) -> Arc<Self> {
-        Arc::new(Self { transport, queued, notes: Mutex::default() })
+        Arc::new(Self { transport, queued, notes: Mutex::default(), token: OnceLock::new() })
+    }
+
+    /// Returns the token of the call. Most handlers never ask for it, so the first use creates it.
+    pub(crate) fn token(&self, parent: &CancellationToken) -> &CancellationToken {
+        self.token.get_or_init(|| parent.child_token())
     }
 
     /// Returns the record for another call, with a copy of the fields.

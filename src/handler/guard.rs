@@ -5,25 +5,24 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
-use tokio_util::sync::CancellationToken;
 
 use super::error::HandlerError;
 use crate::clock::{Clock, within};
 
-/// Runs a call of a handler. After `limit`, drops it and cancels its `token`.
+/// Runs a call of a handler. After `limit`, drops it and calls `cancel`.
 ///
 /// `start` creates the future in its final place, because each layer around it would otherwise copy it.
 pub(crate) async fn guarded<R, F: Future<Output = Result<R, HandlerError>>>(
     start: impl FnOnce() -> F,
     limit: Option<Duration>,
     clock: &dyn Clock,
-    token: &CancellationToken,
+    cancel: impl FnOnce(),
 ) -> Result<R, HandlerError> {
     let limited = pin!(async {
         let call = pin!(start());
         let Some(limit) = limit else { return call.await };
         within(clock, limit, call).await.unwrap_or_else(|| {
-            token.cancel();
+            cancel();
             Err(HandlerError::Timeout { after: limit })
         })
     });

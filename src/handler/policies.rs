@@ -231,7 +231,8 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         let admitted = self.breaker.as_ref().map(|breaker| breaker.admit(&**context.clock())).transpose()?;
         let context = if self.timeout.is_some() { &context.child() } else { context };
         let call = || self.handler.handle_owned(payload, context.clone());
-        let result = guarded(call, self.timeout, &**context.clock(), context.cancellation()).await;
+        let result =
+            guarded(call, self.timeout, &**context.clock(), || context.cancellation().cancel()).await;
         if let Some(admitted) = admitted {
             admitted.finish(&result);
         }

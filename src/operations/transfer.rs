@@ -40,7 +40,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
-use crate::source::{Delivery, Lease, MessageSource, Receipt, SourceOptions};
+use crate::source::{BackgroundKeeper, Delivery, MessageSource, Receipt, SourceOptions};
 
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;
@@ -235,6 +235,7 @@ impl Transfer {
             }
         };
         let copies = self.to.publish_stream(&self.destination, deliveries.map(split), MAX_UNSETTLED);
+        let keeper = BackgroundKeeper::new(Arc::clone(&round.source));
         let (mut outcomes, mut held, mut result) =
             (copies.map(ack).buffered(MAX_UNSETTLED), Vec::new(), Ok(()));
         while let Some(outcome) = outcomes.next().await {
@@ -243,9 +244,7 @@ impl Transfer {
                 // The message arrives again, and is copied again.
                 Outcome::Copied(Err(error)) if error.kind() == ErrorKind::Stale => {}
                 Outcome::Failed(error, receipt) if error.is_about_message() => {
-                    let mut lease = Lease::new(receipt, Arc::clone(&round.source), self.from.clock().now());
-                    lease.renew_in_background();
-                    held.push(lease);
+                    held.push(keeper.add(receipt));
                     progress.refused.push(error);
                     round.refused.fetch_add(1, Ordering::Relaxed);
                 }

@@ -23,7 +23,8 @@ const MB: usize = 1_000_000;
 struct Traffic {
     clock: ControlledClock,
     queue: MemoryQueue,
-    /// The largest number of messages that the consumer held while it handled a large one.
+    small: u64,
+    /// The largest number of large messages that the consumer held while it handled one.
     peak: Arc<AtomicU64>,
 }
 
@@ -34,14 +35,16 @@ impl Traffic {
         let body = Bytes::from(vec![0; MB]);
         (0..small).for_each(|_| queue.publish("small"));
         (0..large).for_each(|_| queue.publish(body.clone()));
-        Self { clock, queue, peak: Arc::default() }
+        Self { clock, queue, small: small as u64, peak: Arc::default() }
     }
 
     fn consumer(&self, source: Arc<dyn MessageSource>) -> QueueConsumer<impl Handler<Bytes> + use<>, Bytes> {
-        let (queue, peak) = (self.queue.clone(), Arc::clone(&self.peak));
+        let (queue, small, peak) = (self.queue.clone(), self.small, Arc::clone(&self.peak));
         let handle = move |body: Bytes, context: Context| {
             let is_large = u64::from(body.len() == MB);
-            peak.fetch_max(is_large * queue.stats().in_flight.unwrap(), SeqCst);
+            if is_large == 1 {
+                peak.fetch_max(queue.stats().in_flight.unwrap() - small.saturating_sub(queue.acked()), SeqCst);
+            }
             context.clock().sleep(Duration::from_millis(is_large)).map(Ok::<_, HandlerError>)
         };
         QueueConsumer::with_codec(source, Raw, handle).max_concurrent(4)

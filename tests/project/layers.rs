@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 
 /// Modules import only from their own layer and the layers above it. Drivers never import each other.
 const LAYERS: [&[&str]; 7] = [
-    &["backoff", "clock", "codec", "error", "message", "precompiled", "queue"],
+    &["backoff", "clock", "codec", "error", "exporters", "message", "precompiled", "queue"],
     &["broker", "connection", "source"],
     &["consumer", "deliveries", "handler", "metrics"],
     &["engine"],

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::outage::{Comeback, Outage};
+use super::outage::{Outage, RetryPosition};
 use crate::clock::after;
 use crate::consumer::progress::StallReason;
 use crate::consumer::status::{PauseReason, Status, ThrottleReason};
@@ -20,12 +20,12 @@ pub(in crate::consumer) enum Mode {
 
 /// The meaning of a handler's result for the service behind it.
 #[derive(Clone, Copy)]
-pub(in crate::consumer) enum Verdict {
+pub(in crate::consumer) enum CallResult {
     Success,
     /// A failure that an outage can cause, and whose settlement the program has left open.
     Failure {
         /// `None` if the message must not be postponed.
-        comeback: Option<Comeback>,
+        position: Option<RetryPosition>,
         /// The number of failures that it counts as, toward the suspicion of an outage. 0 if the message is known to fail.
         evidence: u32,
     },
@@ -34,27 +34,26 @@ pub(in crate::consumer) enum Verdict {
     Skipped,
 }
 
-impl Verdict {
-    /// Returns the verdict on a batch, which is the one that says most about the service.
+impl CallResult {
+    /// Returns the result of a batch, which is the one that says most about the service.
     ///
     /// A batch is one failure, because one bad message can cause it. But each of its last attempts counts, or else an
     /// outage would dead-letter 20 batches. `is_last_attempt` takes the place of a message.
-    pub(in crate::consumer) fn of_batch(verdicts: &[Self], is_last_attempt: impl Fn(usize) -> bool) -> Self {
-        let rank = |verdict: &&Self| match verdict {
+    pub(in crate::consumer) fn of_batch(results: &[Self], is_last_attempt: impl Fn(usize) -> bool) -> Self {
+        let rank = |result: &&Self| match result {
             Self::Success => 0,
-            Self::Failure { comeback: Some(_), .. } => 1,
+            Self::Failure { position: Some(_), .. } => 1,
             Self::Failure { .. } => 2,
             Self::Inconclusive => 3,
             Self::Skipped => 4,
         };
-        let telling = verdicts.iter().min_by_key(rank).copied().unwrap_or(Self::Skipped);
-        let Self::Failure { comeback, .. } = telling else { return telling };
+        let telling = results.iter().min_by_key(rank).copied().unwrap_or(Self::Skipped);
+        let Self::Failure { position, .. } = telling else { return telling };
         let new = || {
-            (0..verdicts.len())
-                .filter(|place| matches!(verdicts[*place], Self::Failure { evidence: 1.., .. }))
+            (0..results.len()).filter(|place| matches!(results[*place], Self::Failure { evidence: 1.., .. }))
         };
         let evidence = new().filter(|place| is_last_attempt(*place)).count().max(new().count().min(1));
-        Self::Failure { comeback, evidence: u32::try_from(evidence).unwrap_or(u32::MAX) }
+        Self::Failure { position, evidence: u32::try_from(evidence).unwrap_or(u32::MAX) }
     }
 }
 
@@ -168,21 +167,21 @@ impl Gate {
     }
 
     /// Records a result. Returns a delay if the message is postponed.
-    pub(super) fn finish(&mut self, number: u64, verdict: Verdict, now: Instant) -> Option<Duration> {
+    pub(super) fn finish(&mut self, number: u64, result: CallResult, now: Instant) -> Option<Duration> {
         // Another message may be the trial by now.
         self.trial.take_if(|trial| trial.number == number);
-        match verdict {
-            Verdict::Success => {
+        match result {
+            CallResult::Success => {
                 self.outage.succeed();
                 if self.readiness == Readiness::Unproven {
                     self.readiness = Readiness::Proven;
                 }
             }
-            Verdict::Failure { comeback, evidence } => {
-                return self.outage.fail(number, comeback, evidence, now);
+            CallResult::Failure { position, evidence } => {
+                return self.outage.fail(number, position, evidence, now);
             }
-            Verdict::Inconclusive => {}
-            Verdict::Skipped => self.outage.skip(now),
+            CallResult::Inconclusive => {}
+            CallResult::Skipped => self.outage.skip(now),
         }
         None
     }
@@ -190,7 +189,7 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
-    use super::{Admission, Gate, Mode, Outage, TRIAL_LIMIT, Verdict};
+    use super::{Admission, CallResult, Gate, Mode, Outage, TRIAL_LIMIT};
     use crate::clock::{Clock, SystemClock};
 
     #[test]
@@ -199,12 +198,12 @@ mod tests {
         gate.observe(false, None);
         assert_eq!(gate.admission(now), Admission::None);
         gate.observe(true, None);
-        for (number, verdict) in [(0, Verdict::Inconclusive), (1, Verdict::Success)] {
+        for (number, result) in [(0, CallResult::Inconclusive), (1, CallResult::Success)] {
             assert_eq!(gate.admission(now), Admission::One);
             gate.start(number, now);
-            gate.finish(7, Verdict::Inconclusive, now);
+            gate.finish(7, CallResult::Inconclusive, now);
             assert_eq!((gate.admission(now), gate.deadline(now)), (Admission::None, Some(now + TRIAL_LIMIT)));
-            gate.finish(number, verdict, now);
+            gate.finish(number, result, now);
         }
         assert_eq!(gate.admission(now), Admission::All);
     }

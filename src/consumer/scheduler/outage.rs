@@ -27,7 +27,7 @@ const LONGEST_STRETCH: Duration = Duration::from_secs(3_600);
 
 /// The place of a postponed message when its delay is over.
 #[derive(Clone, Copy)]
-pub(in crate::consumer) enum Comeback {
+pub(in crate::consumer) enum RetryPosition {
     EndOfQueue,
     FrontOfQueue,
     /// The message waits in the scheduler, and holds up its key.
@@ -84,15 +84,15 @@ impl Outage {
         matches!(self, Self::Suspected(Suspicion { is_dead_lettering: true, .. }))
     }
 
-    /// Records a [failure](super::Verdict::Failure). Returns a delay if the message is postponed, and keeps its attempt.
+    /// Records a [failure](super::CallResult::Failure). Returns a delay if the message is postponed, and keeps its attempt.
     pub(super) fn fail(
         &mut self,
         number: u64,
-        comeback: Option<Comeback>,
+        position: Option<RetryPosition>,
         evidence: u32,
         now: Instant,
     ) -> Option<Duration> {
-        match (&mut *self, comeback) {
+        match (&mut *self, position) {
             (Self::Unwatched, _) => {}
             (Self::Unsuspected { failures }, _) if evidence < FAILURES - *failures => *failures += evidence,
             (Self::Unsuspected { .. }, _) => {
@@ -102,12 +102,12 @@ impl Outage {
                     next_counted: after(now, COUNT_EVERY),
                     blamed: None,
                     postponed: VecDeque::new(),
-                    is_dead_lettering: comeback.is_none(),
+                    is_dead_lettering: position.is_none(),
                 });
             }
             (Self::Suspected(suspicion), None) => suspicion.is_dead_lettering = true,
-            (Self::Suspected(suspicion), Some(comeback)) => {
-                return (!suspicion.counts(number, comeback, now)).then(|| suspicion.postpone(comeback, now));
+            (Self::Suspected(suspicion), Some(position)) => {
+                return (!suspicion.counts(number, position, now)).then(|| suspicion.postpone(position, now));
             }
         }
         None
@@ -116,7 +116,7 @@ impl Outage {
 
 impl Suspicion {
     /// Returns true if this failure costs an attempt.
-    fn counts(&mut self, number: u64, comeback: Comeback, now: Instant) -> bool {
+    fn counts(&mut self, number: u64, position: RetryPosition, now: Instant) -> bool {
         // If each key is held up by a bad message, one of them must end before any message can succeed. So the same one
         // gets the next counted failure, if it comes in time.
         let following = after(self.next_counted, COUNT_EVERY);
@@ -125,12 +125,12 @@ impl Suspicion {
         if due <= now {
             // Catches up by one failure, because postponed messages come back in groups.
             self.next_counted = following.max(now);
-            self.blamed = matches!(comeback, Comeback::InPlace).then_some(number);
+            self.blamed = matches!(position, RetryPosition::InPlace).then_some(number);
         }
         due <= now
     }
 
-    fn postpone(&mut self, comeback: Comeback, now: Instant) -> Duration {
+    fn postpone(&mut self, position: RetryPosition, now: Instant) -> Duration {
         while self.postponed.front().is_some_and(|due| *due <= now) {
             self.postponed.pop_front();
         }
@@ -139,11 +139,11 @@ impl Suspicion {
         let grown = delays.find(|delay| *delay >= elapsed).unwrap_or(LONGEST_DELAY);
         // Messages that come back ahead of unread ones would take every start, unless they wait for longer than this.
         let round = SPACING.saturating_mul(u32::try_from(self.postponed.len()).unwrap_or(u32::MAX));
-        let delay = match comeback {
-            Comeback::EndOfQueue => grown,
-            Comeback::FrontOfQueue => (round * 5 / 4).clamp(grown, LONGEST_STRETCH),
+        let delay = match position {
+            RetryPosition::EndOfQueue => grown,
+            RetryPosition::FrontOfQueue => (round * 5 / 4).clamp(grown, LONGEST_STRETCH),
             // It does not grow with the outage, because no other message may be able to show its end.
-            Comeback::InPlace => (round * 2).clamp(Duration::from_secs(1), LONGEST_STRETCH),
+            RetryPosition::InPlace => (round * 2).clamp(Duration::from_secs(1), LONGEST_STRETCH),
         };
         self.postponed.push_back(after(now, delay));
         delay
@@ -154,14 +154,14 @@ impl Suspicion {
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::{Comeback, Outage};
+    use super::{Outage, RetryPosition};
     use crate::clock::{Clock, SystemClock};
 
     fn suspected(now: Instant) -> Outage {
         let mut outage = Outage::Unsuspected { failures: 0 };
         for _ in 0..20 {
             assert_eq!(
-                (outage.next_start(), outage.fail(0, Some(Comeback::EndOfQueue), 1, now)),
+                (outage.next_start(), outage.fail(0, Some(RetryPosition::EndOfQueue), 1, now)),
                 (None, None)
             );
         }
@@ -174,7 +174,7 @@ mod tests {
         let mut outage = suspected(start);
         let delays = [0, 2, 3, 29, 30, 31, 59, 900, 900, 900].map(|seconds| {
             outage
-                .fail(0, Some(Comeback::EndOfQueue), 0, start + Duration::from_secs(seconds))
+                .fail(0, Some(RetryPosition::EndOfQueue), 0, start + Duration::from_secs(seconds))
                 .unwrap_or_default()
                 .as_secs()
         });
@@ -186,11 +186,13 @@ mod tests {
     #[test]
     fn many_messages_that_come_back_first_wait_longer() {
         let now = SystemClock.now();
-        for (comeback, seconds) in
-            [(Comeback::EndOfQueue, 1), (Comeback::FrontOfQueue, 100), (Comeback::InPlace, 160)]
-        {
+        for (position, seconds) in [
+            (RetryPosition::EndOfQueue, 1),
+            (RetryPosition::FrontOfQueue, 100),
+            (RetryPosition::InPlace, 160),
+        ] {
             let mut outage = suspected(now);
-            let longest = (0..=4_000).filter_map(|_| outage.fail(0, Some(comeback), 1, now)).max();
+            let longest = (0..=4_000).filter_map(|_| outage.fail(0, Some(position), 1, now)).max();
             assert_eq!(longest, Some(Duration::from_secs(seconds)));
         }
     }

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use crate::consumer::in_flight::InFlight;
+use crate::source::{Nack, Settlement};
+
 #[derive(Clone, Copy)]
 pub(crate) struct Rules {
     /// The number of calls at once.
@@ -21,6 +24,21 @@ pub(crate) struct Rules {
     /// False if the broker counts each delivery as an attempt.
     pub(crate) has_exact_attempts: bool,
     pub(crate) watches_outages: bool,
+}
+
+impl Rules {
+    pub(in crate::consumer) fn retries_in_place(&self, in_flight: &InFlight) -> bool {
+        self.order == Order::ByKeyThroughRetries && in_flight.place.key.is_some()
+    }
+
+    /// Returns true if the settlement of a message only begins its wait for a retry in place.
+    pub(in crate::consumer) fn stays_in_place(&self, in_flight: &InFlight) -> bool {
+        let is_final = matches!(
+            in_flight.decision.settlement,
+            Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })
+        );
+        !is_final && self.retries_in_place(in_flight) && in_flight.loss.is_none()
+    }
 }
 
 #[derive(Clone, Copy, PartialEq)]

@@ -4,8 +4,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::{Mode, Order, Profile, Rules, Scheduler, Step, Ticket, Verdict};
+use super::{CallResult, Mode, Order, Rules, Scheduler, Step};
 use crate::clock::{Clock, SystemClock};
+use crate::consumer::in_flight::InFlight;
+use crate::message::Message;
+use crate::source::Receipt;
 
 const RULES: Rules = Rules {
     concurrency: 2,
@@ -22,10 +25,14 @@ const RULES: Rules = Rules {
 };
 
 struct Run {
-    scheduler: Scheduler<&'static str>,
+    scheduler: Scheduler,
     queue: VecDeque<&'static str>,
-    started: HashMap<&'static str, Ticket>,
+    started: HashMap<String, Box<InFlight>>,
     now: Instant,
+}
+
+fn names(messages: &[Box<InFlight>]) -> Vec<String> {
+    messages.iter().map(|in_flight| in_flight.message.id().to_owned()).collect()
 }
 
 impl Run {
@@ -34,29 +41,29 @@ impl Run {
         Self { scheduler: Scheduler::new(rules), queue, started, now: SystemClock.now() }
     }
 
+    fn arrive(&mut self, name: &str) {
+        let mut in_flight = InFlight::new(Message::new("").with_id(name), Receipt::new(), self.now);
+        let place = &mut in_flight.place;
+        (place.key, place.size) = (Some(name.as_bytes()[0].into()), 10);
+        (place.is_suspect, place.small_batch) = (name.ends_with('!'), name.ends_with('?').then_some(1));
+        self.scheduler.arrive(in_flight);
+    }
+
     /// Takes all steps that the scheduler allows. Returns the messages that start.
     fn work(&mut self) -> String {
         let mut started = Vec::new();
         loop {
             self.scheduler.advance(self.now);
-            match self.scheduler.next(self.now) {
-                Step::Start(tickets, names) => {
-                    started.push(names.join("+"));
-                    self.started.extend(names.into_iter().zip(tickets));
+            let mut batch = Vec::new();
+            match self.scheduler.next(&mut batch, false, self.now) {
+                Step::Start => {
+                    started.push(names(&batch).join("+"));
+                    self.started.extend(names(&batch).into_iter().zip(batch));
                 }
                 Step::Receive(wanted) => {
                     self.scheduler.end_receive(wanted);
                     let Some(name) = self.queue.pop_front() else { break };
-                    let profile = Profile {
-                        key: Some(name[..1].into()),
-                        size: 10,
-                        age: Duration::ZERO,
-                        is_suspect: name.ends_with('!'),
-                        was_offered: false,
-                        may_be_offered: true,
-                        small_batch: name.ends_with('?').then_some(1),
-                    };
-                    self.scheduler.arrive(profile, name, self.now);
+                    self.arrive(name);
                 }
                 Step::Wait | Step::Stop => break,
             }
@@ -64,15 +71,15 @@ impl Run {
         started.join(" ")
     }
 
-    fn finish(&mut self, name: &str) -> Ticket {
-        let ticket = self.started.remove(name).unwrap();
-        self.scheduler.finish(std::slice::from_ref(&ticket), Verdict::Success, self.now);
-        ticket
+    fn finish(&mut self, name: &str) -> Box<InFlight> {
+        let in_flight = self.started.remove(name).unwrap();
+        self.scheduler.finish(std::slice::from_ref(&in_flight), CallResult::Success, self.now);
+        in_flight
     }
 
     fn settle(&mut self, name: &str) -> String {
-        let ticket = self.finish(name);
-        self.scheduler.leave(ticket);
+        let in_flight = self.finish(name);
+        self.scheduler.leave(&in_flight);
         self.work()
     }
 
@@ -81,11 +88,11 @@ impl Run {
         self.work()
     }
 
-    fn recall(&mut self) -> String {
-        let messages = self.scheduler.begin_recall().expect("a recall is due").messages;
-        assert_eq!(self.work(), "", "a message started during the recall");
-        self.scheduler.end_recall(self.now);
-        messages.join(" ")
+    fn release(&mut self) -> String {
+        let messages = self.scheduler.begin_release().expect("a release is due").messages;
+        assert_eq!(self.work(), "", "a message started during the release");
+        self.scheduler.end_release(self.now);
+        names(&messages).join(" ")
     }
 }
 
@@ -105,8 +112,8 @@ fn a_key_is_reserved_until_the_settlement_ends_and_keys_take_turns() {
     assert_eq!(run.work(), "b1");
     let second = run.finish("b1");
     assert_eq!(run.work(), "");
-    run.scheduler.leave(first);
-    run.scheduler.leave(second);
+    run.scheduler.leave(&first);
+    run.scheduler.leave(&second);
     assert_eq!([run.work(), run.settle("a2"), run.settle("b2"), run.settle("a3")], ["a2", "b2", "a3", "b3"]);
 }
 
@@ -120,50 +127,50 @@ fn waiting_messages_are_limited_in_number_and_in_size() {
 }
 
 #[test]
-fn a_resting_message_keeps_its_key_and_frees_its_worker() {
+fn a_delayed_message_keeps_its_key_and_frees_its_worker() {
     let mut run = Run::new(Rules { concurrency: 1, ..RULES }, "a1 a2 b1");
     run.work();
-    let (ticket, due) = (run.finish("a1"), run.now + Duration::from_secs(2));
-    run.scheduler.rest(ticket, "a1", None, due);
+    let (in_flight, due) = (run.finish("a1"), run.now + Duration::from_secs(2));
+    run.scheduler.delay(in_flight, due);
     assert_eq!([run.work(), run.settle("b1"), run.wait(1)], ["b1", "", ""]);
     assert_eq!(run.scheduler.deadline(run.now), Some(due));
     assert_eq!([run.wait(1), run.settle("a1")], ["a1", "a2"]);
 }
 
 #[test]
-fn a_suspect_runs_alone_between_two_recalls() {
+fn a_suspect_runs_alone_between_two_releases() {
     let mut run = Run::new(RULES, "a1 a2 b1! c1");
-    assert_eq!((&*run.work(), run.scheduler.may_recall()), ("a1", false));
-    assert_eq!([run.settle("a1"), run.recall(), run.work()], ["", "a2", "b1!"]);
-    assert_eq!([run.settle("b1!"), run.recall(), run.work()], ["", "", "c1"]);
+    assert_eq!((&*run.work(), run.scheduler.may_release()), ("a1", false));
+    assert_eq!([run.settle("a1"), run.release(), run.work()], ["", "a2", "b1!"]);
+    assert_eq!([run.settle("b1!"), run.release(), run.work()], ["", "", "c1"]);
 }
 
 #[test]
 fn hanging_handlers_delay_an_isolation_only_for_a_while() {
     let mut run = Run::new(Rules { concurrency: 3, ..RULES }, "a1 b1! c1");
-    assert_eq!([run.work(), run.wait(30), run.recall(), run.work()], ["a1", "", "", "b1!"]);
+    assert_eq!([run.work(), run.wait(30), run.release(), run.work()], ["a1", "", "", "b1!"]);
     assert_eq!([run.wait(59), run.wait(1)], ["", "c1"]);
 }
 
 #[test]
-fn a_recall_returns_messages_in_order_and_running_ones_keep_their_key() {
+fn a_release_returns_messages_in_order_and_running_ones_keep_their_key() {
     let mut run = Run::new(Rules { concurrency: 3, ..RULES }, "a1 b1 b2 a2 b3");
     run.work();
     run.scheduler.set_mode(Mode::Paused);
-    assert_eq!([run.settle("b1"), run.recall()], ["", "b2 a2 b3"]);
+    assert_eq!([run.settle("b1"), run.release()], ["", "b2 a2 b3"]);
     run.queue.extend(["b2", "a2", "b3"]);
     run.scheduler.set_mode(Mode::Running);
     assert_eq!([run.work(), run.settle("a1")], ["b2", "a2"]);
 }
 
 #[test]
-fn waiting_messages_are_recalled_after_a_long_wait_or_while_the_service_is_down() {
+fn waiting_messages_are_released_after_a_long_wait_or_while_the_service_is_down() {
     for (longest_wait, is_ready) in [(Some(Duration::from_secs(15)), true), (None, false)] {
         let mut run = Run::new(Rules { longest_wait, ..RULES }, "a1 a2");
         run.work();
         run.scheduler.observe(is_ready, None);
-        assert_eq!((&*run.wait(10), run.scheduler.may_recall()), ("", false));
-        assert_eq!([run.wait(10), run.recall()], ["", "a2"]);
+        assert_eq!((&*run.wait(10), run.scheduler.may_release()), ("", false));
+        assert_eq!([run.wait(10), run.release()], ["", "a2"]);
     }
 }
 
@@ -190,22 +197,13 @@ fn a_batch_starts_when_it_is_complete_or_due_or_cannot_grow() {
 fn an_incomplete_batch_waits_for_keys_that_are_about_to_be_free() {
     let mut run = Run::new(Rules { batch_size: 3, ..RULES }, "a1 b1 a2 b2");
     for name in run.queue.split_off(0) {
-        let profile = Profile {
-            key: Some(name[..1].into()),
-            size: 0,
-            age: Duration::ZERO,
-            is_suspect: false,
-            was_offered: false,
-            may_be_offered: true,
-            small_batch: None,
-        };
-        run.scheduler.arrive(profile, name, run.now);
+        run.arrive(name);
     }
     assert_eq!(run.work(), "a1+b1");
-    let tickets = ["a1", "b1"].map(|name| run.started.remove(name).unwrap());
-    run.scheduler.finish(&tickets, Verdict::Success, run.now);
-    let started = tickets.map(|ticket| {
-        run.scheduler.leave(ticket);
+    let batch = ["a1", "b1"].map(|name| run.started.remove(name).unwrap());
+    run.scheduler.finish(&batch, CallResult::Success, run.now);
+    let started = batch.map(|in_flight| {
+        run.scheduler.leave(&in_flight);
         run.work()
     });
     assert_eq!(started, ["", "a2+b2"]);

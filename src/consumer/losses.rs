@@ -1,0 +1,29 @@
+//! Runs the sweep of the keeper, and cancels the calls whose messages the broker has taken back.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use super::control::Control;
+use super::running::LostMessage;
+use super::span::LOG;
+use crate::error::Escaped;
+
+/// Never returns.
+pub(super) async fn run(control: Arc<Control>) {
+    let (queue, handler) = (&*control.queue, &*control.handler_name);
+    loop {
+        poll_fn(|context| control.update(|state, _| state.keeper.poll_losses(context))).await;
+        for LostMessage { message, call, since, loss } in
+            control.read(|state| state.running.lost(&state.keeper))
+        {
+            let token = call.token(&control.shutdown);
+            if !token.is_cancelled() {
+                token.cancel();
+                tracing::warn!(
+                    target: LOG, queue, handler, id = message.id(), after = ?(control.clock.now() - since), cause = loss.code(),
+                    "a handler is cancelled, because the broker has taken its message back: {}", Escaped(loss.explanation())
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Carries out the decisions on messages: starts their settlements, or keeps them for a retry in place.
+
+use std::iter::from_fn;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::ready;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::decision::small_batch;
+use super::in_flight::{Decision, InFlight};
+use super::reporter::{Reporter, Settling};
+use super::retry_policy::RetryPolicy;
+use super::{log, span};
+use crate::backoff::Backoff;
+use crate::clock::after;
+use crate::error::{catch, catch_async};
+use crate::queue::is_dead_letter_queue;
+use crate::source::{Nack, REQUEUE_PAUSES, Settlement, settle};
+
+pub(super) struct Settler {
+    pub(super) reporter: Arc<Reporter>,
+    pub(super) retry_policy: RetryPolicy,
+    /// Passes settlements that do not end at once to the reporter. The scheduler limits their number.
+    pub(super) settling: UnboundedSender<Settling>,
+}
+
+impl Settler {
+    /// Acks messages with one call of the source.
+    pub(super) fn ack(&self, mut messages: Vec<Box<InFlight>>) {
+        if messages.is_empty() {
+            return;
+        }
+        let mut receipts = Vec::with_capacity(messages.len());
+        receipts.extend(messages.iter_mut().filter_map(|in_flight| in_flight.receipt.take()));
+        let results = catch("ack", || self.reporter.control.source.ack_batch(receipts))
+            .unwrap_or_else(|panic| ready(vec![Err(panic); messages.len()]).boxed());
+        self.report(Settling { messages, results });
+    }
+
+    /// Takes the messages of a call out of `batch`, in order. Returns true if all return to the queue at once.
+    pub(super) fn settle(&self, batch: &mut Vec<Box<InFlight>>) -> bool {
+        let control = &self.reporter.control;
+        let settlements = batch.iter().map(|in_flight| (&in_flight.message, &in_flight.decision.settlement));
+        let has_summary = batch.len() > 1 && log::summarize(&control.queue, settlements);
+        for in_flight in batch.iter_mut() {
+            in_flight.decision.has_summary = has_summary;
+            span::end(&mut in_flight.decision);
+        }
+        let all_return_at_once = batch.iter().all(|in_flight| match in_flight.decision.settlement {
+            // Dead letters of a dead-letter queue stay in it.
+            Settlement::Nack(Nack::DeadLetter { .. }) => is_dead_letter_queue(&control.queue),
+            _ => !control.rules.stays_in_place(in_flight) && in_flight.circles() && in_flight.loss.is_none(),
+        });
+        batch.reverse();
+        loop {
+            self.ack(from_fn(|| batch.pop_if(|in_flight| in_flight.is_acked())).collect());
+            let Some(mut in_flight) = batch.pop() else { return all_return_at_once };
+            if control.rules.stays_in_place(&in_flight) {
+                self.retry_in_place(in_flight);
+            } else {
+                let result =
+                    settle(&*control.source, in_flight.receipt.take(), &in_flight.decision.settlement);
+                self.report(Settling {
+                    messages: vec![in_flight],
+                    results: result.map(|result| vec![result]).boxed(),
+                });
+            }
+        }
+    }
+
+    fn report(&self, mut settling: Settling) {
+        match catch_async("settle", &mut settling.results).now_or_never() {
+            Some(results) => self.reporter.settled(&settling.messages, results),
+            // This fails only if the reporter has died, which ends the consumer with an error.
+            None => drop(self.settling.send(settling)),
+        }
+    }
+
+    /// Returns a message to the scheduler for the delay of its retry or requeue. It keeps its key.
+    fn retry_in_place(&self, mut in_flight: Box<InFlight>) {
+        let control = &self.reporter.control;
+        let (delay, mut is_retry) = match in_flight.decision.settlement {
+            Settlement::Nack(Nack::Retry { delay, .. }) => (delay.unwrap_or_default(), true),
+            Settlement::Nack(Nack::RequeueAfter { delay, .. }) => (delay, false),
+            _ => (Backoff::SHORTEST, false),
+        };
+        in_flight.requeues = in_flight.requeues.saturating_add(in_flight.circles().into());
+        let delay = if in_flight.circles() { REQUEUE_PAUSES.delay(in_flight.requeues, 0) } else { delay };
+        let due = after(in_flight.decision.ended, delay.max(Backoff::SHORTEST));
+        if control.read(|state| state.scheduler.is_stopping()) {
+            // The message is about to be released, which reports this outcome.
+            is_retry = false;
+        } else {
+            self.reporter.report(std::slice::from_ref(&in_flight), &[Ok(())], |_, _| ());
+            let attempt = in_flight.message.attempt().saturating_add(is_retry.into());
+            in_flight.message = in_flight.message.with_attempt(attempt);
+            (in_flight.since, in_flight.decision) = (due, Decision::new(due));
+        }
+        in_flight.place.small_batch = small_batch(&in_flight, control.rules, &self.retry_policy);
+        control.update(|state, _| {
+            if is_retry {
+                state.keeper.count_retry(in_flight.id);
+            }
+            state.delay(in_flight, due);
+        });
+    }
+}

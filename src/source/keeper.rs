@@ -1,0 +1,321 @@
+//! Keeps the deliveries of a consumer or a stream, from their receipt to their settlement.
+//!
+//! One sweep renews all leases, and finds the deliveries that the broker has taken back. So a message needs no task and no
+//! timer of its own. The owner of a keeper locks it, and the keeper calls the source with that lock held. A panic of the
+//! source becomes an error, because it would otherwise interrupt a change of the owner's state.
+
+use std::mem::replace;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, ready};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use slab::Slab;
+
+use super::{Capabilities, MessageSource, Nack, Receipt, Settlement};
+use crate::clock::{Clock, Sleep, after};
+use crate::error::{Caught, Chain, Error, ErrorKind, Escaped, Result, catch, catch_started};
+
+/// The target of logs about leases.
+const LOG: &str = "windlass::consumer::worker";
+
+/// The time between two checks whether a broker without leases has taken back the message of a running handler.
+const LOSS_CHECK: Duration = Duration::from_secs(1);
+
+/// The way in which the broker has taken back a delivery.
+#[derive(Clone, Copy)]
+pub(crate) enum Loss {
+    Connection,
+    Lease,
+    Partition,
+}
+
+impl Loss {
+    /// Returns the cause for events.
+    pub(crate) fn code(self) -> &'static str {
+        match self {
+            Self::Connection => "connection_lost",
+            Self::Lease => "lease_lost",
+            Self::Partition => "partition_moved",
+        }
+    }
+
+    pub(crate) fn explanation(self) -> &'static str {
+        match self {
+            Self::Connection => {
+                "the handler has outlasted a limit of the broker, such as `consumer_timeout` of RabbitMQ, or the \
+                 connection was lost"
+            }
+            Self::Lease => "its lease has ended",
+            Self::Partition => "its partition has moved to another consumer",
+        }
+    }
+}
+
+/// Identifies a delivery in its keeper. After its settlement, it identifies nothing, although its slot is used again.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DeliveryId {
+    number: u64,
+    slot: usize,
+}
+
+struct Entry {
+    receipt: Receipt,
+    usage: Usage,
+    lease: Lease,
+}
+
+#[derive(PartialEq)]
+enum Usage {
+    /// The source counts the message as in use. Most messages start so soon that it need not learn of their wait.
+    New,
+    /// The source knows that the message waits, so its partition may move.
+    Parked,
+    Running,
+}
+
+#[derive(Clone, Copy)]
+enum Lease {
+    /// The broker has no leases.
+    None,
+    RenewAt(Instant),
+    Renewing,
+    Lost(Loss),
+}
+
+/// The receipts of unsettled deliveries, and their leases.
+///
+/// While a lease has to be renewed or a handler runs, `next_sweep` is set.
+pub(crate) struct Keeper {
+    source: Arc<dyn MessageSource>,
+    clock: Arc<dyn Clock>,
+    capabilities: Capabilities,
+    entries: Slab<Entry>,
+    /// The deliveries since the last call of [`park_new`](Self::park_new).
+    new: Vec<DeliveryId>,
+    /// Each result has the time at which its renewal began.
+    renewals: FuturesUnordered<BoxFuture<'static, (DeliveryId, Instant, Result<()>)>>,
+    next_sweep: Option<Instant>,
+    timer: Option<Sleep>,
+    /// Wakes the task that calls [`poll_losses`](Self::poll_losses).
+    sweeper: Waker,
+}
+
+/// Follows each delivery.
+impl Keeper {
+    pub(crate) fn new(source: Arc<dyn MessageSource>) -> Self {
+        Self {
+            clock: source.clock(),
+            capabilities: source.capabilities(),
+            source,
+            entries: Slab::new(),
+            new: Vec::new(),
+            renewals: FuturesUnordered::new(),
+            next_sweep: None,
+            timer: None,
+            sweeper: Waker::noop().clone(),
+        }
+    }
+
+    /// Keeps a delivery. Its lease is renewed three times as often as necessary.
+    pub(crate) fn add(&mut self, receipt: Receipt, now: Instant) -> DeliveryId {
+        let due = self.capabilities.lease.map(|length| after(now, length / 3));
+        due.into_iter().for_each(|due| self.sweep_by(due));
+        let (number, lease) = (receipt.number(), due.map_or(Lease::None, Lease::RenewAt));
+        DeliveryId { number, slot: self.entries.insert(Entry { receipt, usage: Usage::New, lease }) }
+    }
+
+    /// Like [`add`](Self::add), for a message that may have to wait. Then call [`park_new`](Self::park_new).
+    pub(crate) fn add_new(&mut self, receipt: Receipt, now: Instant) -> DeliveryId {
+        let id = self.add(receipt, now);
+        self.new.push(id);
+        id
+    }
+
+    /// Ends the keeping. The caller must settle the message.
+    pub(crate) fn remove(&mut self, id: DeliveryId) -> Option<Receipt> {
+        self.get(id)?;
+        Some(self.entries.remove(id.slot).receipt)
+    }
+
+    /// Parks the new deliveries that have not started.
+    pub(crate) fn park_new(&mut self) {
+        while let Some(id) = self.new.pop() {
+            if self.get(id).is_some_and(|entry| entry.usage == Usage::New) {
+                self.park(id);
+            }
+        }
+    }
+
+    /// Begins a wait, in which the partition of the message may move.
+    pub(crate) fn park(&mut self, id: DeliveryId) {
+        self.set_in_use(id, false);
+        self.get_mut(id).into_iter().for_each(|entry| entry.usage = Usage::Parked);
+    }
+
+    /// Begins the call for a message. Returns the loss if the broker has taken the message back while it waited.
+    pub(crate) fn start(&mut self, id: DeliveryId, now: Instant) -> Option<Loss> {
+        let entry = self.get_mut(id)?;
+        let (was_parked, lease) = (replace(&mut entry.usage, Usage::Running) == Usage::Parked, entry.lease);
+        if matches!(lease, Lease::None) && self.next_sweep.is_none() {
+            self.sweep_by(after(now, LOSS_CHECK));
+        }
+        let loss = match lease {
+            _ if was_parked && !self.set_in_use(id, true) => Loss::Partition,
+            Lease::Lost(loss) => loss,
+            Lease::RenewAt(due) if now < due => return None,
+            Lease::None if !was_parked => return None,
+            _ => self.is_stale(id).then(|| self.kind_of_loss())?,
+        };
+        if matches!(loss, Loss::Partition) {
+            // The next owner has the message, whether this requeue is in time or stale.
+            let receipt = self.remove(id);
+            drop(settle(&*self.source, receipt, &Nack::requeue_now(loss.code()).into()));
+        }
+        Some(loss)
+    }
+
+    /// Begins the next attempt within the same delivery.
+    pub(crate) fn count_retry(&mut self, id: DeliveryId) {
+        self.get_mut(id).into_iter().for_each(|entry| entry.receipt.count_retry());
+    }
+
+    /// Returns the loss that a sweep has found.
+    pub(crate) fn loss(&self, id: DeliveryId) -> Option<Loss> {
+        if let Lease::Lost(loss) = self.get(id)?.lease { Some(loss) } else { None }
+    }
+
+    /// Returns false if the delivery is settled, or if its source knows that the broker has taken it back.
+    pub(crate) fn is_in_flight(&self, id: DeliveryId) -> bool {
+        self.get(id).is_some() && self.loss(id).is_none() && !self.is_stale(id)
+    }
+
+    /// Renews the lease now, unless the message is settled.
+    pub(crate) fn extend(&self, id: DeliveryId) -> Caught {
+        let extend = |entry: &Entry| self.source.extend(&entry.receipt);
+        catch_started("extend", || self.get(id).map_or_else(|| ready(Ok(())).boxed(), extend))
+    }
+
+    /// Returns true if the source already knows that the delivery has ended.
+    fn is_stale(&self, id: DeliveryId) -> bool {
+        matches!(self.extend(id).now_or_never(), Some(Err(error)) if error.kind() == ErrorKind::Stale)
+    }
+
+    fn set_in_use(&self, id: DeliveryId, in_use: bool) -> bool {
+        let Some(entry) = self.get(id).filter(|_| self.capabilities.partitioned) else { return true };
+        catch("set in use", || self.source.set_in_use(&entry.receipt, in_use)).unwrap_or_else(|panic| {
+            self.warn(&panic, "could not report the wait of a message to its source");
+            true
+        })
+    }
+
+    fn kind_of_loss(&self) -> Loss {
+        match self.capabilities {
+            Capabilities { lease: Some(_), .. } => Loss::Lease,
+            Capabilities { partitioned: true, .. } => Loss::Partition,
+            _ => Loss::Connection,
+        }
+    }
+
+    fn get(&self, id: DeliveryId) -> Option<&Entry> {
+        self.entries.get(id.slot).filter(|entry| entry.receipt.number() == id.number)
+    }
+
+    fn get_mut(&mut self, id: DeliveryId) -> Option<&mut Entry> {
+        self.entries.get_mut(id.slot).filter(|entry| entry.receipt.number() == id.number)
+    }
+
+    fn warn(&self, error: &Error, text: &str) {
+        let queue = self.source.queue_name();
+        tracing::warn!(target: LOG, queue, error = %Escaped(Chain(error)), "{}", Escaped(text));
+    }
+}
+
+/// Sweeps.
+impl Keeper {
+    /// Runs the sweeps and renewals that are due. Ready after a new [loss](Self::loss). One task must keep calling this.
+    pub(crate) fn poll_losses(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        // A change that this call makes itself must not wake its task. The timer of another task can have ended with
+        // its runtime.
+        if !replace(&mut self.sweeper, Waker::noop().clone()).will_wake(context.waker()) {
+            self.timer = None;
+        }
+        let mut has_loss = false;
+        loop {
+            while let Poll::Ready(Some((id, began, result))) = self.renewals.poll_next_unpin(context) {
+                has_loss |= self.end_renewal(id, began, result);
+            }
+            let Some(at) = self.next_sweep else { break };
+            if self.timer.get_or_insert_with(|| self.clock.sleep_until(at)).poll_unpin(context).is_pending() {
+                break;
+            }
+            has_loss |= self.sweep();
+        }
+        self.sweeper.clone_from(context.waker());
+        if has_loss { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn sweep_by(&mut self, at: Instant) {
+        if self.next_sweep.is_none_or(|planned| at < planned) {
+            (self.next_sweep, self.timer) = (Some(at), None);
+            self.sweeper.wake_by_ref();
+        }
+    }
+
+    /// Renews the leases that are due or, without leases, checks the running deliveries. Returns true after a loss.
+    ///
+    /// A lease is renewed early by up to a thirtieth of its length. So a lease of 30 s needs at most one sweep a second,
+    /// however many messages have arrived in between, and their renewals share a batch.
+    fn sweep(&mut self) -> bool {
+        (self.next_sweep, self.timer) = (None, None);
+        let (now, mut has_loss) = (self.clock.now(), false);
+        let soon = after(now, self.capabilities.lease.unwrap_or_default() / 30);
+        let ids =
+            self.entries.iter().map(|(slot, entry)| DeliveryId { number: entry.receipt.number(), slot });
+        for id in Vec::from_iter(ids) {
+            match self.entries[id.slot] {
+                Entry { lease: Lease::RenewAt(due), .. } if due > soon => self.sweep_by(due),
+                Entry { lease: Lease::RenewAt(_), .. } => {
+                    self.entries[id.slot].lease = Lease::Renewing;
+                    self.renewals.push(self.extend(id).map(move |result| (id, now, result)).boxed());
+                }
+                Entry { lease: Lease::None, usage: Usage::Running, .. } if self.is_stale(id) => {
+                    (self.entries[id.slot].lease, has_loss) = (Lease::Lost(self.kind_of_loss()), true);
+                }
+                Entry { lease: Lease::None, usage: Usage::Running, .. } => {
+                    self.sweep_by(after(now, LOSS_CHECK))
+                }
+                _ => {}
+            }
+        }
+        has_loss
+    }
+
+    /// Plans the next renewal, which comes soon after an error. Returns true if the lease is lost.
+    fn end_renewal(&mut self, id: DeliveryId, began: Instant, result: Result<()>) -> bool {
+        let (Some(_), Some(length)) = (self.get(id), self.capabilities.lease) else { return false };
+        let due = match result.inspect_err(|error| self.warn(error, "could not renew a lease")) {
+            Ok(()) => Some(after(began, length / 3)),
+            Err(error) if error.kind() == ErrorKind::Stale => None,
+            Err(_) => Some(after(self.clock.now(), length / 30)),
+        };
+        self.entries[id.slot].lease = due.map_or(Lease::Lost(Loss::Lease), Lease::RenewAt);
+        due.inspect(|due| self.sweep_by(*due)).is_none()
+    }
+}
+
+/// Starts a settlement. Without a receipt, the message is already settled.
+pub(crate) fn settle(
+    source: &dyn MessageSource,
+    receipt: Option<Receipt>,
+    settlement: &Settlement,
+) -> Caught {
+    let operation = if *settlement == Settlement::Ack { "ack" } else { "nack" };
+    catch_started(operation, || match (receipt, settlement) {
+        (None, _) => ready(Ok(())).boxed(),
+        (Some(receipt), Settlement::Ack) => source.ack(receipt),
+        (Some(receipt), Settlement::Nack(nack)) => source.nack(receipt, nack.clone()),
+    })
+}
