@@ -48,6 +48,15 @@ pub fn after(start: Instant, duration: Duration) -> Instant {
     start.checked_add(duration.min(LONGEST_WAIT)).unwrap_or(start)
 }
 
+/// Returns the earlier of two deadlines, each of which may be missing.
+#[inline]
+pub(crate) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
+    }
+}
+
 /// The real time, from tokio and the standard library.
 ///
 /// Waits need a tokio runtime with its timer enabled.

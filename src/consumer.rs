@@ -38,6 +38,7 @@ mod signal;
 mod span;
 mod status;
 mod supervisor;
+mod tempo;
 mod watchdog;
 mod worker;
 

@@ -1,10 +1,12 @@
 //! Calls the handler for a message or a batch, within the user's limits.
 
+use std::iter::repeat_n;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use smallvec::smallvec;
+use futures::FutureExt;
+use futures::future::{BoxFuture, select};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -18,6 +20,8 @@ use crate::handler::{
     BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, caught, guarded,
 };
 use crate::message::Message;
+
+type EachResult = Batch<Result<Output, HandlerError>>;
 
 /// The handler, with the user's rules around it.
 pub(super) struct Caller {
@@ -44,40 +48,42 @@ impl Caller {
         let spans =
             batch.iter().filter(|in_flight| in_flight.is_called()).map(|in_flight| &in_flight.decision.span);
         let (count, span) = (spans.clone().count(), span::of_call(&self.control, spans));
-        let results = tokio::select! {
-            biased;
-            results = self.call(call, count, &first).instrument(span) => results,
-            () = self.interrupt.cancelled() => return,
-        };
-        for (in_flight, result) in batch.iter_mut().filter(|in_flight| in_flight.is_called()).zip(results) {
+        let mut results = Batch::new();
+        select(
+            pin!(self.call(call, count, &first, &mut results).instrument(span)),
+            pin!(self.interrupt.cancelled()),
+        )
+        .await;
+        for (in_flight, result) in
+            batch.iter_mut().filter(|in_flight| in_flight.is_called()).zip(results.drain(..))
+        {
             self.decide(in_flight, result);
         }
     }
 
-    /// Runs the call within the circuit breaker and the time limit. Returns one result for each of its `count` payloads.
+    /// Runs the call within the circuit breaker and the time limit. Adds a result for each of its `count` payloads.
     async fn call(
         &self,
         call: BoxFuture<'_, Results>,
         count: usize,
         first: &Record,
-    ) -> Batch<Result<Output, HandlerError>> {
+        results: &mut EachResult,
+    ) {
         let Control { clock, shutdown, .. } = &*self.control;
-        let for_all = |error: HandlerError| (0..count).map(|_| Err(error.clone())).collect();
         let admitted = match self.circuit_breaker.as_ref().map(|breaker| breaker.admit(&**clock)).transpose()
         {
             Ok(admitted) => admitted,
-            Err(open) => return for_all(open),
+            Err(open) => return spread(Err(open), count, results),
         };
-        let call = || async move { one_for_each(call.await, count) };
-        let results = guarded(call, self.timeout, &**clock, || first.token(shutdown).cancel()).await;
-        let results = results.unwrap_or_else(for_all);
+        let result =
+            guarded(|| call.map(Ok), self.timeout, &**clock, || first.token(shutdown).cancel()).await;
+        spread(result, count, results);
         if let Some(admitted) = admitted
             && let Some(telling) =
                 results.iter().min_by_key(|result| result.as_ref().err().map(|error| !error.is_transient()))
         {
             admitted.finish(telling);
         }
-        results
     }
 
     fn decide(&self, in_flight: &mut InFlight, result: Result<Output, HandlerError>) {
@@ -93,19 +99,22 @@ impl Caller {
     }
 }
 
-fn one_for_each(results: Results, count: usize) -> Result<Batch<Result<Output, HandlerError>>, HandlerError> {
+/// Turns the result of a call into one for `each` of its `count` payloads.
+fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut EachResult) {
     let erase = |result: Result<(), HandlerError>| result.map(|()| Box::new(()) as Output);
-    match results {
-        Results::One(result) => Ok(smallvec![result]),
-        Results::Batch(BatchResult::All(result)) => Ok((0..count).map(|_| erase(result.clone())).collect()),
-        Results::Batch(BatchResult::Each(each)) if each.len() == count => {
-            Ok(each.into_iter().map(erase).collect())
+    let for_all = match result {
+        Ok(Results::One(result)) => return each.push(result),
+        Ok(Results::Batch(BatchResult::Each(results))) if results.len() == count => {
+            return each.extend(results.into_iter().map(erase));
         }
-        Results::Batch(BatchResult::Each(each)) => Err(HandlerError::failed(format!(
+        Ok(Results::Batch(BatchResult::Each(results))) => Err(HandlerError::failed(format!(
             "the handler returned {} results for {count} payloads; return one for each, or one for all",
-            each.len()
+            results.len()
         ))),
-    }
+        Ok(Results::Batch(BatchResult::All(result))) => result,
+        Err(error) => Err(error),
+    };
+    each.extend(repeat_n(for_all, count).map(erase));
 }
 
 struct Decoding<'a> {

@@ -18,7 +18,7 @@ use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Order, Rules, Scheduler};
 use super::status::{ShutdownReport, Stats, Status};
 use super::watchdog::Watchdog;
-use crate::clock::Clock;
+use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
 use crate::handler::CircuitBreaker;
 use crate::message::RecentMessages;
@@ -154,22 +154,31 @@ impl Control {
 
     /// Runs `change` with the current time. This is the only way to change the state, so no change misses its wake-up.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> R {
+        self.update_and_wake(change).0
+    }
+
+    /// Like [`update`](Self::update). Also returns true if it has woken a worker.
+    pub(super) fn update_and_wake<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> (R, bool) {
         let state = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
-        let result = change(state, now);
+        (change(state, now), self.follow_change(state, now))
+    }
+
+    /// Takes the steps that follow from a change, and wakes the tasks that it concerns. Returns true for a worker.
+    fn follow_change(&self, state: &mut State, now: Instant) -> bool {
         state.scheduler.advance(now);
         let may_start = state.scheduler.may_start(now);
         if !may_start {
             state.keeper.park_new();
         }
-        self.wake_workers(state, may_start || !state.acks.is_empty(), now);
+        let has_woken = self.wake_workers(state, may_start || !state.acks.is_empty(), now);
         let status = if state.report.is_some() { Status::Stopped } else { state.scheduler.status(now) };
         state.watchdog.observe(status, state.scheduler.has_work(now), now);
         let view = View {
             status,
             concurrency: state.scheduler.concurrency(),
-            deadline: state.scheduler.deadline(now).into_iter().chain(state.watchdog.next_check()).min(),
+            deadline: earliest(state.scheduler.deadline(now), state.watchdog.next_check()),
             is_releasing: state.scheduler.is_releasing(),
             may_release: state.scheduler.may_release(),
             is_dead_lettering: state.scheduler.is_dead_lettering(),
@@ -177,11 +186,11 @@ impl Control {
         if std::mem::replace(&mut state.view, view) != view {
             self.changed.notify_waiters();
         }
-        result
+        has_woken
     }
 
     /// Wakes one worker if there is work. Its next step is an update, too, and wakes another one.
-    fn wake_workers(&self, State { scheduler, idle, .. }: &State, has_work: bool, now: Instant) {
+    fn wake_workers(&self, State { scheduler, idle, .. }: &State, has_work: bool, now: Instant) -> bool {
         let receiving = scheduler.receiving();
         if receiving > 0 && receiving > scheduler.max_receiving(now) {
             self.receivers.notify_waiters();
@@ -190,7 +199,10 @@ impl Control {
             self.idle.notify_one();
         } else if receiving > 0 && has_work {
             self.receivers.notify_one();
+        } else {
+            return false;
         }
+        true
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {

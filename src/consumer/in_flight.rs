@@ -23,6 +23,8 @@ pub(super) struct InFlight {
     pub(super) id: DeliveryId,
     /// `Some` only on the way into the keeper, and on the way from there to the settlement.
     pub(super) receipt: Option<Receipt>,
+    /// The key of its entry among the running messages.
+    pub(super) running_slot: Option<usize>,
     pub(super) place: Place,
     /// The time at which the message was received, or its retry in place was due.
     pub(super) since: Instant,
@@ -103,6 +105,7 @@ impl InFlight {
             message,
             id: DeliveryId::default(),
             receipt: Some(receipt),
+            running_slot: None,
             place,
             since: now,
             requeues: 0,

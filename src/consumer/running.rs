@@ -1,20 +1,29 @@
 //! The calls of the handler that run, to report those that hang and to recognize their messages.
 
-use std::collections::BTreeMap;
+use std::collections::hash_map;
 use std::sync::Arc;
 use std::time::Instant;
+
+use rustc_hash::FxHashMap;
+use slab::Slab;
 
 use super::in_flight::InFlight;
 use crate::handler::Record;
 use crate::message::Message;
 use crate::source::{DeliveryId, Keeper, Loss};
 
-/// The messages in running calls, by their [quick hash](Message::quick_hash) and their delivery.
+/// The messages in running calls.
 #[derive(Default)]
-pub(super) struct Running(BTreeMap<(u64, DeliveryId), Entry>);
+pub(super) struct Running {
+    entries: Slab<Entry>,
+    /// The number of entries with each [quick hash](Message::quick_hash). It saves the search for most messages.
+    hashes: FxHashMap<u64, usize>,
+}
 
 struct Entry {
     message: Message,
+    hash: u64,
+    id: DeliveryId,
     /// The record that has the token of the call.
     call: Arc<Record>,
     since: Instant,
@@ -47,22 +56,33 @@ impl RunningCall {
 }
 
 impl Running {
-    pub(super) fn begin(&mut self, in_flight: &InFlight, call: Arc<Record>) {
-        let is_first = in_flight.decision.record.as_ref().is_some_and(|own| Arc::ptr_eq(own, &call));
-        let (message, since) = (in_flight.message.clone(), in_flight.decision.began);
-        self.0.insert(
-            (in_flight.hash, in_flight.id),
-            Entry { message, call, since, is_first, successor: None },
-        );
+    pub(super) fn begin(&mut self, in_flight: &mut InFlight, call: Arc<Record>) {
+        let InFlight { ref message, hash, id, ref decision, .. } = *in_flight;
+        let is_first = decision.record.as_ref().is_some_and(|own| Arc::ptr_eq(own, &call));
+        let entry = Entry {
+            message: message.clone(),
+            hash,
+            id,
+            call,
+            since: decision.began,
+            is_first,
+            successor: None,
+        };
+        in_flight.running_slot = Some(self.entries.insert(entry));
+        *self.hashes.entry(hash).or_default() += 1;
     }
 
-    pub(super) fn end(&mut self, in_flight: &InFlight) {
-        self.0.remove(&(in_flight.hash, in_flight.id));
+    pub(super) fn end(&mut self, in_flight: &mut InFlight) {
+        let Some(entry) = in_flight.running_slot.take().map(|slot| self.entries.remove(slot)) else { return };
+        match self.hashes.entry(entry.hash) {
+            hash_map::Entry::Occupied(count) if *count.get() == 1 => drop(count.remove()),
+            count => *count.or_insert(1) -= 1,
+        }
     }
 
     /// Returns the calls, oldest first.
     pub(super) fn calls(&self, handler: &Arc<str>) -> Vec<RunningCall> {
-        let firsts = self.0.values().filter(|entry| entry.is_first);
+        let firsts = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_first);
         let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, .. }| RunningCall {
             since: *since,
             handler: Arc::clone(handler),
@@ -73,7 +93,7 @@ impl Running {
     }
 
     pub(super) fn lost(&self, keeper: &Keeper) -> Vec<LostMessage> {
-        let lost = self.0.iter().filter_map(|((_, id), Entry { message, call, since, .. })| {
+        let lost = self.entries.iter().filter_map(|(_, Entry { message, id, call, since, .. })| {
             let loss = keeper.loss(*id)?;
             Some(LostMessage { message: message.clone(), call: Arc::clone(call), since: *since, loss })
         });
@@ -86,12 +106,12 @@ impl Running {
     /// the earlier delivery back. Its source knows that, or else the counts of the two deliveries differ.
     pub(super) fn has_earlier_delivery(&mut self, later: &InFlight, keeper: &Keeper) -> bool {
         let InFlight { message, hash, id, .. } = later;
-        if !message.may_be_redelivered() {
+        if !message.may_be_redelivered() || !self.hashes.contains_key(hash) {
             return false;
         }
         let counts = |message: &Message| (message.attempt(), message.unsettled_deliveries());
-        let is_earlier = |((_, earlier), entry): &(&(u64, DeliveryId), &mut Entry)| {
-            let has_ended = || !keeper.is_in_flight(*earlier);
+        let is_earlier = |entry: &&mut Entry| {
+            let has_ended = || !keeper.is_in_flight(entry.id);
             // Without ids, many messages can look the same, and only one of them is the later delivery.
             let is_taken = || entry.successor.is_some_and(|other| other != *id && keeper.is_in_flight(other));
             entry.message.body() == message.body()
@@ -105,8 +125,7 @@ impl Running {
                     }
                 }
         };
-        let mut alike =
-            self.0.range_mut((*hash, DeliveryId::default())..).take_while(|((other, _), _)| other == hash);
-        alike.find(is_earlier).map(|(_, earlier)| earlier.successor = Some(*id)).is_some()
+        let mut alike = self.entries.iter_mut().map(|(_, entry)| entry).filter(|entry| entry.hash == *hash);
+        alike.find(is_earlier).map(|earlier| earlier.successor = Some(*id)).is_some()
     }
 }

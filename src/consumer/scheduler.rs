@@ -31,7 +31,7 @@ use self::sharing::{LONG_WAIT, Offer, Sharing};
 use super::in_flight::InFlight;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
-use crate::clock::after;
+use crate::clock::{after, earliest};
 use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT};
 
 /// The time between two checks whether waiting messages must return to the queue.
@@ -41,7 +41,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 const LOOKAHEAD: Duration = Duration::from_millis(100);
 
 /// The number of unfinished settlements, beyond one batch, at which nothing more is received.
-const MAX_SETTLING: usize = 8_192;
+const MAX_SETTLING: usize = 4_096;
 
 /// The next step of a free worker.
 pub(super) enum Step {
@@ -174,7 +174,8 @@ impl Scheduler {
 
     /// Returns the time at which an incomplete batch starts, if that is after `now`.
     fn batch_due(&self, now: Instant) -> Option<Instant> {
-        Some(after(self.backlog.peek()?.place.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
+        let oldest = self.backlog.peek().filter(|_| self.rules.batch_size > 1)?;
+        Some(after(oldest.place.arrived_at, self.rules.batch_wait)).filter(|due| *due > now)
     }
 
     /// Returns the number of messages that workers may wait for.
@@ -320,7 +321,7 @@ impl Scheduler {
             receive,
             self.batch_due(now),
         ];
-        times.iter().flatten().min().copied()
+        times.into_iter().fold(None, earliest)
     }
 }
 

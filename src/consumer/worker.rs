@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use futures::future::{Either, select};
 use futures::poll;
 use tokio::sync::futures::Notified;
-use tokio::task::coop::consume_budget;
 
 use super::call::Caller;
 use super::control::{Control, State};
@@ -29,15 +29,13 @@ use super::progress::StallReason;
 use super::scheduler::{CallResult, Order, Step};
 use super::settler::Settler;
 use super::status::{PauseReason, Status};
+use super::tempo::Tempo;
 use crate::clock::within;
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::handler::Origin;
 use crate::source::{Delivery, Nack, REQUEUE_PAUSES, settle};
 
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
-
-/// The longest call that counts as quick.
-const QUICK_CALL: Duration = Duration::from_micros(100);
 
 /// The number of acks at which their batch is sent, although more messages could start.
 const MAX_GATHERED_ACKS: usize = 64;
@@ -74,7 +72,7 @@ struct Worker<'a> {
     batch: Vec<Box<InFlight>>,
     /// The gathered acks that this worker sends before it settles its `batch`.
     acks: Vec<Box<InFlight>>,
-    is_quick: bool,
+    tempo: Tempo,
     /// The number of calls in a row whose messages all returned to the queue at once.
     requeued: u32,
 }
@@ -91,7 +89,7 @@ impl Workers {
             activity: Activity::None,
             batch: Vec::new(),
             acks: Vec::new(),
-            is_quick: false,
+            tempo: Tempo::new(control.clock.now()),
             requeued: 0,
         };
         if !pause.is_zero() {
@@ -99,7 +97,17 @@ impl Workers {
         }
         loop {
             let interrupted = control.receivers.notified();
-            match control.update(|state, now| worker.advance(state, now)) {
+            let has_used_source = !matches!(worker.activity, Activity::Calling { .. });
+            let (activity, has_woken_worker) =
+                control.update_and_wake(|state, now| worker.advance(state, now));
+            // A call that blocks must not hold up a worker, or a task of the source, that this worker has just woken.
+            if matches!(activity, Activity::Calling { .. })
+                && (has_woken_worker || has_used_source && !worker.tempo.has_waited)
+            {
+                worker.tempo.hand_over().await;
+                worker.tempo.call_began = control.clock.now();
+            }
+            match activity {
                 Activity::Receiving(wanted) => worker.receive(wanted, interrupted).await?,
                 Activity::Calling { began, is_rate_limited } => worker.call(began, is_rate_limited).await,
                 Activity::Settling => worker.settle().await,
@@ -127,8 +135,8 @@ impl Worker<'_> {
                 state.scheduler.end_receive(wanted);
                 self.batch.drain(..).for_each(|in_flight| decider.admit(in_flight, state, now));
             }
-            Activity::Calling { began, .. } => {
-                self.is_quick = now.saturating_duration_since(began) < QUICK_CALL;
+            Activity::Calling { .. } => {
+                self.tempo.end_call(now);
                 decider.conclude(&mut self.batch, state, now);
                 if self.batch.iter().all(|in_flight| in_flight.is_acked()) {
                     self.requeued = 0;
@@ -141,10 +149,13 @@ impl Worker<'_> {
 
     fn next_activity(&mut self, state: &mut State, now: Instant) -> Activity {
         // The next call may be a slow one. So acks stay behind only while another worker is free to send them.
-        let gathers =
-            || self.is_quick && state.acks.len() < MAX_GATHERED_ACKS && state.scheduler.has_spare_worker(now);
+        let gathers = || {
+            self.tempo.is_quick
+                && state.acks.len() < MAX_GATHERED_ACKS
+                && state.scheduler.has_spare_worker(now)
+        };
         if !self.batch.is_empty() || !state.acks.is_empty() && !gathers() {
-            self.acks = take(&mut state.acks);
+            self.acks.extend(state.acks.drain(..));
             for in_flight in self.acks.iter_mut().chain(&mut self.batch) {
                 if !self.control.rules.stays_in_place(in_flight) {
                     in_flight.receipt = state.keeper.remove(in_flight.id);
@@ -152,9 +163,10 @@ impl Worker<'_> {
             }
             return Activity::Settling;
         }
-        match state.scheduler.next(&mut self.batch, self.is_quick, now) {
+        match state.scheduler.next(&mut self.batch, self.tempo.is_quick, now) {
             Step::Start => {
                 self.shared.caller.decider.start(&mut self.batch, state, now);
+                self.tempo.call_began = now;
                 Activity::Calling { began: now, is_rate_limited: state.scheduler.has_rate_limit() }
             }
             Step::Receive(wanted) => Activity::Receiving(wanted),
@@ -171,15 +183,12 @@ impl Worker<'_> {
 impl Worker<'_> {
     /// Waits for messages, until the scheduler no longer wants them.
     async fn receive(&mut self, wanted: usize, interrupted: Notified<'_>) -> Result<()> {
-        let received = tokio::select! {
-            biased;
-            received = self.receive_from_source(wanted) => received,
-            () = interrupted => Ok(()),
+        // `tokio::select!` may yield first, and the other workers cannot receive these messages meanwhile.
+        let error = match select(pin!(self.receive_from_source(wanted)), pin!(interrupted)).await {
+            Either::Left((Err(error), _)) => error,
+            _ => return Ok(()),
         };
-        match received {
-            Ok(()) => Ok(()),
-            Err(error) => self.fail_receive(error).await,
-        }
+        self.fail_receive(error).await
     }
 
     async fn receive_from_source(&mut self, wanted: usize) -> Result<()> {
@@ -194,7 +203,7 @@ impl Worker<'_> {
             self.accept(deliveries?);
         } else {
             // In a quiet queue, each worker waits for its own message, which then starts without a further wake-up.
-            self.is_quick = false;
+            self.tempo.is_quick = false;
         }
         Ok(())
     }
@@ -233,14 +242,14 @@ impl Worker<'_> {
 
     async fn call(&mut self, began: Instant, is_rate_limited: bool) {
         let confirm = |is_called| {
-            self.control.update(|state, now| state.scheduler.confirm_start(began, is_called, now))
+            if is_rate_limited {
+                self.control.update(|state, now| state.scheduler.confirm_start(began, is_called, now));
+            }
         };
         {
             let mut handling = pin!(self.shared.caller.handle(&mut self.batch, &self.origin));
-            if !is_rate_limited {
-                return handling.await;
-            }
-            if poll!(handling.as_mut()).is_pending() {
+            self.tempo.has_waited = poll!(handling.as_mut()).is_pending();
+            if self.tempo.has_waited {
                 confirm(true);
                 return handling.await;
             }
@@ -257,8 +266,7 @@ impl Worker<'_> {
                 self.pause(REQUEUE_PAUSES.delay(self.requeued, 0)).await;
             }
         }
-        // If neither the source nor the handler ever waits, other tasks still get their turn.
-        consume_budget().await;
+        self.tempo.share_thread().await;
     }
 
     async fn pause(&self, duration: Duration) {
@@ -273,7 +281,7 @@ impl Drop for Worker<'_> {
     fn drop(&mut self) {
         self.control.update(|state, now| {
             if let Activity::Calling { .. } = self.activity {
-                self.batch.iter().for_each(|in_flight| state.running.end(in_flight));
+                self.batch.iter_mut().for_each(|in_flight| state.running.end(in_flight));
                 state.scheduler.finish(&self.batch, CallResult::Skipped, now);
             } else {
                 self.end_activity(state, now);

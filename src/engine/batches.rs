@@ -1,6 +1,5 @@
 //! Groups actions into batches, and limits the size of calls that take too long.
 
-use std::mem::replace;
 use std::time::Duration;
 
 use super::driver::{Action, CALL_LIMIT};
@@ -122,8 +121,7 @@ impl<T, P> Batches<T, P> {
         let size = line.size.limit(actions.len());
         let settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
         line.progress = Progress::Sent { actions: size, settlements };
-        let later = (actions.split_off(size), values.split_off(size));
-        Some(replace(&mut line.waiting, later))
+        Some((actions.drain(..size).collect(), values.drain(..size).collect()))
     }
 }
 

@@ -70,7 +70,8 @@ pub trait Driver: Send + Sync + 'static {
         1
     }
 
-    /// Carries out all actions and returns one result for each, in order.
+    /// Carries out all actions and returns one result for each, in order. There can be thousands, so split the batch if
+    /// the broker limits a request.
     ///
     /// If the broker has already returned the message to the queue, an action must change nothing and return `Stale`.
     /// If the broker cannot check that, return a lease in [`capabilities`](Self::capabilities). The engine then returns

@@ -170,6 +170,7 @@ impl<D: Driver> Shared<D> {
             self.with(|state| {
                 self.follow_up(state, actions.into_iter().zip(&pending), &mut results, started)
             });
+            gathered.reserve(results.len());
             for (Pending { reply, .. }, result) in pending.into_iter().zip(results) {
                 self.reply(reply, result, &mut gathered);
             }

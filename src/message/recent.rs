@@ -1,11 +1,12 @@
 //! Recognizes a message when it is delivered again, with a bounded memory.
 
 use std::collections::{HashMap, HashSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
 use std::mem::take;
 
+use rustc_hash::FxBuildHasher;
+
 use super::{IdOrigin, Message};
-use crate::backoff::seed;
 
 /// The number of messages in each generation.
 const GENERATION: usize = 100_000;
@@ -16,12 +17,10 @@ const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
 impl Message {
     /// Returns a hash that all deliveries of this message share. It is cheap, and other messages may share it, too.
     pub(crate) fn quick_hash(&self) -> u64 {
-        if self.has_stored_id() {
-            return seed(self.id());
+        match self.body() {
+            _ if self.has_stored_id() => FxBuildHasher.hash_one(self.id()),
+            body => FxBuildHasher.hash_one((body.len(), &body[..body.len().min(256)])),
         }
-        let (body, mut hasher) = (self.body(), DefaultHasher::new());
-        (body.len(), &body[..body.len().min(256)]).hash(&mut hasher);
-        hasher.finish()
     }
 
     /// Returns a hash that identifies the message. It includes the body, because publishers may use an id twice.
@@ -67,6 +66,7 @@ struct Generation<V> {
 
 impl<V: Copy + Default> RecentMessages<V> {
     /// Returns the value of a message, or the default.
+    #[inline]
     pub(crate) fn get(&self, message: &Message) -> V {
         let find = |key| self.newer.by_fingerprint.get(&key).or(self.older.by_fingerprint.get(&key));
         self.key(message).and_then(find).copied().unwrap_or_default()

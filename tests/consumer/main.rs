@@ -25,6 +25,7 @@ mod overtaking;
 mod panics;
 mod payloads;
 mod policies;
+mod quick_calls;
 #[cfg(feature = "tower")]
 mod service;
 mod settling;

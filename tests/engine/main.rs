@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod batches;
 mod conformance;
 mod crashes;
 mod distance;
@@ -14,3 +15,4 @@ mod refusals;
 mod rules;
 #[path = "../support/mod.rs"]
 mod support;
+mod wrappers;

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use windlass::clock::ControlledClock;
 use windlass::codec::Raw;
 use windlass::engine::{Action, Engine};
 use windlass::handler::Handler;
 use windlass::memory::{MemoryBroker, MemoryQueue};
-use windlass::source::{Capabilities, Delivery, Health, Nack, Prefetch, Receipt};
-use windlass::{Context, HandlerError, MessageSource, QueueConsumer, Result};
+use windlass::source::Prefetch;
+use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
 use crate::hooked::hooked;
 use crate::support::receive;
@@ -43,7 +42,10 @@ impl Traffic {
         let handle = move |body: Bytes, context: Context| {
             let is_large = u64::from(body.len() == MB);
             if is_large == 1 {
-                peak.fetch_max(queue.stats().in_flight.unwrap() - small.saturating_sub(queue.acked()), SeqCst);
+                peak.fetch_max(
+                    queue.stats().in_flight.unwrap() - small.saturating_sub(queue.acked()),
+                    SeqCst,
+                );
             }
             context.clock().sleep(Duration::from_millis(is_large)).map(Ok::<_, HandlerError>)
         };
@@ -114,52 +116,4 @@ async fn an_ordered_source_keeps_its_buffer_and_returns_it_oldest_first() {
     source.release_with(vec![second.receipt, first.receipt]).await.unwrap();
     assert_eq!(queue.stats().ready, 80);
     assert!(requeued.lock().unwrap().is_sorted());
-}
-
-/// A source of a user, with only the required methods.
-struct Wrapper(Arc<dyn MessageSource>);
-
-impl MessageSource for Wrapper {
-    fn queue_name(&self) -> &str {
-        self.0.queue_name()
-    }
-    fn system(&self) -> &'static str {
-        self.0.system()
-    }
-    fn capabilities(&self) -> Capabilities {
-        self.0.capabilities()
-    }
-    fn health(&self) -> Health {
-        self.0.health()
-    }
-    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
-        self.0.receive()
-    }
-    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
-        self.0.ack(receipt)
-    }
-    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
-        self.0.nack(receipt, nack)
-    }
-    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
-        self.0.extend(receipt)
-    }
-    fn release(&self) -> BoxFuture<'_, Result<()>> {
-        self.0.release()
-    }
-    fn close(&self) -> BoxFuture<'_, Result<()>> {
-        self.0.close()
-    }
-}
-
-#[tokio::test]
-async fn a_consumer_does_not_read_ahead_on_a_source_that_ignores_the_limits() {
-    let Traffic { clock, queue, .. } = Traffic::new(100, 0);
-    let hang = |_: Bytes, _: Context| std::future::pending::<Result<(), HandlerError>>();
-    let consumer = QueueConsumer::with_codec(Arc::new(Wrapper(queue.source())), Raw, hang);
-    let consumer = consumer.max_concurrent(4).ordered_by(|_| Some("busy")).start().unwrap();
-    clock.until_idle().await;
-    assert_eq!(consumer.in_flight(), 4);
-    consumer.pause().await;
-    assert_eq!(queue.stats().ready, 99);
 }

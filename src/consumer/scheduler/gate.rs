@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::outage::{Outage, RetryPosition};
-use crate::clock::after;
+use crate::clock::{after, earliest};
 use crate::consumer::progress::StallReason;
 use crate::consumer::status::{PauseReason, Status, ThrottleReason};
 
@@ -121,11 +121,8 @@ impl Gate {
     /// Returns the next time at which a reason to keep the gate closed ends by itself.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         let trial = self.trial.as_ref().filter(|_| self.needs_trial()).map(|trial| trial.until);
-        [self.circuit, trial, self.outage.next_start()]
-            .into_iter()
-            .flatten()
-            .filter(|until| *until > now)
-            .min()
+        let ahead = |time: Option<Instant>| time.filter(|time| *time > now);
+        earliest(ahead(self.circuit), earliest(ahead(trial), ahead(self.outage.next_start())))
     }
 
     pub(super) fn admission(&self, now: Instant) -> Admission {

@@ -1,0 +1,109 @@
+//! Handlers that end at once, so that workers receive for each other and gather their acks.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use windlass::codec::Raw;
+use windlass::memory::MemoryBroker;
+use windlass::{Context, HandlerError, Message, QueueConsumer};
+
+use crate::bench::{bench, secs};
+
+fn number(context: &Context) -> usize {
+    context.message().id()[2..].parse().unwrap()
+}
+
+#[tokio::test]
+async fn no_ack_waits_for_a_handler_that_hangs() {
+    for (workers, has_keys) in [(1, false), (2, false), (16, false), (1, true), (2, true), (16, true)] {
+        for quick in [1, 7, 100, 333] {
+            let bench = bench(500);
+            let handle = move |_: Bytes, context: Context| async move {
+                if number(&context) >= quick { pending().await } else { Ok::<_, HandlerError>(()) }
+            };
+            let consumer = bench.consumer(handle).max_concurrent(workers);
+            let consumer = if has_keys {
+                consumer.ordered_by(|message| Some(message.id().to_owned()))
+            } else {
+                consumer
+            };
+            let consumer = consumer.start().unwrap();
+            bench.clock.until_idle().await;
+            assert_eq!(
+                (bench.queue.acked(), consumer.in_flight()),
+                (quick as u64, workers),
+                "{workers}, {has_keys}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pause_from_within_a_run_of_quick_calls_starts_no_further_one_and_loses_no_ack() {
+    let (bench, handle) = (bench(1_000), Arc::new(Mutex::new(None::<windlass::ConsumerHandle>)));
+    let consumer = Arc::clone(&handle);
+    let pause_at_500 = move |_: Bytes, context: Context| {
+        if number(&context) == 500 {
+            let consumer = consumer.lock().unwrap().clone().unwrap();
+            drop(futures::FutureExt::now_or_never(consumer.pause()));
+        }
+        std::future::ready(Ok::<_, HandlerError>(()))
+    };
+    *handle.lock().unwrap() = Some(bench.consumer(pause_at_500).max_concurrent(16).start().unwrap());
+    bench.clock.until_idle().await;
+    assert_eq!((bench.queue.acked(), bench.queue.stats().ready), (501, 499));
+}
+
+#[tokio::test]
+async fn other_tasks_run_although_neither_the_queue_nor_the_handler_ever_waits() {
+    let bench = bench(20_000);
+    let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let consumer = QueueConsumer::with_codec(bench.queue.source(), Raw, succeed).start().unwrap();
+    bench.queue.until(|queue| queue.acked() > 0).await.unwrap();
+    assert!(bench.stop(consumer).await.stats.acked < 20_000);
+}
+
+#[tokio::test]
+async fn each_call_has_its_own_token_even_if_it_asks_late() {
+    let (bench, tokens) = (bench(50), Arc::new(Mutex::new(Vec::new())));
+    let contexts = Arc::clone(&tokens);
+    let handle = move |_: Bytes, context: Context| {
+        contexts.lock().unwrap().push(context.clone());
+        async move { if number(&context) == 20 { pending().await } else { Ok::<_, HandlerError>(()) } }
+    };
+    let _consumer = bench.consumer(handle).timeout(secs(1)).start().unwrap();
+    bench.clock.advance(secs(1)).await;
+    let contexts = tokens.lock().unwrap();
+    let cancelled = contexts.iter().filter(|context| context.cancellation().is_cancelled());
+    assert_eq!((contexts.len(), Vec::from_iter(cancelled.map(number))), (50, vec![20]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_handler_that_blocks_its_thread_among_quick_ones_holds_up_no_other_message() {
+    for (workers, blocker) in
+        [2, 16].into_iter().flat_map(|workers| [0, 1, 30, 500, 990, 999].map(|at| (workers, at)))
+    {
+        let queue = MemoryBroker::new().queue("work");
+        (0..1_000).for_each(|number| queue.publish(Message::new("").with_id(format!("m-{number}"))));
+        let (unblock, blocked) = mpsc::channel::<()>();
+        let (blocked, ended) = (Arc::new(Mutex::new(blocked)), Arc::new(AtomicUsize::new(0)));
+        let count = Arc::clone(&ended);
+        let handle = move |_: Bytes, context: Context| {
+            if number(&context) == blocker {
+                blocked.lock().unwrap().recv_timeout(Duration::from_secs(60)).unwrap_err();
+            }
+            count.fetch_add(1, SeqCst);
+            std::future::ready(Ok::<_, HandlerError>(()))
+        };
+        let consumer =
+            QueueConsumer::with_codec(queue.source(), Raw, handle).max_concurrent(workers).start().unwrap();
+        let acked = queue.until(|queue| queue.acked() == 999).await;
+        let ended = ended.load(SeqCst);
+        drop(unblock);
+        assert!(acked.is_ok(), "behind message {blocker}, {ended} calls have ended: {acked:?}");
+        assert_eq!(consumer.stop().await.stats.acked, 1_000);
+    }
+}

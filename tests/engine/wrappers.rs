@@ -1,0 +1,103 @@
+//! Sources that wrap another one, and know only the methods of 0.1.0.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use windlass::clock::ControlledClock;
+use windlass::codec::Raw;
+use windlass::engine::Engine;
+use windlass::memory::{MemoryBroker, MemoryQueue};
+use windlass::source::{Capabilities, Delivery, Health, Nack, Receipt};
+use windlass::{Context, HandlerError, MessageSource, QueueConsumer, Result};
+
+use crate::hooked::hooked;
+use crate::support::{Logs, log_to, receive};
+
+fn backlog(messages: usize) -> (ControlledClock, MemoryQueue) {
+    let clock = ControlledClock::new();
+    let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+    (0..messages).for_each(|_| queue.publish("work"));
+    (clock, queue)
+}
+
+/// A source of a user, with only the required methods.
+struct Wrapper(Arc<dyn MessageSource>);
+
+impl MessageSource for Wrapper {
+    fn queue_name(&self) -> &str {
+        self.0.queue_name()
+    }
+    fn system(&self) -> &'static str {
+        self.0.system()
+    }
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
+    }
+    fn health(&self) -> Health {
+        self.0.health()
+    }
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        self.0.receive()
+    }
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
+        self.0.ack(receipt)
+    }
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
+        self.0.nack(receipt, nack)
+    }
+    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
+        self.0.extend(receipt)
+    }
+    fn release(&self) -> BoxFuture<'_, Result<()>> {
+        self.0.release()
+    }
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
+        self.0.close()
+    }
+}
+
+#[tokio::test]
+async fn a_consumer_does_not_read_ahead_on_a_source_that_ignores_the_limits() {
+    let (clock, queue) = backlog(100);
+    let hang = |_: Bytes, _: Context| std::future::pending::<Result<(), HandlerError>>();
+    let consumer = QueueConsumer::with_codec(Arc::new(Wrapper(queue.source())), Raw, hang);
+    let consumer = consumer.max_concurrent(4).ordered_by(|_| Some("busy")).start().unwrap();
+    clock.until_idle().await;
+    assert_eq!(consumer.in_flight(), 4);
+    consumer.pause().await;
+    assert_eq!(queue.stats().ready, 99);
+}
+
+#[tokio::test]
+async fn a_consumer_warns_about_each_default_of_a_wrapper_that_matters_to_it() {
+    for (is_wrapped, has_keys, is_partitioned) in
+        (0..8).map(|case| (case & 1 > 0, case & 2 > 0, case & 4 > 0))
+    {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let (clock, queue) = backlog(100);
+        let mut driver = hooked(&queue);
+        driver.capabilities.partitioned = is_partitioned;
+        let source: Arc<dyn MessageSource> = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
+        let source = if is_wrapped { Arc::new(Wrapper(source)) } else { source };
+        let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+        let consumer = QueueConsumer::with_codec(source, Raw, succeed).max_concurrent(4);
+        let _consumer =
+            if has_keys { consumer.ordered_by(|_| Some("key")) } else { consumer }.start().unwrap();
+        queue.until(|queue| queue.acked() == 100).await.unwrap();
+        let warnings = ["forward `set_prefetch`", "forward `set_in_use`"].map(|fix| logs.count(fix));
+        assert_eq!(warnings, [has_keys, is_partitioned].map(|matters| usize::from(matters && is_wrapped)));
+    }
+}
+
+#[tokio::test]
+async fn a_batch_of_acks_passes_a_wrapper_one_by_one_and_starts_at_once() {
+    let (clock, queue) = backlog(2);
+    let source: Arc<dyn MessageSource> = Arc::new(Wrapper(queue.source()));
+    let receipts = vec![receive(&source).await.receipt, Receipt::new(), receive(&source).await.receipt];
+    let results = source.ack_batch(receipts);
+    clock.until_idle().await;
+    assert_eq!(queue.acked(), 2);
+    assert_eq!(Vec::from_iter(results.await.iter().map(Result::is_ok)), [true, false, true]);
+}
