@@ -157,7 +157,7 @@ impl Control {
         self.update_and_wake(change).0
     }
 
-    /// Like [`update`](Self::update). Also returns true if it has woken a worker.
+    /// Like [`update`](Self::update). Also returns true if it has woken a worker, and no further one is idle.
     pub(super) fn update_and_wake<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> (R, bool) {
         let state = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
@@ -165,7 +165,7 @@ impl Control {
         (change(state, now), self.follow_change(state, now))
     }
 
-    /// Takes the steps that follow from a change, and wakes the tasks that it concerns. Returns true for a worker.
+    /// Takes the steps that follow from a change, and wakes the tasks that it concerns. Returns true for the last idle worker.
     fn follow_change(&self, state: &mut State, now: Instant) -> bool {
         state.scheduler.advance(now);
         let may_start = state.scheduler.may_start(now);
@@ -197,12 +197,13 @@ impl Control {
         }
         if *idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping()) {
             self.idle.notify_one();
+            *idle == 1
         } else if receiving > 0 && has_work {
             self.receivers.notify_one();
+            true
         } else {
-            return false;
+            false
         }
-        true
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {

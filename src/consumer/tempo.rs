@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 
+use crate::clock::Clock;
+
 /// The longest call that counts as quick, and the time after which calls that never wait let other tasks run.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
@@ -21,7 +23,7 @@ const LONG_CALL: Duration = Duration::from_millis(20);
 const SHORTEST_CALL: Duration = Duration::from_micros(1);
 
 pub(super) struct Tempo {
-    /// True if the last call was quick.
+    /// True if the last call was quick, and the next messages were there.
     pub(super) is_quick: bool,
     /// True if the last call has waited for something, as most handlers do.
     pub(super) has_waited: bool,
@@ -37,6 +39,17 @@ impl Tempo {
         Self { is_quick: false, has_waited: false, call_began: now, busy: Duration::ZERO, has_other_threads }
     }
 
+    /// Hands the thread over, unless the worker has reason to expect that the call does not block it.
+    ///
+    /// That costs as much as two quick calls, so quick workers rely on the free ones that they have woken earlier. They
+    /// cannot if they have just woken the last one.
+    pub(super) async fn begin_call(&mut self, has_woken_last: bool, clock: &dyn Clock) {
+        if self.has_other_threads && !self.has_waited && (!self.is_quick || has_woken_last) {
+            hand_over().await;
+            self.call_began = clock.now();
+        }
+    }
+
     pub(super) fn end_call(&mut self, now: Instant) {
         let took = now.saturating_duration_since(self.call_began);
         self.is_quick = took < TIME_SLICE;
@@ -46,20 +59,24 @@ impl Tempo {
     /// Yields if the time slice is used up.
     pub(super) async fn share_thread(&mut self) {
         if self.busy >= TIME_SLICE {
-            if take(&mut self.busy) < LONG_CALL && self.has_other_threads { self.hand_over().await } else { yield_now().await }
+            if take(&mut self.busy) < LONG_CALL && self.has_other_threads {
+                hand_over().await
+            } else {
+                yield_now().await
+            }
         }
     }
+}
 
-    /// Lets the task run that this one has woken last, and puts this one where any thread can take it.
-    pub(super) async fn hand_over(&self) {
-        let mut is_done = !self.has_other_threads;
-        poll_fn(|context| {
-            if replace(&mut is_done, true) {
-                return Poll::Ready(());
-            }
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })
-        .await;
-    }
+/// Lets the task run that this one has woken last, and puts this one where any thread can take it.
+async fn hand_over() {
+    let mut is_done = false;
+    poll_fn(|context| {
+        if replace(&mut is_done, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

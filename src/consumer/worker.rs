@@ -97,15 +97,9 @@ impl Workers {
         }
         loop {
             let interrupted = control.receivers.notified();
-            let has_used_source = !matches!(worker.activity, Activity::Calling { .. });
-            let (activity, has_woken_worker) =
-                control.update_and_wake(|state, now| worker.advance(state, now));
-            // A call that blocks must not hold up a worker, or a task of the source, that this worker has just woken.
-            if matches!(activity, Activity::Calling { .. })
-                && (has_woken_worker || has_used_source && !worker.tempo.has_waited)
-            {
-                worker.tempo.hand_over().await;
-                worker.tempo.call_began = control.clock.now();
+            let (activity, has_woken_last) = control.update_and_wake(|state, now| worker.advance(state, now));
+            if let Activity::Calling { .. } = activity {
+                worker.tempo.begin_call(has_woken_last, &*control.clock).await;
             }
             match activity {
                 Activity::Receiving(wanted) => worker.receive(wanted, interrupted).await?,
@@ -196,15 +190,21 @@ impl Worker<'_> {
         if wanted == 1 {
             let delivery = source.receive().await?;
             self.accept([delivery]);
-        } else if rules.order != Order::None || rules.batch_size > 1 {
-            let deliveries = source.receive_batch(wanted).await?;
-            self.accept(deliveries);
-        } else if let Poll::Ready(deliveries) = poll!(source.receive_batch(wanted)) {
-            self.accept(deliveries?);
-        } else {
-            // In a quiet queue, each worker waits for its own message, which then starts without a further wake-up.
-            self.tempo.is_quick = false;
+            return Ok(());
         }
+        let mut receiving = source.receive_batch(wanted);
+        let deliveries = match poll!(&mut receiving) {
+            Poll::Ready(deliveries) => deliveries,
+            Poll::Pending => {
+                self.tempo.is_quick = false;
+                // In a quiet queue, each worker waits for its own message, which then starts without a further wake-up.
+                if rules.order == Order::None && rules.batch_size == 1 {
+                    return Ok(());
+                }
+                receiving.await
+            }
+        };
+        self.accept(deliveries?);
         Ok(())
     }
 
