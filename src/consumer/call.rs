@@ -12,7 +12,7 @@ use tracing::Instrument;
 
 use super::callee::{Callee, Messages, Output, Results};
 use super::control::Control;
-use super::decision::Decider;
+use super::decision::{self, OnResult};
 use super::in_flight::{Batch, InFlight};
 use super::span;
 use crate::error::BoxError;
@@ -29,13 +29,11 @@ pub(super) struct Caller {
     pub(super) handler: Box<dyn Callee>,
     pub(super) timeout: Option<Duration>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
-    pub(super) decider: Decider,
-    /// Drops the handlers that run.
-    pub(super) interrupt: CancellationToken,
+    pub(super) on_result: Option<OnResult>,
 }
 
 impl Caller {
-    /// Calls the handler once, with the messages that [may reach it](Decider::start). Decides on each.
+    /// Calls the handler once, with the messages that [may reach it](decision::start). Decides on each.
     pub(super) async fn handle(&self, batch: &mut [Box<InFlight>], origin: &Arc<Origin>) {
         // The token of the first message is that of the whole call.
         let Some(first) = batch.iter().find_map(|in_flight| in_flight.decision.record.clone()) else {
@@ -51,7 +49,7 @@ impl Caller {
         let mut results = Batch::new();
         select(
             pin!(self.call(call, count, &first, &mut results).instrument(span)),
-            pin!(self.interrupt.cancelled()),
+            pin!(self.control.interrupt.cancelled()),
         )
         .await;
         for (in_flight, result) in
@@ -90,7 +88,7 @@ impl Caller {
         // A shutdown has caused such a failure, so the message stays interrupted, and is requeued.
         let is_cut_short = matches!(&result, Err(error) if error.is_transient() || matches!(error, HandlerError::NotRunning));
         if !(is_cut_short && self.control.shutdown.is_cancelled()) {
-            self.decider.decide(in_flight, result);
+            decision::decide(&self.control, self.on_result.as_ref(), in_flight, result);
         }
         // An ack is final, and may wait for others. The retry policy can still change a nack.
         if in_flight.is_acked() {

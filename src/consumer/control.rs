@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::in_flight::{InFlight, Notes};
 use super::progress::Progress;
+use super::retry_policy::RetryPolicy;
 use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Order, Rules, Scheduler};
 use super::status::{ShutdownReport, Stats, Status};
@@ -36,10 +37,13 @@ pub(super) struct Control {
     pub(super) clock: Arc<dyn Clock>,
     /// The rules at the start. The [`View`] has the current concurrency.
     pub(super) rules: Rules,
+    pub(super) retry_policy: RetryPolicy,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) breakers: Vec<CircuitBreaker>,
     /// The parent of all tokens in contexts. Cancelled when a shutdown takes too long.
     pub(super) shutdown: CancellationToken,
+    /// Drops the handlers that still run after that.
+    pub(super) interrupt: CancellationToken,
     state: Mutex<State>,
     /// Wakes workers that have nothing to do.
     pub(super) idle: Notify,
@@ -100,6 +104,7 @@ impl Control {
         source: Arc<dyn MessageSource>,
         handler_name: Arc<str>,
         rules: Rules,
+        retry_policy: RetryPolicy,
         readiness: Option<watch::Receiver<bool>>,
         breakers: Vec<CircuitBreaker>,
     ) -> Arc<Self> {
@@ -130,10 +135,12 @@ impl Control {
             capabilities: source.capabilities(),
             system: source.system(),
             shutdown: CancellationToken::new(),
+            interrupt: CancellationToken::new(),
             handler_name,
             clock,
             source,
             rules,
+            retry_policy,
             readiness,
             breakers,
             state: Mutex::new(state),

@@ -3,7 +3,6 @@
 //! The program decides on a result. The readiness and an outage replace only a settlement that the program has left open,
 //! and only for a message that may have further calls.
 
-use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,8 +11,7 @@ use super::callee::Output;
 use super::control::{Control, State};
 use super::in_flight::{Batch, Decision, InFlight};
 use super::on_result::default_on_result;
-use super::retry_policy::RetryPolicy;
-use super::scheduler::{CallResult, RetryPosition, Rules};
+use super::scheduler::{CallResult, RetryPosition};
 use super::span::LOG;
 use crate::clock::after;
 use crate::error::{Escaped, panic_text};
@@ -51,200 +49,200 @@ pub(super) fn erase<O: 'static>(
 /// A bad message fails its whole batch. Retries in small batches, and then alone, find it with few calls. So it
 /// dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
 /// without a settlement.
-pub(super) fn small_batch(in_flight: &InFlight, rules: Rules, policy: &RetryPolicy) -> Option<usize> {
+pub(super) fn small_batch(control: &Control, in_flight: &InFlight) -> Option<usize> {
     let InFlight { message, notes, .. } = in_flight;
-    match (rules.batch_size, message.attempt()) {
+    match (control.rules.batch_size, message.attempt()) {
         (1, _) => None,
         _ if message.unsettled_deliveries().max(notes.losses) >= Message::SUSPICIOUS => Some(1),
         (_, ..=1) => None,
-        (size, ..FIRST_ATTEMPT_ALONE) if !policy.is_last_attempt(message) => Some(size.isqrt()),
+        (size, ..FIRST_ATTEMPT_ALONE) if !control.retry_policy.is_last_attempt(message) => Some(size.isqrt()),
         _ => Some(1),
     }
 }
 
-pub(super) struct Decider {
-    pub(super) control: Arc<Control>,
-    /// `None` for the default mapping.
-    pub(super) on_result: Option<OnResult>,
-    pub(super) retry_policy: RetryPolicy,
+/// Passes a new message to the keeper and the scheduler.
+pub(super) fn admit(control: &Control, mut in_flight: Box<InFlight>, state: &mut State, now: Instant) {
+    let (rules, notes) = (control.rules, state.notes.get(&in_flight.message));
+    in_flight.notes = notes;
+    if let Some(receipt) = in_flight.receipt.take() {
+        in_flight.id = state.keeper.add_new(receipt, now);
+    }
+    in_flight.place.is_suspect = is_suspect(&in_flight.message, notes.losses);
+    // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
+    in_flight.place.may_be_offered =
+        rules.has_exact_attempts || !notes.was_offered && in_flight.message.attempt() == 1;
+    in_flight.place.small_batch = small_batch(control, &in_flight);
+    state.scheduler.arrive(in_flight);
 }
 
-/// Before the call.
-impl Decider {
-    /// Passes a new message to the keeper and the scheduler.
-    pub(super) fn admit(&self, mut in_flight: Box<InFlight>, state: &mut State, now: Instant) {
-        let (rules, notes) = (self.control.rules, state.notes.get(&in_flight.message));
-        in_flight.notes = notes;
-        if let Some(receipt) = in_flight.receipt.take() {
-            in_flight.id = state.keeper.add_new(receipt, now);
-        }
-        in_flight.place.is_suspect = is_suspect(&in_flight.message, notes.losses);
-        // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
-        in_flight.place.may_be_offered =
-            rules.has_exact_attempts || !notes.was_offered && in_flight.message.attempt() == 1;
-        in_flight.place.small_batch = small_batch(&in_flight, rules, &self.retry_policy);
-        state.scheduler.arrive(in_flight);
-    }
-
-    /// Begins a call. Gives a record to each message that may reach the handler, and a settlement to the others.
-    pub(super) fn start(&self, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
-        let Control { rules, capabilities, system, .. } = *self.control;
-        let mut first: Option<Arc<Record>> = None;
-        for in_flight in batch {
-            in_flight.loss = state.keeper.start(in_flight.id, now);
-            // An earlier delivery can have ended since the message arrived.
-            in_flight.notes = state.notes.get(&in_flight.message);
-            in_flight.decision.began = now;
-            let nack = if let Some(loss) = in_flight.loss {
-                if rules.retries_in_place(in_flight) && capabilities.lease.is_some() {
-                    // Later messages of the key may still have their lease, and would overtake this one.
-                    state.scheduler.release_unpinned();
-                }
-                // The broker delivers earlier messages of its key again, too. They must be handled first.
-                Nack::requeue_now(loss.code())
-            } else if let Some(nack) =
-                too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
-            {
-                nack
-            } else if state.running.has_earlier_delivery(in_flight, &state.keeper) {
-                in_flight.decision.must_wait = true;
-                Nack::requeue_now("still_running")
-            } else {
-                let record = Record::new(system, now.saturating_duration_since(in_flight.since));
-                let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
-                in_flight.decision.record = Some(record);
-                // At once, because a later message of this batch can be its next delivery.
-                state.running.begin(in_flight, call);
-                continue;
-            };
-            in_flight.decision.settlement = nack.into();
-        }
-    }
-}
-
-/// After the call.
-impl Decider {
-    /// Asks the program for the settlement of a result. Needs no lock.
-    pub(super) fn decide(&self, in_flight: &mut InFlight, result: Result<Output, HandlerError>) {
-        let InFlight { message, decision, .. } = in_flight;
-        decision.outcome = Outcome::of(&result);
-        decision.settlement = self.settlement(result, message);
-        let Outcome::Failed(error) = &decision.outcome else { return };
-        let is_default = || decision.settlement == default_on_result::<()>(&Err(error.clone()));
-        let is_open = match (error, &decision.settlement) {
-            (_, Settlement::Nack(Nack::Retry { delay: None, .. })) => error.is_transient(),
-            (HandlerError::RetryExhausted { .. }, _) => is_default(),
-            _ => false,
-        };
-        let is_held_by_gate = matches!(error, HandlerError::CircuitOpen { .. })
-            && self.control.circuit_opens_until().is_some()
-            && is_default();
-        if is_held_by_gate {
-            // Nothing starts until the circuit closes, which can be earlier than the error says.
-            decision.settlement = Nack::requeue_now("circuit_open").into();
-        } else if is_open && self.retry_policy.allows_extra_calls(message) && !self.control.is_ready() {
-            decision.settlement = Nack::requeue_now("not_ready").into();
+/// Begins a call. Gives a record to each message that may reach the handler, and a settlement to the others.
+pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
+    let Control { rules, capabilities, system, .. } = *control;
+    let mut first: Option<Arc<Record>> = None;
+    for in_flight in batch {
+        in_flight.loss = state.keeper.start(in_flight.id, now);
+        // An earlier delivery can have ended since the message arrived.
+        in_flight.notes = state.notes.get(&in_flight.message);
+        in_flight.decision.began = now;
+        let nack = if let Some(loss) = in_flight.loss {
+            if rules.retries_in_place(in_flight) && capabilities.lease.is_some() {
+                // Later messages of the key may still have their lease, and would overtake this one.
+                state.scheduler.release_unpinned();
+            }
+            // The broker delivers earlier messages of its key again, too. They must be handled first.
+            Nack::requeue_now(loss.code())
+        } else if let Some(nack) =
+            too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
+        {
+            nack
+        } else if state.running.has_earlier_delivery(in_flight, &state.keeper) {
+            in_flight.decision.must_wait = true;
+            Nack::requeue_now("still_running")
         } else {
-            decision.is_open = is_open;
+            let record = Record::new(system, now.saturating_duration_since(in_flight.since));
+            let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
+            in_flight.decision.record = Some(record);
+            // At once, because a later message of this batch can be its next delivery.
+            state.running.begin(in_flight, call);
+            continue;
+        };
+        in_flight.decision.settlement = nack.into();
+    }
+}
+
+/// Asks `on_result`, or the default mapping, for the settlement of a result. Needs no lock.
+pub(super) fn decide(
+    control: &Control,
+    on_result: Option<&OnResult>,
+    in_flight: &mut InFlight,
+    result: Result<Output, HandlerError>,
+) {
+    let InFlight { message, decision, .. } = in_flight;
+    decision.outcome = Outcome::of(&result);
+    decision.settlement = settlement(control, on_result, result, message);
+    let Outcome::Failed(error) = &decision.outcome else { return };
+    let is_default = || decision.settlement == default_on_result::<()>(&Err(error.clone()));
+    let is_open = match (error, &decision.settlement) {
+        (_, Settlement::Nack(Nack::Retry { delay: None, .. })) => error.is_transient(),
+        (HandlerError::RetryExhausted { .. }, _) => is_default(),
+        _ => false,
+    };
+    let is_held_by_gate = matches!(error, HandlerError::CircuitOpen { .. })
+        && control.circuit_opens_until().is_some()
+        && is_default();
+    if is_held_by_gate {
+        // Nothing starts until the circuit closes, which can be earlier than the error says.
+        decision.settlement = Nack::requeue_now("circuit_open").into();
+    } else if is_open && control.retry_policy.allows_extra_calls(message) && !control.is_ready() {
+        decision.settlement = Nack::requeue_now("not_ready").into();
+    } else {
+        decision.is_open = is_open;
+    }
+}
+
+fn settlement(
+    control: &Control,
+    on_result: Option<&OnResult>,
+    result: Result<Output, HandlerError>,
+    message: &Message,
+) -> Settlement {
+    let Some(on_result) = on_result else { return default_on_result(&result) };
+    catch_unwind(AssertUnwindSafe(|| on_result(result, message))).unwrap_or_else(|panic| {
+        let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
+        let (queue, id) = (&*control.queue, message.id());
+        tracing::error!(target: LOG, queue, id, cause = %Escaped(&cause), "`on_result` panicked");
+        Nack::retry(cause).into()
+    })
+}
+
+/// Ends a call, and makes its settlements final: applies the delay of an outage, or else the retry policy.
+///
+/// A message that waits for the handler of its earlier delivery leaves `batch`, and returns to the scheduler.
+pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state: &mut State, now: Instant) {
+    let mut results = Batch::new();
+    batch.iter().for_each(|in_flight| results.push(result(control, in_flight, state)));
+    let is_last_attempt = |place: usize| control.retry_policy.is_last_attempt(&batch[place].message);
+    let delay = state.scheduler.finish(batch, CallResult::of_batch(&results, is_last_attempt), now);
+    let called = batch.iter().filter(|in_flight| in_flight.is_called()).count();
+    if called > 0 {
+        state.watchdog.note_movement(now);
+    }
+    for (in_flight, result) in batch.iter_mut().zip(&results) {
+        state.running.end(in_flight);
+        in_flight.has_started |= in_flight.is_called() || in_flight.decision.must_wait;
+        in_flight.decision.ended = now;
+        let Settlement::Nack(nack) = &in_flight.decision.settlement else {
+            continue;
+        };
+        let nack = match delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. })) {
+            Some(delay) => Nack::requeue_after(
+                delay,
+                Cause::new("suspected_outage").with_detail(nack.cause().to_string()),
+            ),
+            None => control.retry_policy.apply(nack.clone(), &in_flight.message),
+        };
+        if matches!(nack, Nack::Retry { .. }) && state.keeper.loss(in_flight.id).is_none() {
+            note_retry(control, in_flight, called == 1, state);
+        }
+        in_flight.decision.settlement = nack.into();
+    }
+    // A consumer that pauses or stops must not keep the message.
+    if called < batch.len() && state.scheduler.is_running() {
+        for mut in_flight in batch.extract_if(.., |in_flight| in_flight.decision.must_wait) {
+            in_flight.decision = Decision::new(now);
+            in_flight.place.small_batch = small_batch(control, &in_flight);
+            state.delay(in_flight, after(now, EARLIER_CALL_CHECK));
         }
     }
+}
 
-    fn settlement(&self, result: Result<Output, HandlerError>, message: &Message) -> Settlement {
-        let Some(on_result) = &self.on_result else { return default_on_result(&result) };
-        catch_unwind(AssertUnwindSafe(|| on_result(result, message))).unwrap_or_else(|panic| {
-            let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
-            let (queue, id) = (&*self.control.queue, message.id());
-            tracing::error!(target: LOG, queue, id, cause = %Escaped(&cause), "`on_result` panicked");
-            Nack::retry(cause).into()
-        })
-    }
-
-    /// Ends a call, and makes its settlements final: applies the delay of an outage, or else the retry policy.
-    ///
-    /// A message that waits for the handler of its earlier delivery leaves `batch`, and returns to the scheduler.
-    pub(super) fn conclude(&self, batch: &mut Vec<Box<InFlight>>, state: &mut State, now: Instant) {
-        let is_lost = |in_flight: &InFlight, state: &State| state.keeper.loss(in_flight.id).is_some();
-        let results: Batch<_> =
-            batch.iter().map(|in_flight| self.result(in_flight, is_lost(in_flight, state))).collect();
-        let is_last_attempt = |place: usize| self.retry_policy.is_last_attempt(&batch[place].message);
-        let delay = state.scheduler.finish(batch, CallResult::of_batch(&results, is_last_attempt), now);
-        let called = batch.iter().filter(|in_flight| in_flight.is_called()).count();
-        if called > 0 {
-            state.watchdog.note_movement(now);
-        }
-        for (in_flight, result) in batch.iter_mut().zip(&results) {
-            state.running.end(in_flight);
-            in_flight.has_started |= in_flight.is_called() || in_flight.decision.must_wait;
-            in_flight.decision.ended = now;
-            let Settlement::Nack(nack) = replace(&mut in_flight.decision.settlement, Settlement::Ack) else {
-                continue;
+/// Returns what the outcome of a message says about the service behind the handler.
+fn result(control: &Control, in_flight: &InFlight, state: &State) -> CallResult {
+    match &in_flight.decision.outcome {
+        Outcome::Done => CallResult::Success,
+        // A handler whose delivery is lost fails because its token is cancelled.
+        Outcome::Failed(_) if in_flight.decision.is_open && state.keeper.loss(in_flight.id).is_none() => {
+            let position = match control.capabilities.retries_overtake {
+                _ if control.rules.retries_in_place(in_flight) => RetryPosition::InPlace,
+                true => RetryPosition::FrontOfQueue,
+                false => RetryPosition::EndOfQueue,
             };
-            let nack = match delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. }))
-            {
-                Some(delay) => Nack::requeue_after(
-                    delay,
-                    Cause::new("suspected_outage").with_detail(nack.cause().to_string()),
-                ),
-                None => self.retry_policy.apply(nack, &in_flight.message),
-            };
-            if matches!(nack, Nack::Retry { .. }) && !is_lost(in_flight, state) {
-                self.note_retry(in_flight, called == 1, state);
-            }
-            in_flight.decision.settlement = nack.into();
+            let is_evidence =
+                matches!(position, RetryPosition::InPlace) || !is_known_to_fail(control, in_flight);
+            let position = control.retry_policy.allows_extra_calls(&in_flight.message).then_some(position);
+            CallResult::Failure { position, evidence: is_evidence.into() }
         }
-        // A consumer that pauses or stops must not keep the message.
-        if called < batch.len() && state.scheduler.is_running() {
-            for mut in_flight in batch.extract_if(.., |in_flight| in_flight.decision.must_wait) {
-                in_flight.decision = Decision::new(now);
-                in_flight.place.small_batch = small_batch(&in_flight, self.control.rules, &self.retry_policy);
-                state.delay(in_flight, after(now, EARLIER_CALL_CHECK));
-            }
+        Outcome::NotCalled
+        | Outcome::Failed(HandlerError::Validation { direction: Direction::Input, .. }) => {
+            CallResult::Skipped
         }
+        Outcome::Failed(_) | Outcome::Interrupted => CallResult::Inconclusive,
     }
+}
 
-    /// Returns what the outcome of a message says about the service behind the handler.
-    fn result(&self, in_flight: &InFlight, is_lost: bool) -> CallResult {
-        match &in_flight.decision.outcome {
-            Outcome::Done => CallResult::Success,
-            // A handler whose delivery is lost fails because its token is cancelled.
-            Outcome::Failed(_) if in_flight.decision.is_open && !is_lost => {
-                let position = match self.control.capabilities.retries_overtake {
-                    _ if self.control.rules.retries_in_place(in_flight) => RetryPosition::InPlace,
-                    true => RetryPosition::FrontOfQueue,
-                    false => RetryPosition::EndOfQueue,
-                };
-                let is_evidence =
-                    matches!(position, RetryPosition::InPlace) || !self.is_known_to_fail(in_flight);
-                let position = self.retry_policy.allows_extra_calls(&in_flight.message).then_some(position);
-                CallResult::Failure { position, evidence: is_evidence.into() }
-            }
-            Outcome::NotCalled
-            | Outcome::Failed(HandlerError::Validation { direction: Direction::Input, .. }) => {
-                CallResult::Skipped
-            }
-            Outcome::Failed(_) | Outcome::Interrupted => CallResult::Inconclusive,
-        }
-    }
+/// Returns true if the message has failed alone before. Then its failure says nothing new about the service.
+fn is_known_to_fail(control: &Control, in_flight: &InFlight) -> bool {
+    in_flight.notes.has_failed_alone || has_failed_alone_before(control, in_flight.message.attempt())
+}
 
-    /// Returns true if the message has failed alone before. Then its failure says nothing new about the service.
-    fn is_known_to_fail(&self, in_flight: &InFlight) -> bool {
-        in_flight.notes.has_failed_alone || self.has_failed_alone_before(in_flight.message.attempt())
-    }
+/// Returns true if this attempt proves an earlier failure alone. If each delivery is an attempt, none does.
+fn has_failed_alone_before(control: &Control, attempt: u32) -> bool {
+    let rules = &control.rules;
+    rules.has_exact_attempts && attempt > if rules.batch_size == 1 { 1 } else { FIRST_ATTEMPT_ALONE }
+}
 
-    /// Returns true if this attempt proves an earlier failure alone. If each delivery is an attempt, none does.
-    fn has_failed_alone_before(&self, attempt: u32) -> bool {
-        let rules = &self.control.rules;
-        rules.has_exact_attempts && attempt > if rules.batch_size == 1 { 1 } else { FIRST_ATTEMPT_ALONE }
-    }
-
-    /// Notes a retry. `was_alone` is true if its call had no other message.
-    fn note_retry(&self, InFlight { message, notes, .. }: &InFlight, was_alone: bool, state: &mut State) {
-        let needs_note = was_alone && !self.has_failed_alone_before(message.attempt().saturating_add(1));
-        if needs_note || notes.losses > 0 {
-            state.notes.update(message, |notes| {
-                notes.has_failed_alone |= needs_note;
-                notes.losses = 0;
-            });
-        }
+/// Notes a retry. `was_alone` is true if its call had no other message.
+fn note_retry(
+    control: &Control,
+    InFlight { message, notes, .. }: &InFlight,
+    was_alone: bool,
+    state: &mut State,
+) {
+    let needs_note = was_alone && !has_failed_alone_before(control, message.attempt().saturating_add(1));
+    if needs_note || notes.losses > 0 {
+        state.notes.update(message, |notes| {
+            notes.has_failed_alone |= needs_note;
+            notes.losses = 0;
+        });
     }
 }

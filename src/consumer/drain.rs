@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use super::control::{Control, LOG};
 use super::scheduler::Order;
@@ -17,13 +16,12 @@ const GRACE: Duration = Duration::from_secs(1);
 /// The time limit for closing the source. The engine needs at most this long.
 const CLOSE_LIMIT: Duration = Duration::from_secs(7);
 
-/// The tasks of a consumer, and the token that drops its handlers.
+/// The tasks of a consumer.
 pub(super) struct Tasks {
     pub(super) workers: JoinSet<Result<()>>,
     pub(super) reporting: JoinSet<()>,
     pub(super) releasing: JoinSet<()>,
     pub(super) sweeping: JoinSet<()>,
-    pub(super) interrupt: CancellationToken,
 }
 
 /// Ends the tasks of a consumer that is stopping, closes its source, and sets its report.
@@ -62,8 +60,12 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
 }
 
 /// Waits for the handlers, then cancels them, and then drops them.
-async fn end_workers(Control { clock, queue, shutdown, .. }: &Control, tasks: &mut Tasks, timeout: Duration) {
-    for (limit, next_step) in [(timeout, shutdown), (GRACE, &tasks.interrupt)] {
+async fn end_workers(
+    Control { clock, queue, shutdown, interrupt, .. }: &Control,
+    tasks: &mut Tasks,
+    timeout: Duration,
+) {
+    for (limit, next_step) in [(timeout, shutdown), (GRACE, interrupt)] {
         if within(&**clock, limit, join(&mut tasks.workers)).await.is_some() {
             return;
         }

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use super::call::Caller;
 use super::callee::Callee;
 use super::control::{Control, LOG, prefetch};
-use super::decision::{Decider, OnResult};
+use super::decision::OnResult;
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
@@ -97,16 +96,16 @@ impl Settings {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         breakers.extend(self.circuit_breaker.clone());
-        let control = Control::new(self.source, self.handler_name, rules, self.readiness, breakers);
+        let control =
+            Control::new(self.source, self.handler_name, rules, self.retry_policy, self.readiness, breakers);
         control.update(|state, _| state.scheduler.set_rate_limit(self.rate_limit));
-        let (queue, retries) = (&*control.queue, self.retry_policy.retries());
+        let (queue, retries) = (&*control.queue, control.retry_policy.retries());
         tracing::info!(
             target: LOG, queue, system = control.source.system(), handler = &*control.handler_name,
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
-        let on_result = self.on_result;
-        if on_result.is_none() {
+        if self.on_result.is_none() {
             warn_about_output(queue, output);
         }
         let caller = Caller {
@@ -114,8 +113,7 @@ impl Settings {
             handler,
             timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
-            decider: Decider { control: Arc::clone(&control), on_result, retry_policy: self.retry_policy },
-            interrupt: CancellationToken::new(),
+            on_result: self.on_result,
         };
         let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);

@@ -10,7 +10,6 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::decision::small_batch;
 use super::in_flight::{Decision, InFlight};
 use super::reporter::{Reporter, Settling};
-use super::retry_policy::RetryPolicy;
 use super::{log, span};
 use crate::backoff::Backoff;
 use crate::clock::after;
@@ -20,7 +19,6 @@ use crate::source::{Nack, REQUEUE_PAUSES, Settlement, settle};
 
 pub(super) struct Settler {
     pub(super) reporter: Arc<Reporter>,
-    pub(super) retry_policy: RetryPolicy,
     /// Passes settlements that do not end at once to the reporter. The scheduler limits their number.
     pub(super) settling: UnboundedSender<Settling>,
 }
@@ -97,7 +95,7 @@ impl Settler {
             in_flight.message = in_flight.message.with_attempt(attempt);
             (in_flight.since, in_flight.decision) = (due, Decision::new(due));
         }
-        in_flight.place.small_batch = small_batch(&in_flight, control.rules, &self.retry_policy);
+        in_flight.place.small_batch = small_batch(control, &in_flight);
         control.update(|state, _| {
             if is_retry {
                 state.keeper.count_retry(in_flight.id);

@@ -45,10 +45,8 @@ pub(super) fn run(
             reporting: JoinSet::from_iter([Arc::clone(&reporter).run(started)]),
             releasing: JoinSet::from_iter([release::run(Arc::clone(&reporter))]),
             sweeping: JoinSet::from_iter([losses::run(Arc::clone(control))]),
-            interrupt: caller.interrupt.clone(),
         };
-        let settler = Settler { reporter, retry_policy: caller.decider.retry_policy.clone(), settling };
-        let workers = Arc::new(Workers { caller, key_of, settler });
+        let workers = Arc::new(Workers { caller, key_of, settler: Settler { reporter, settling } });
         if let Err(panic) = catch_async("run consumer", supervise(workers, &mut tasks)).await {
             control.fail(panic);
         }

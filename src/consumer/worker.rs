@@ -23,6 +23,7 @@ use tokio::sync::futures::Notified;
 
 use super::call::Caller;
 use super::control::{Control, State};
+use super::decision;
 use super::in_flight::InFlight;
 use super::keys::KeyOf;
 use super::progress::StallReason;
@@ -122,16 +123,17 @@ impl Worker<'_> {
 
     /// Afterwards, `batch` has only messages that this worker must settle.
     fn end_activity(&mut self, state: &mut State, now: Instant) {
-        let decider = &self.shared.caller.decider;
         match replace(&mut self.activity, Activity::None) {
             Activity::Idle => state.idle -= 1,
             Activity::Receiving(wanted) => {
                 state.scheduler.end_receive(wanted);
-                self.batch.drain(..).for_each(|in_flight| decider.admit(in_flight, state, now));
+                self.batch
+                    .drain(..)
+                    .for_each(|in_flight| decision::admit(self.control, in_flight, state, now));
             }
             Activity::Calling { .. } => {
                 self.tempo.end_call(now);
-                decider.conclude(&mut self.batch, state, now);
+                decision::conclude(self.control, &mut self.batch, state, now);
                 if self.batch.iter().all(|in_flight| in_flight.is_acked()) {
                     self.requeued = 0;
                     state.acks.append(&mut self.batch);
@@ -159,7 +161,7 @@ impl Worker<'_> {
         }
         match state.scheduler.next(&mut self.batch, self.tempo.is_quick, now) {
             Step::Start => {
-                self.shared.caller.decider.start(&mut self.batch, state, now);
+                decision::start(self.control, &mut self.batch, state, now);
                 self.tempo.call_began = now;
                 Activity::Calling { began: now, is_rate_limited: state.scheduler.has_rate_limit() }
             }

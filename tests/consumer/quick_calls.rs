@@ -49,7 +49,7 @@ async fn a_pause_from_within_a_run_of_quick_calls_starts_no_further_one_and_lose
     let pause_at_500 = move |_: Bytes, context: Context| {
         if number(&context) == 500 {
             let consumer = consumer.lock().unwrap().clone().unwrap();
-            drop(futures::FutureExt::now_or_never(consumer.pause()));
+            assert!(futures::FutureExt::now_or_never(consumer.pause()).is_none());
         }
         std::future::ready(Ok::<_, HandlerError>(()))
     };
@@ -94,10 +94,13 @@ async fn others_pass(workers: usize, blocker: usize) -> bool {
         }
         std::future::ready(Ok::<_, HandlerError>(()))
     };
-    let consumer = QueueConsumer::with_codec(queue.source(), Raw, handle).max_concurrent(workers).start().unwrap();
+    let consumer =
+        QueueConsumer::with_codec(queue.source(), Raw, handle).max_concurrent(workers).start().unwrap();
     // A thread of its own, because the blocked one may be in charge of the timers.
-    let (watched, runtime) = (queue.clone(), tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap());
-    let acked = tokio::task::spawn_blocking(move || runtime.block_on(watched.until(|queue| queue.acked() == 299)));
+    let (watched, runtime) =
+        (queue.clone(), tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap());
+    let acked =
+        tokio::task::spawn_blocking(move || runtime.block_on(watched.until(|queue| queue.acked() == 299)));
     let have_passed = acked.await.unwrap().is_ok();
     drop(unblock);
     queue.until(|queue| queue.acked() == 300).await.unwrap();
@@ -128,7 +131,8 @@ async fn a_timer_fires_after_a_few_calls_that_never_wait() {
         count.fetch_add(1, SeqCst);
         std::future::ready(Ok::<_, HandlerError>(()))
     };
-    let _consumer = QueueConsumer::with_codec(queue.source(), Raw, compute).max_concurrent(4).start().unwrap();
+    let _consumer =
+        QueueConsumer::with_codec(queue.source(), Raw, compute).max_concurrent(4).start().unwrap();
     SystemClock.sleep(Duration::from_millis(1)).await;
     assert!(calls.load(SeqCst) < 20, "{calls:?}");
 }

@@ -40,6 +40,9 @@ impl CallResult {
     /// A batch is one failure, because one bad message can cause it. But each of its last attempts counts, or else an
     /// outage would dead-letter 20 batches. `is_last_attempt` takes the place of a message.
     pub(in crate::consumer) fn of_batch(results: &[Self], is_last_attempt: impl Fn(usize) -> bool) -> Self {
+        if let [only] = results {
+            return *only;
+        }
         let rank = |result: &&Self| match result {
             Self::Success => 0,
             Self::Failure { position: Some(_), .. } => 1,
