@@ -9,6 +9,8 @@
 //!
 //! Each message of a batch has such a span, too. The handler runs in a further span, which links to them.
 
+#![expect(clippy::vec_box, reason = "a message moves between collections many times, mostly under the lock")]
+
 mod announcer;
 mod batch;
 mod call;

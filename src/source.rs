@@ -39,6 +39,10 @@ use crate::message::Message;
 /// A message that is never settled is requeued when the source is closed or dropped, and when its connection
 /// or its lease ends.
 ///
+/// A source that wraps another one should also forward the methods that have defaults. Without
+/// [`set_prefetch`](Self::set_prefetch) and [`set_in_use`](Self::set_in_use), keys and rebalances work less well, and a
+/// consumer warns about that.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> windlass::Result<()> {

@@ -6,7 +6,8 @@
 //! keeper calls the source, which takes the lock of the engine. Neither ever calls back. The handler, the codec and the
 //! user's other functions run without a lock.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::mem::replace;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
@@ -166,51 +167,52 @@ impl Control {
 
     /// Like [`update`](Self::update). Also returns true if it has woken a worker, and no further one is idle.
     pub(super) fn update_and_wake<R>(&self, change: impl FnOnce(&mut State, Instant) -> R) -> (R, bool) {
-        let state = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
-        (change(state, now), self.follow_change(state, now))
+        (change(&mut state, now), self.follow_change(state, now))
     }
 
-    /// Takes the steps that follow from a change, and wakes the tasks that it concerns. Returns true for the last idle worker.
-    fn follow_change(&self, state: &mut State, now: Instant) -> bool {
-        state.scheduler.advance(now);
-        let may_start = state.scheduler.may_start(now);
+    /// Takes the steps that follow from a change, and wakes the tasks that it concerns.
+    ///
+    /// One worker is enough, because its next step is an update, too, and wakes another one.
+    fn follow_change(&self, mut guard: MutexGuard<'_, State>, now: Instant) -> bool {
+        let State { scheduler, keeper, acks, idle, watchdog, report, view, .. } = &mut *guard;
+        scheduler.advance(now);
+        let may_start = scheduler.may_start(now);
         if !may_start {
-            state.keeper.park_new();
+            keeper.park_new();
         }
-        let has_woken = self.wake_workers(state, may_start || !state.acks.is_empty(), now);
-        let status = if state.report.is_some() { Status::Stopped } else { state.scheduler.status(now) };
-        state.watchdog.observe(status, state.scheduler.has_work(now), now);
-        let view = View {
+        let (has_work, receiving, idle) = (may_start || !acks.is_empty(), scheduler.receiving(), *idle);
+        let ends_receiving = receiving > 0 && receiving > scheduler.max_receiving(now);
+        let needs_idle =
+            idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping());
+        let needs_receiver = idle == 0 && receiving > 0 && has_work;
+
+        let status = if report.is_some() { Status::Stopped } else { scheduler.status(now) };
+        watchdog.observe(status, scheduler.has_work(now), now);
+        let next = View {
             status,
-            concurrency: state.scheduler.concurrency(),
-            deadline: earliest(state.scheduler.deadline(now), state.watchdog.next_check()),
-            is_releasing: state.scheduler.is_releasing(),
-            may_release: state.scheduler.may_release(),
-            is_dead_lettering: state.scheduler.is_dead_lettering(),
+            concurrency: scheduler.concurrency(),
+            deadline: earliest(scheduler.deadline(now), watchdog.next_check()),
+            is_releasing: scheduler.is_releasing(),
+            may_release: scheduler.may_release(),
+            is_dead_lettering: scheduler.is_dead_lettering(),
         };
-        if std::mem::replace(&mut state.view, view) != view {
+        let has_changed = replace(view, next) != next;
+
+        // Waking another thread takes longer than all of the above.
+        drop(guard);
+        if has_changed {
             self.changed.notify_waiters();
         }
-        has_woken
-    }
-
-    /// Wakes one worker if there is work. Its next step is an update, too, and wakes another one.
-    fn wake_workers(&self, State { scheduler, idle, .. }: &State, has_work: bool, now: Instant) -> bool {
-        let receiving = scheduler.receiving();
-        if receiving > 0 && receiving > scheduler.max_receiving(now) {
+        if ends_receiving {
             self.receivers.notify_waiters();
         }
-        if *idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping()) {
-            self.idle.notify_one();
-            *idle == 1
-        } else if receiving > 0 && has_work {
-            self.receivers.notify_one();
-            true
-        } else {
-            false
+        if needs_idle || needs_receiver {
+            if needs_idle { &self.idle } else { &self.receivers }.notify_one();
         }
+        (needs_idle || needs_receiver) && idle <= 1
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {

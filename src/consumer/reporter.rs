@@ -40,8 +40,8 @@ impl Reporter {
         loop {
             tokio::select! {
                 biased;
+                Some((messages, results)) = settling.next() => self.settled(Vec::as_slice(&messages), results),
                 Some(next) = started.recv() => settling.push(wait(next)),
-                Some((messages, results)) = settling.next() => self.settled(&messages, results),
                 else => return,
             }
         }

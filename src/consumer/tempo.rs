@@ -41,7 +41,7 @@ impl Tempo {
 
     /// Hands the thread over, unless the worker has reason to expect that the call does not block it.
     ///
-    /// That costs as much as two quick calls, so quick workers rely on the free ones that they have woken earlier. They
+    /// A handover costs as much as two quick calls, so quick workers rely on the free ones that they have woken earlier. They
     /// cannot if they have just woken the last one.
     pub(super) async fn begin_call(&mut self, has_woken_last: bool, clock: &dyn Clock) {
         if self.has_other_threads && !self.has_waited && (!self.is_quick || has_woken_last) {

@@ -151,7 +151,7 @@ impl Worker<'_> {
                 && state.scheduler.has_spare_worker(now)
         };
         if !self.batch.is_empty() || !state.acks.is_empty() && !gathers() {
-            self.acks.extend(state.acks.drain(..));
+            self.acks.append(&mut state.acks);
             for in_flight in self.acks.iter_mut().chain(&mut self.batch) {
                 if !self.control.rules.stays_in_place(in_flight) {
                     in_flight.receipt = state.keeper.remove(in_flight.id);

@@ -1,7 +1,7 @@
 //! Keeps the deliveries of a consumer or a stream, from their receipt to their settlement.
 //!
-//! One sweep renews all leases, and finds the deliveries that the broker has taken back. So a message needs no task and no
-//! timer of its own. The owner of a keeper locks it, and the keeper calls the source with that lock held. A panic of the
+//! One sweep renews all leases, and finds the deliveries that the broker has taken back. So a message needs no separate task
+//! or timer. The owner of a keeper locks it, and the keeper calls the source with that lock held. A panic of the
 //! source becomes an error, because it would otherwise interrupt a change of the owner's state.
 
 use std::mem::replace;

@@ -96,7 +96,7 @@ async fn others_pass(workers: usize, blocker: usize) -> bool {
     };
     let consumer =
         QueueConsumer::with_codec(queue.source(), Raw, handle).max_concurrent(workers).start().unwrap();
-    // A thread of its own, because the blocked one may be in charge of the timers.
+    // A separate thread, because the blocked one may be in charge of the timers.
     let (watched, runtime) =
         (queue.clone(), tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap());
     let acked =

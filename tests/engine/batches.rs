@@ -36,8 +36,10 @@ async fn a_batch_of_acks_is_one_call_and_each_has_its_own_result() {
     let (clock, queue) = leased_backlog(3);
     let (mut driver, calls) = (hooked(&queue), Arc::new(Mutex::new(Vec::new())));
     let sizes = Arc::clone(&calls);
-    driver.settle =
-        Box::new(move |batch| std::future::ready(sizes.lock().unwrap().push(batch.len())).boxed());
+    driver.settle = Box::new(move |batch| {
+        sizes.lock().unwrap().push(batch.len());
+        std::future::ready(()).boxed()
+    });
     let source: Arc<dyn MessageSource> = Arc::new(Engine::new(driver, Arc::new(clock)));
     let mut receipts = vec![Receipt::new()];
     for _ in 0..3 {
