@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::ready;
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::unconstrained;
 
 use super::decision::small_batch;
 use super::in_flight::{Decision, InFlight};
@@ -68,7 +69,8 @@ impl Settler {
     }
 
     fn report(&self, mut settling: Settling) {
-        match catch_async("settle", &mut settling.results).now_or_never() {
+        // Otherwise, tokio would hide results that are there, as soon as the worker has used up its budget.
+        match unconstrained(catch_async("settle", &mut settling.results)).now_or_never() {
             Some(results) => self.reporter.settled(&settling.messages, results),
             // This fails only if the reporter has died, which ends the consumer with an error.
             None => drop(self.settling.send(settling)),
