@@ -104,6 +104,10 @@ impl<D: Driver> MessageSource for Engine<D> {
         Box::pin(self.0.receive(max, move |state| self.0.deliver_batch(state, max)))
     }
 
+    fn is_cheap_to_cancel(&self) -> bool {
+        true
+    }
+
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
         Box::pin(self.0.settle("ack", &[receipt], &Settlement::Ack).map(first_error))
     }

@@ -110,6 +110,15 @@ pub trait MessageSource: Send + Sync + 'static {
         Box::pin(async { Ok(vec![self.receive().await?]) })
     }
 
+    /// Returns true if a consumer may poll `receive_batch` once and drop it, to take only the messages that are there.
+    ///
+    /// A wrapper that awaits something after it has received a message would lose that message each time. So wrappers keep
+    /// the default.
+    #[doc(hidden)]
+    fn is_cheap_to_cancel(&self) -> bool {
+        false
+    }
+
     /// Deletes the message from the queue.
     ///
     /// This call starts the settlement. The returned future only reports the result, and may be dropped.

@@ -58,12 +58,13 @@ impl Tempo {
 
     /// Yields if the time slice is used up.
     pub(super) async fn share_thread(&mut self) {
-        if self.busy >= TIME_SLICE {
-            if take(&mut self.busy) < LONG_CALL && self.has_other_threads {
-                hand_over().await
-            } else {
-                yield_now().await
-            }
+        if self.busy < TIME_SLICE {
+            return;
+        }
+        if take(&mut self.busy) < LONG_CALL && self.has_other_threads {
+            hand_over().await;
+        } else {
+            yield_now().await;
         }
     }
 }

@@ -99,7 +99,8 @@ impl Workers {
         loop {
             let interrupted = control.receivers.notified();
             let (activity, has_woken_last) = control.update_and_wake(|state, now| worker.advance(state, now));
-            if let Activity::Calling { .. } = activity {
+            // A rate limit counts on the call to begin now.
+            if let Activity::Calling { is_rate_limited: false, .. } = activity {
                 worker.tempo.begin_call(has_woken_last, &*control.clock).await;
             }
             match activity {
@@ -159,7 +160,8 @@ impl Worker<'_> {
             }
             return Activity::Settling;
         }
-        match state.scheduler.next(&mut self.batch, self.tempo.is_quick, now) {
+        let for_all = self.tempo.is_quick && self.control.source.is_cheap_to_cancel();
+        match state.scheduler.next(&mut self.batch, for_all, now) {
             Step::Start => {
                 decision::start(self.control, &mut self.batch, state, now);
                 self.tempo.call_began = now;

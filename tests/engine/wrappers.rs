@@ -38,7 +38,12 @@ impl MessageSource for Wrapper {
         self.0.health()
     }
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
-        self.0.receive()
+        // Not cancel safe, like a wrapper that loads the body from elsewhere.
+        Box::pin(async {
+            let delivery = self.0.receive().await;
+            tokio::task::yield_now().await;
+            delivery
+        })
     }
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
         self.0.ack(receipt)
@@ -89,6 +94,15 @@ async fn a_consumer_warns_about_each_default_of_a_wrapper_that_matters_to_it() {
         let warnings = ["forward `set_prefetch`", "forward `set_in_use`"].map(|fix| logs.count(fix));
         assert_eq!(warnings, [has_keys, is_partitioned].map(|matters| usize::from(matters && is_wrapped)));
     }
+}
+
+#[tokio::test]
+async fn a_running_consumer_does_not_drop_the_receive_of_a_wrapper() {
+    let (_clock, queue) = backlog(1_000);
+    let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let consumer = QueueConsumer::with_codec(Arc::new(Wrapper(queue.source())), Raw, succeed);
+    let _consumer = consumer.max_concurrent(16).start().unwrap();
+    queue.until(|queue| queue.acked() == 1_000).await.unwrap();
 }
 
 #[tokio::test]

@@ -52,6 +52,10 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
         self.0.receive_batch(max)
     }
 
+    fn is_cheap_to_cancel(&self) -> bool {
+        self.0.is_cheap_to_cancel()
+    }
+
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
         self.0.ack(receipt)
     }
