@@ -10,8 +10,9 @@ use tokio::task::unconstrained;
 
 use super::decision::small_batch;
 use super::in_flight::{Decision, InFlight};
+use super::log;
 use super::reporter::{Reporter, Settling};
-use super::{log, span};
+use super::span;
 use crate::backoff::Backoff;
 use crate::clock::after;
 use crate::error::{catch, catch_async};

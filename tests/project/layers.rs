@@ -5,11 +5,21 @@ use std::path::{Path, PathBuf};
 const LAYERS: [&[&str]; 7] = [
     &["backoff", "clock", "codec", "error", "exporters", "message", "precompiled", "queue"],
     &["broker", "connection", "source"],
-    &["consumer", "deliveries", "handler", "metrics"],
+    &["consumer", "deliveries", "handler"],
     &["engine"],
     &["common"],
     &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqs"],
-    &["admin", "conformance", "dead_letters", "json_lines", "open", "operations", "overview", "renamed"],
+    &[
+        "admin",
+        "conformance",
+        "dead_letters",
+        "json_lines",
+        "metrics",
+        "open",
+        "operations",
+        "overview",
+        "renamed",
+    ],
 ];
 
 /// The layer of the drivers.
