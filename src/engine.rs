@@ -129,6 +129,7 @@ impl<D: Driver> MessageSource for Engine<D> {
             state
                 .buffer
                 .claim(receipt.number())
+                .filter(|claim| !in_use || self.0.ownership()(claim))
                 .is_some_and(|claim| self.0.driver.set_in_use(&claim.token, in_use))
         })
     }

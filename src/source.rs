@@ -164,8 +164,8 @@ pub trait MessageSource: Send + Sync + 'static {
     /// Marks a received message as waiting, or as in use again. Only messages in use delay the move of a
     /// [partition](Capabilities::partitioned) to another source.
     ///
-    /// Returns false if the partition is moving or has moved. Then do not handle the message, because the next owner
-    /// does. A [`QueueConsumer`](crate::QueueConsumer) calls this for each message that has to wait. Default: true.
+    /// Returns false if the partition is moving, or the delivery has ended. Then do not handle the message, because it is
+    /// delivered again. A [`QueueConsumer`](crate::QueueConsumer) calls this for each message that has to wait. Default: true.
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
         let _ = (receipt, in_use);
         true

@@ -163,7 +163,10 @@ impl Keeper {
             self.sweep_by(after(now, LOSS_CHECK));
         }
         let loss = match lease {
-            _ if was_parked && !self.set_in_use(id, true) => Loss::Partition,
+            _ if was_parked && !self.set_in_use(id, true) => match self.capabilities.partitioned {
+                true => Loss::Partition,
+                false => self.kind_of_loss(),
+            },
             Lease::Lost(loss) => loss,
             Lease::RenewAt(due) if now < due => return None,
             Lease::None if !was_parked => return None,
@@ -204,7 +207,10 @@ impl Keeper {
     }
 
     fn set_in_use(&self, id: DeliveryId, in_use: bool) -> bool {
-        let Some(entry) = self.get(id).filter(|_| self.capabilities.partitioned) else { return true };
+        // Each source can refuse a delivery that it knows to be lost, which `extend` would ask the broker about.
+        let Some(entry) = self.get(id).filter(|_| in_use || self.capabilities.partitioned) else {
+            return true;
+        };
         catch("set in use", || self.source.set_in_use(&entry.receipt, in_use)).unwrap_or_else(|panic| {
             self.warn(&panic, "could not report the wait of a message to its source");
             true

@@ -66,3 +66,21 @@ async fn a_message_that_was_published_twice_can_run_twice_at_once() {
     bench.clock.advance(secs(5)).await;
     assert_eq!(bench.queue.acked(), 2);
 }
+
+#[tokio::test]
+async fn a_waiting_message_does_not_start_after_its_connection_was_cut_although_its_lease_lasts() {
+    let bench = bench(2);
+    bench.queue.set_lease(secs(600));
+    let slow = async |_: Bytes, context: Context| {
+        context.clock().sleep(secs(10)).await;
+        Ok::<_, HandlerError>(())
+    };
+    let _consumer =
+        bench.consumer(slow).max_concurrent(2).max_prefetch(0).ordered_by(|_| Some("key")).start().unwrap();
+    bench.clock.advance(secs(1)).await;
+    bench.queue.cut_connections();
+    bench.clock.advance(secs(60)).await;
+    let events = bench.journal.events();
+    let calls = events.iter().filter(|event| event.message.id() == "m-1" && event.call.is_some());
+    assert_eq!((calls.count(), bench.queue.acked()), (1, 2), "{}", bench.journal);
+}
