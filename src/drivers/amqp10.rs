@@ -1,16 +1,16 @@
 #![doc = include_str!("../guide/brokers/amqp10.md")]
 
-mod address;
 mod backend;
+mod checks;
 mod connection;
 mod decode;
 mod description;
 mod driver;
-mod error;
-mod inspection;
+mod errors;
 mod link;
 mod management;
 mod message;
+mod names;
 mod options;
 mod outcome;
 mod publisher;

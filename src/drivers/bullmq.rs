@@ -1,23 +1,23 @@
 #![doc = include_str!("../guide/brokers/bullmq.md")]
 
 mod backend;
+mod browse;
 mod driver;
 mod failed;
 mod failure;
 mod idle;
-mod inspection;
 mod job;
-mod new_job;
+mod message;
 mod options;
+mod publisher;
 mod queue;
 mod retries;
 mod schedule;
 mod schedulers;
 mod scripts;
-mod stored;
 
 pub use job::{Job, NAME, job_name};
-pub use new_job::JobOptions;
+pub use publisher::JobOptions;
 
 use crate::broker::Broker;
 use crate::drivers::common::endpoint::Endpoint;

@@ -2,12 +2,13 @@
 
 mod admin;
 mod backend;
+mod browse;
 mod checkpoint;
-mod client;
+mod checks;
+mod connection;
 mod copies;
 mod driver;
 mod errors;
-mod inspection;
 mod login;
 mod member;
 mod message;
@@ -15,8 +16,7 @@ mod names;
 mod offsets;
 mod options;
 mod packed;
-mod producer;
-mod reader;
+mod publisher;
 mod record;
 mod signals;
 mod threads;

@@ -2,11 +2,12 @@
 
 mod api;
 mod backend;
+mod browse;
 mod checks;
+mod connection;
 mod driver;
 mod errors;
 mod handshake;
-mod inspection;
 mod login;
 mod message;
 mod names;
@@ -15,7 +16,6 @@ mod parts;
 mod publisher;
 mod pull;
 mod queues;
-mod session;
 mod subjects;
 mod wire;
 

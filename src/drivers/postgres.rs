@@ -3,11 +3,11 @@
 mod announced;
 mod backend;
 mod bookmark;
+mod browse;
 mod cancel;
 mod connection;
 mod driver;
-mod error;
-mod inspection;
+mod errors;
 mod member;
 mod message;
 mod notifier;

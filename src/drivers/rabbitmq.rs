@@ -3,12 +3,12 @@
 mod acks;
 mod backend;
 mod browse;
+mod checks;
 mod client;
 mod config;
 mod connection;
 mod driver;
 mod guard;
-mod inspect;
 mod message;
 mod options;
 mod profile;

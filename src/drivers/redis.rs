@@ -1,11 +1,11 @@
 #![doc = include_str!("../guide/brokers/redis.md")]
 
 mod backend;
+mod browse;
 mod driver;
 mod idle;
-mod keys;
-mod listing;
 mod message;
+mod names;
 mod publisher;
 mod queue;
 mod scripts;

@@ -1,15 +1,15 @@
 #![doc = include_str!("../guide/brokers/sqs.md")]
 
 mod backend;
+mod browse;
 mod connection;
 mod deliveries;
 mod driver;
 mod errors;
 mod http;
-mod inspection;
 mod long_poll;
 mod message;
-mod name;
+mod names;
 mod options;
 mod origins;
 mod publisher;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio_util::task::TaskTracker;
 
+use super::checks::inspect_dead_letters;
 use super::connection::{LOG, Server};
 use super::description::{DeadLetterTarget, Description};
 use super::driver::Amqp10Driver;
-use super::error::is_forbidden;
-use super::inspection::inspect_dead_letters;
+use super::errors::is_forbidden;
 use super::management::{Access, Management};
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};

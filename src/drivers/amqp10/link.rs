@@ -13,12 +13,12 @@ use fe2o3_amqp::types::definitions::Role;
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, DistributionMode, Released};
 use fe2o3_amqp::types::performatives::{Disposition, Transfer};
 
-use super::address;
 use super::connection::LOG;
 use super::decode::decode;
 use super::description::stream_refused;
-use super::error::ended;
+use super::errors::ended;
 use super::message::read;
+use super::names;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::pushed::Pushed;
@@ -81,7 +81,7 @@ pub(super) struct Link {
 impl Link {
     /// Opens a link that gets no messages yet.
     pub(super) async fn attach(mut session: Session, queue: &str, reads_dead_letters: bool) -> Result<Self> {
-        let attached = session.attach(receiving(0, address::queue(queue))).await;
+        let attached = session.attach(receiving(0, names::queue(queue))).await;
         let attached = attached.map_err(|error| match error.kind() {
             ErrorKind::NotFound => missing("receive", queue),
             _ => error.with_context("queue", queue),

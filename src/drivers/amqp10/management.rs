@@ -11,10 +11,10 @@ use fe2o3_amqp::types::performatives::Attach;
 use fe2o3_amqp::types::primitives::{Symbol, Value};
 use serde_amqp::read::SliceReader;
 
-use super::address;
 use super::connection::{Server, in_time};
 use super::description::{Description, arguments_for};
-use super::error::{ended, forbidden, is_forbidden, lost};
+use super::errors::{ended, forbidden, is_forbidden, lost};
+use super::names;
 use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::amqp::{Count, Counter, count_reliably};
@@ -48,7 +48,7 @@ impl<'a> Management<'a> {
     }
 
     pub(super) async fn describe(&mut self, queue: &str) -> Result<Description> {
-        match self.request("GET", address::queue(queue), Value::Null).await {
+        match self.request("GET", names::queue(queue), Value::Null).await {
             Ok(response) if response.status == "404" => Err(missing(self.operation, queue)),
             Ok(response) => Description::read(queue, response.body(self.operation)?),
             // Any permission is enough, but the broker asks for `configure`.
@@ -82,19 +82,19 @@ impl<'a> Management<'a> {
         let dead_letters = (!is_dead_letter_queue(queue)).then(|| dead_letter_queue(queue));
         let body =
             map([("durable", true.into()), ("arguments", map(arguments_for(dead_letters.as_deref())))]);
-        match self.request("PUT", address::queue(queue), body).await?.body(self.operation) {
+        match self.request("PUT", names::queue(queue), body).await?.body(self.operation) {
             Err(refused) if !self.exists(queue).await? => Err(refused),
             _ => Ok(()),
         }
     }
 
     pub(super) async fn delete(&mut self, queue: &str) -> Result<()> {
-        self.change("DELETE", address::queue(queue), Value::Null).await
+        self.change("DELETE", names::queue(queue), Value::Null).await
     }
 
     /// Binds first, because that needs no permission to configure the exchange.
     pub(super) async fn bind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
-        address::check_key(self.operation, pattern)?;
+        names::check_key(self.operation, pattern)?;
         let binding = map([
             ("source", exchange.into()),
             ("destination_queue", queue.into()),
@@ -109,7 +109,7 @@ impl<'a> Management<'a> {
             return Err(refused);
         }
         let topic = map([("type", "topic".into()), ("durable", true.into())]);
-        let created = self.request("PUT", address::exchange(exchange), topic).await?;
+        let created = self.request("PUT", names::exchange(exchange), topic).await?;
         // With 409, another program has just created it with another type.
         if created.status != "409" {
             created.body(self.operation)?;
@@ -118,13 +118,13 @@ impl<'a> Management<'a> {
     }
 
     pub(super) async fn unbind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
-        address::check_key(self.operation, pattern)?;
-        self.change("DELETE", address::binding(queue, exchange, pattern), Value::Null).await
+        names::check_key(self.operation, pattern)?;
+        self.change("DELETE", names::binding(queue, exchange, pattern), Value::Null).await
     }
 
     /// Needs no permission, because the broker looks for a queue before it checks one.
     pub(super) async fn exists(&mut self, queue: &str) -> Result<bool> {
-        Ok(!matches!(self.try_writing(address::queue(queue)).await?, Access::Missing))
+        Ok(!matches!(self.try_writing(names::queue(queue)).await?, Access::Missing))
     }
 
     /// Opens a link to a queue or an exchange, and sends no message.
@@ -134,7 +134,7 @@ impl<'a> Management<'a> {
 
     /// Opens a link from a queue, and takes no message. This would delete an auto-delete queue.
     pub(super) async fn try_reading(&mut self, queue: &str) -> Result<Access> {
-        self.probe(receiving(PROBE, address::queue(queue))).await
+        self.probe(receiving(PROBE, names::queue(queue))).await
     }
 
     async fn probe(&mut self, link: Attach) -> Result<Access> {

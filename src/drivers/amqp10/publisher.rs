@@ -8,10 +8,10 @@ use fe2o3_amqp::types::messaging::{DeliveryState, Rejected};
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::sync::oneshot;
 
-use super::address;
 use super::connection::Server;
-use super::error::{ended, explain, lost};
+use super::errors::{ended, explain, lost};
 use super::message::write;
+use super::names;
 use super::sender::{MAX_UNCONFIRMED, Outgoing, Sender};
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::drivers::common::window::Window;
@@ -49,7 +49,7 @@ impl Publisher {
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
-        let address = address::queue(queue);
+        let address = names::queue(queue);
         let destination =
             self.destination(if queue.starts_with(DIRECT_REPLY) { DIRECT_REPLY } else { &address });
         self.send(&destination, "", &address, message)
@@ -58,9 +58,9 @@ impl Publisher {
     }
 
     pub(super) async fn publish_to(&self, exchange: &str, key: &str, message: &Message) -> Result<()> {
-        address::check_key("publish", key)?;
-        let destination = self.destination(&address::exchange(exchange));
-        let sent = self.send(&destination, exchange, &address::route(exchange, key), message).await;
+        names::check_key("publish", key)?;
+        let destination = self.destination(&names::exchange(exchange));
+        let sent = self.send(&destination, exchange, &names::route(exchange, key), message).await;
         sent.map_err(|error| error.with_context("exchange", exchange))
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{Server, in_time, report_end};
-use super::error::{ended, is_forbidden, lost};
+use super::errors::{ended, is_forbidden, lost};
 use super::wire::{Session, sending};
 use crate::clock::{SystemClock, within};
 use crate::drivers::common::dialer::Watch;

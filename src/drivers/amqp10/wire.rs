@@ -19,7 +19,7 @@ use fe2o3_amqp::types::states::ConnectionState;
 use futures::{SinkExt, StreamExt};
 use tokio_util::codec::{FramedRead, FramedWrite};
 
-use super::error::{ended, explain, lost, not_opened};
+use super::errors::{ended, explain, lost, not_opened};
 use super::options::{HEARTBEAT, Options};
 use crate::drivers::common::socket::Socket;
 use crate::error::{Error, ErrorKind, Result};

@@ -10,7 +10,7 @@ use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
-use super::{LOG, inspection, new_job, scripts};
+use super::{LOG, browse, publisher, scripts};
 use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::dialer::log_events;
@@ -137,7 +137,7 @@ impl Backend for BullBackend {
                 return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
             }
             let mut command = queue.script(&scripts::PUBLISH);
-            new_job::write(&mut command, &message, delay)?;
+            publisher::write(&mut command, &message, delay)?;
             let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
             self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
         })
@@ -200,13 +200,13 @@ impl Backend for BullBackend {
         options: &'a SourceOptions,
         visitor: Visitor<'a>,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            inspection::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await
-        })
+        Box::pin(
+            async move { browse::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await },
+        )
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(inspection::list(&self.connection, &self.options.prefix, self.in_cluster))
+        Box::pin(browse::list(&self.connection, &self.options.prefix, self.in_cluster))
     }
 
     fn age_of_oldest<'a>(
@@ -214,7 +214,7 @@ impl Backend for BullBackend {
         queue: &'a str,
         options: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(async move { inspection::age_of_oldest(&self.find("stats", queue, options).await?).await })
+        Box::pin(async move { browse::age_of_oldest(&self.find("stats", queue, options).await?).await })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::job::Job;
+use super::message::{Failure, Stored};
 use super::queue::Queue;
-use super::stored::{Failure, Stored};
 use super::{BATCH, idle, scripts};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::redis::errors::is_worth_repeating;

@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
+use super::message::{Stored, text};
 use super::queue::Queue;
 use super::schedule::{Calendar, next_run};
 use super::scripts;
-use super::stored::{Stored, text};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 

@@ -7,7 +7,7 @@ use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, Top
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
 use super::LOG;
-use super::client::{Cluster, Context};
+use super::connection::{Cluster, Context};
 use super::copies::CLASSES;
 use super::errors::Request;
 use super::names::Role;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::client::Cluster;
+use super::connection::Cluster;
 use super::message::Outgoing;
 use super::names::{Role, Topic};
-use super::producer::Producer;
+use super::publisher::Producer;
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 use crate::message::Message;

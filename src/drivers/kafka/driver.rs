@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use tokio::sync::Notify;
 
-use super::client::Cluster;
+use super::connection::Cluster;
 use super::copies::Copies;
 use super::member::{Member, Room, Token, stale};
 use super::names::{Role, Topics};

@@ -10,9 +10,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
+use super::connection::{LIMIT, Session};
 use super::errors::Refusal;
 use super::names;
-use super::session::{LIMIT, Session};
 use super::wire::Frame;
 use crate::clock::{SystemClock, within};
 use crate::drivers::common::size::check_size;

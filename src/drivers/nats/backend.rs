@@ -7,12 +7,12 @@ use futures::future::{BoxFuture, ready};
 
 use super::LOG;
 use super::api::Api;
+use super::connection::{self, Session};
 use super::driver::NatsDriver;
 use super::names::{Names, check_length};
 use super::options::Options;
 use super::publisher::Publisher;
-use super::session::{self, Session};
-use super::{inspection, queues};
+use super::{browse, queues};
 use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::dialer::{Dialer, log_events};
@@ -36,7 +36,7 @@ struct Nats {
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
     let (dialer, options) = (Dialer::new(&options.endpoint, log_events!(LOG, "NATS")), Arc::new(options));
-    let connection = Arc::new(session::connection(&options, &dialer, "publish"));
+    let connection = Arc::new(connection::connection(&options, &dialer, "publish"));
     dialer.start(|| connection.get()).await?;
     let publisher = Publisher::new(Arc::clone(&connection), options.endpoint.publish_timeout);
     Ok(Broker::new(Nats { options, dialer, connection, publisher }))
@@ -59,7 +59,8 @@ impl Backend for Nats {
         Box::pin(async move {
             let names = Names::new("open", queue, options)?;
             let driver =
-                NatsDriver::open(session::connection(&self.options, &self.dialer, "consume"), names).await?;
+                NatsDriver::open(connection::connection(&self.options, &self.dialer, "consume"), names)
+                    .await?;
             Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as _)
         })
     }
@@ -127,7 +128,7 @@ impl Backend for Nats {
     ) -> BoxFuture<'a, Result<QueueStats>> {
         Box::pin(async move {
             let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-            inspection::stats(Api { session: &session, operation: "stats" }, &names).await
+            browse::stats(Api { session: &session, operation: "stats" }, &names).await
         })
     }
 
@@ -143,14 +144,14 @@ impl Backend for Nats {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let (names, session) = (Names::new("browse", queue, options)?, self.connection.get().await?);
-            inspection::scan(Api { session: &session, operation: "browse" }, &names, visitor).await
+            browse::scan(Api { session: &session, operation: "browse" }, &names, visitor).await
         })
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
         Box::pin(async move {
             let session = self.connection.get().await?;
-            inspection::list(Api { session: &session, operation: "list queues" }).await
+            browse::list(Api { session: &session, operation: "list queues" }).await
         })
     }
 
@@ -161,7 +162,7 @@ impl Backend for Nats {
     ) -> BoxFuture<'a, Result<Option<Duration>>> {
         Box::pin(async move {
             let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-            inspection::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
+            browse::age_of_oldest(Api { session: &session, operation: "stats" }, &names).await
         })
     }
 

@@ -13,12 +13,12 @@ use futures::future::join_all;
 
 use super::LOG;
 use super::api::Api;
+use super::connection::{Reply, Session};
 use super::message::{self, Place};
 use super::names::{self, Names, redrive_queue};
 use super::parts;
 use super::pull::{LONG_WAIT, Puller};
 use super::queues::Queue;
-use super::session::{Reply, Session};
 use super::wire::{self, Frame};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::drivers::common::reconnect::Reconnecting;

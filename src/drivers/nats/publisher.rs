@@ -7,12 +7,12 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::api::{Api, Stream};
+use super::connection::Session;
 use super::errors::Refusal;
 use super::message::{self, Block};
 use super::names::{self, Names, is_literal_subject, redrive_queue};
 use super::parts;
 use super::queues::is_private;
-use super::session::Session;
 use super::subjects::Subjects;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::reconnect::Reconnecting;

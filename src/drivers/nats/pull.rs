@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::api::Consumer;
-use super::session::{LIMIT, Session};
+use super::connection::{LIMIT, Session};
 use super::wire::{self, Frame};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::api::{Api, Consumer, Stream};
+use super::connection::Session;
 use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
-use super::session::Session;
 use super::{LOG, checks};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};

@@ -15,7 +15,7 @@ use super::options::Options;
 use super::publisher::{NewRow, Publisher};
 use super::server::Server;
 use super::session::Profile;
-use super::{inspection, queues};
+use super::{browse, queues};
 use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::batcher::Batcher;
@@ -132,7 +132,7 @@ impl Backend for PostgresBackend {
     }
 
     fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(inspection::stats(&self.counting, queue))
+        Box::pin(browse::stats(&self.counting, queue))
     }
 
     fn stats_with<'a>(
@@ -158,12 +158,12 @@ impl Backend for PostgresBackend {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check(options)?;
-            inspection::scan(&self.connection, queue, visitor).await
+            browse::scan(&self.connection, queue, visitor).await
         })
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(inspection::list(&self.counting))
+        Box::pin(browse::list(&self.counting))
     }
 
     fn age_of_oldest<'a>(
@@ -171,7 +171,7 @@ impl Backend for PostgresBackend {
         queue: &'a str,
         _: &'a SourceOptions,
     ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(inspection::age_of_oldest(&self.counting, queue))
+        Box::pin(browse::age_of_oldest(&self.counting, queue))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

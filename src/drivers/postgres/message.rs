@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_postgres::Row;
 
-use super::error::classify;
+use super::errors::classify;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::Message;

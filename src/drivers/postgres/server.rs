@@ -10,7 +10,7 @@ use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::error::{classify_login, refuses_transport};
+use super::errors::{classify_login, refuses_transport};
 use super::options::{APPLICATION_NAME, Options, is_socket};
 use super::waiters::Waiters;
 use crate::connection::Credentials;

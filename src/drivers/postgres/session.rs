@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::announced;
 use super::cancel::cancel;
 use super::connection::{LIMIT, Values};
-use super::error::{classify, ends_session};
+use super::errors::{classify, ends_session};
 use super::prepared::Prepared;
 use super::server::{LoggedIn, NamedTls, Server};
 use crate::drivers::common::dialer::Watch;

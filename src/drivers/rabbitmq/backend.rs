@@ -9,10 +9,10 @@ use uuid::Uuid;
 
 use super::LOG;
 use super::browse::scan;
+use super::checks::inspect;
 use super::client::{Client, lacks_permission};
 use super::connection::Connection;
 use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
-use super::inspect::inspect;
 use super::profile::Profile;
 use super::publisher::{Publisher, Target};
 use super::wait::Wait;

@@ -10,9 +10,9 @@ use lapin::{Channel, Consumer};
 
 use super::LOG;
 use super::acks::SETTLING_TIME;
+use super::checks::inspect;
 use super::client::{Client, count, count_until, lacks_permission};
 use super::connection::classify;
-use super::inspect::inspect;
 use super::message::{Properties, received};
 use super::profile::{Kind, is_requeued_as_copy};
 use crate::broker::Visitor;

@@ -9,7 +9,7 @@ const DEFAULT_DELIVERY_LIMIT: i64 = 20;
 /// The number of counted requeues that leaves enough of that limit for lost connections.
 const SAFE_REQUEUES: i64 = 5;
 
-/// The facts that [`inspect`](super::inspect::inspect) has found. They never include policies.
+/// The facts that [`inspect`](super::checks::inspect) has found. They never include policies.
 pub(super) struct Profile {
     pub(super) kind: Kind,
     /// False if a requeue is known not to count towards a delivery limit.

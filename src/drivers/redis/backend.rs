@@ -7,11 +7,11 @@ use futures::future::{BoxFuture, ready};
 use redis::cmd;
 
 use super::driver::RedisDriver;
-use super::keys::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::message::GROUP_HEADER;
+use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
-use super::{LOG, listing, scripts};
+use super::{LOG, browse, scripts};
 use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
 use crate::clock::SystemClock;
 use crate::drivers::common::dialer::log_events;
@@ -207,7 +207,7 @@ impl Backend for RedisBackend {
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(listing::list(&self.connection, self.in_cluster))
+        Box::pin(browse::list(&self.connection, self.in_cluster))
     }
 
     fn age_of_oldest<'a>(

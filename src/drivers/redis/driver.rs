@@ -10,8 +10,8 @@ use redis::cluster_routing::Slot;
 use redis::{Cmd, cmd};
 
 use super::idle::{Outlook, POLL_INTERVAL, Reported};
-use super::keys::dead_letters_of;
 use super::message::{self, Entry, GROUP_HEADER};
+use super::names::dead_letters_of;
 use super::queue::Queue;
 use super::{LOG, scripts};
 use crate::clock::{Clock, SystemClock};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use redis::streams::{StreamInfoGroup, StreamInfoGroupsReply};
 use redis::{Cmd, FromRedisValue, cmd};
 
-use super::keys::{DEFAULT_GROUP, Stream};
 use super::message::{self, Entry};
+use super::names::{DEFAULT_GROUP, Stream};
 use super::{LOG, scripts};
 use crate::broker::{QueueStats, Visitor};
 use crate::drivers::common::redis::connection::Connection;

@@ -7,12 +7,12 @@ use aws_sdk_sqs::error::ProvideErrorMetadata;
 use aws_sdk_sqs::types::QueueAttributeName;
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 
+use super::browse::{self, SHORTEST_LEASE};
 use super::connection::{Connection, Effect};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
 use super::errors::is_denial;
-use super::inspection::{self, SHORTEST_LEASE};
-use super::name::Name;
+use super::names::Name;
 use super::publisher::{Features, Publisher};
 use super::queue::{Policy, Queue};
 use super::receiver::Receiver;
@@ -234,12 +234,12 @@ impl Backend for SqsBackend {
             check_looking(&queue, &queue.policy().await?)?;
             let mut deliveries = self.deliveries(queue, Policy::None, Targets::default(), options);
             deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
-            inspection::scan(&deliveries, visitor).await
+            browse::scan(&deliveries, visitor).await
         })
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        for_user(inspection::list(&self.connection))
+        for_user(browse::list(&self.connection))
     }
 
     fn dead_letter_queue<'a>(

@@ -17,7 +17,7 @@ use aws_sdk_sqs::error::{BoxError, ProvideErrorMetadata, SdkError};
 
 use super::errors::{classify, is_brief, is_denial};
 use super::http;
-use super::name::Name;
+use super::names::Name;
 use crate::backoff::{Backoff, seed};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::dialer::{Dialer, Watch, log_events};

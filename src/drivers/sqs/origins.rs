@@ -8,7 +8,7 @@ use tokio::sync::OnceCell;
 
 use super::connection::{Effect, LIMIT};
 use super::message::{MAX_ATTRIBUTES, system};
-use super::name::Name;
+use super::names::Name;
 use super::queue::{Policy, Queue};
 use crate::clock::{SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::connection::{Connection, LIMIT};
 use super::message::{self, Attributes, Original};
-use super::name::Name;
+use super::names::Name;
 use super::sender::{Draft, Sender};
 use crate::drivers::common::batcher::{Batcher, Item as _};
 use crate::drivers::common::size::check_size;

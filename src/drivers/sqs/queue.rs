@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::connection::{Connection, Effect};
 use super::errors::is_denial;
-use super::name::Name;
+use super::names::Name;
 use crate::broker::QueueStats;
 use crate::error::{Error, ErrorKind, Result};
 

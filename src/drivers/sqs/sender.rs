@@ -14,7 +14,7 @@ use super::connection::{Connection, Effect};
 use super::deliveries::BATCH;
 use super::errors::of_reply;
 use super::message::{Attributes, incomplete};
-use super::name::Name;
+use super::names::Name;
 use super::publisher::seconds;
 use crate::drivers::common::batcher::{Item, Limits, Outlet};
 use crate::error::{Error, ErrorKind, Result};

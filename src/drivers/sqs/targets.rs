@@ -1,7 +1,7 @@
 //! Decides which queue has the dead letters of another one.
 
 use super::errors::is_denial;
-use super::name::Name;
+use super::names::Name;
 use super::queue::{Policy, Queue};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::queue::dead_letter_queue;

@@ -14,13 +14,13 @@ use super::rebalance::{Consumer, Group};
 use super::{Shared, Status, committer};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::kafka::LOG;
-use crate::drivers::kafka::client::{Cluster, partitions};
+use crate::drivers::kafka::browse::Reader;
+use crate::drivers::kafka::connection::{Cluster, partitions};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::message::read;
 use crate::drivers::kafka::names::Role;
 use crate::drivers::kafka::offsets::list;
 use crate::drivers::kafka::packed::{Block, Packed};
-use crate::drivers::kafka::reader::Reader;
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, with_logs};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 

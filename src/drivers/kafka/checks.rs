@@ -11,14 +11,14 @@ use uuid::Uuid;
 
 use super::LOG;
 use super::admin::{Admin, MAX_BYTES, Settings};
-use super::client::{Cluster, partitions, persist};
+use super::browse::with_reader;
+use super::connection::{Cluster, partitions, persist};
 use super::copies::LONGEST_DELAY;
 use super::errors::Request;
 use super::message::Outgoing;
 use super::names::{Role, Topic, Topics};
 use super::options::{REQUEST_LIMIT, Sasl};
-use super::producer::{Client, enqueue};
-use super::reader::with_reader;
+use super::publisher::{Client, enqueue};
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Escaped, Result};

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
 use super::scripts;
-use super::stored::{Failure, Stored};
 use crate::broker::{ListedQueue, Visitor};
 use crate::drivers::common::redis::connection::Connection;
 use crate::error::Result;

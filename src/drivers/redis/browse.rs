@@ -6,7 +6,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use redis::cmd;
 use redis::streams::StreamInfoGroupsReply;
 
-use super::keys::{DEFAULT_GROUP, queue_at};
+use super::names::{DEFAULT_GROUP, queue_at};
 use crate::broker::ListedQueue;
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::is_denial;

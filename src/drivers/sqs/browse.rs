@@ -6,7 +6,7 @@ use futures::future::join_all;
 
 use super::connection::{Connection, Effect, LIMIT};
 use super::deliveries::{BATCH, Deliveries, Token};
-use super::name::Name;
+use super::names::Name;
 use super::receiver::SHORT_WAIT;
 use crate::broker::{ListedQueue, Visitor};
 use crate::clock::{Clock, SystemClock, within};

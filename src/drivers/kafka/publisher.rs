@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
 
-use super::client::{Cluster, Context, partitions, persist};
+use super::connection::{Cluster, Context, partitions, persist};
 use super::errors::{Request, of_start};
 use super::message::Outgoing;
 use super::names::Role;

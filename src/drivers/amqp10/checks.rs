@@ -1,8 +1,8 @@
 //! Finds out, when a source opens, if its dead letters would arrive.
 
-use super::address;
 use super::description::{DeadLetterTarget, Description};
 use super::management::{Access, Management};
+use super::names;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{missing, missing_exchange};
 use crate::source::SourceOptions;
@@ -21,7 +21,7 @@ pub(super) async fn inspect_dead_letters(
         return Ok(None);
     }
     let is_moved = queue.moves_dead_letters(options);
-    Ok(match node.try_writing(address::queue(&name)).await? {
+    Ok(match node.try_writing(names::queue(&name)).await? {
         Access::Missing if is_chosen => return Err(missing("open", &name)),
         Access::Missing if is_moved => Some(format!(
             "the broker holds dead letters until queue \"{name}\" exists; create it with `create_queue`"
@@ -55,8 +55,8 @@ async fn inspect_native(
             .with_context("queue", &queue.name));
     };
     let (address, error) = match target {
-        DeadLetterTarget::Queue(name) => (address::queue(name), missing("open", name)),
-        DeadLetterTarget::Exchange(name) => (address::exchange(name), missing_exchange("open", name)),
+        DeadLetterTarget::Queue(name) => (names::queue(name), missing("open", name)),
+        DeadLetterTarget::Exchange(name) => (names::exchange(name), missing_exchange("open", name)),
     };
     if matches!(node.try_writing(address).await?, Access::Missing) {
         return Err(error.with_context("option", "native_dead_letters"));

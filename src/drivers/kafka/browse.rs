@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Checkpoint;
-use super::client::{Cluster, Context, partitions, persist};
+use super::connection::{Cluster, Context, partitions, persist};
 use super::errors::Request;
 use super::message::{Incoming, read};
 use super::names::{Role, Topic};
