@@ -4,6 +4,7 @@ mod backend;
 mod bulk;
 mod creation;
 mod listing;
+mod migration;
 mod scan;
 mod sources;
 
@@ -15,9 +16,12 @@ use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 pub use backend::{Backend, QueueStats};
+pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
 pub(crate) use creation::Deploy;
 pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
+pub use migration::Migration;
+pub(crate) use migration::{Migrating, Migrator};
 pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 

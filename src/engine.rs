@@ -6,7 +6,7 @@
 //! To support another broker, implement [`Driver`] and pass it to [`Engine::new`]. Test the result with
 //! `conformance_tests!`, from the feature `conformance`.
 
-// `fetch`, `settle`, `sweep` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
+// `fetch`, `settle`, `sweep`, `look` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
 // as an argument.
 
 mod batches;
@@ -25,6 +25,8 @@ mod fetch;
     feature = "sqs"
 ))]
 pub mod json;
+mod look;
+mod looks;
 mod pace;
 mod parallel;
 mod receive;
@@ -43,6 +45,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 pub use driver::{Action, Driver};
+pub(crate) use looks::{Findings, Look, Looking, Lookout};
 
 use self::recovery::Call;
 use self::reply::first_error;
@@ -62,6 +65,13 @@ impl<D: Driver> Engine<D> {
     /// Creates a source. All waits and timestamps come from `clock`.
     pub fn new(driver: D, clock: Arc<dyn Clock>) -> Self {
         Self(Shared::new(driver, clock))
+    }
+
+    /// Creates a source, and lets its driver look at the broker for the first time.
+    pub(crate) async fn open(driver: D, clock: Arc<dyn Clock>) -> Result<Self> {
+        let engine = Self::new(driver, clock);
+        engine.0.look_first().await?;
+        Ok(engine)
     }
 }
 
@@ -83,7 +93,7 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn health(&self) -> Health {
-        let (now, calls) = (self.0.clock.now(), [Call::Fetch, Call::Settle, Call::DeadLetter]);
+        let (now, calls) = (self.0.clock.now(), Call::ALL);
         self.0.with(|state| match calls.into_iter().find_map(|call| state.recovery.recent_error(call, now)) {
             _ if state.is_closing() => Health::Closed,
             Some(error) => Health::NotReady { reason: Chain(error).to_string() },

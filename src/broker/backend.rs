@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 
-use super::{ListedQueue, Visitor};
+use super::{ListedQueue, Migrator, Visitor};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
+
+/// The default of [`Backend::max_unconfirmed`].
+pub(crate) const MAX_UNCONFIRMED: usize = 4_096;
 
 /// The number of messages in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -146,9 +149,7 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        let error = Error::new(ErrorKind::Unsupported, "list queues")
-            .with_message("name the queues; on RabbitMQ, you can instead set `Connector::management_api`");
-        Box::pin(ready(Err(error)))
+        Box::pin(ready(Err(cannot_list())))
     }
 
     /// Returns the time for which the oldest ready message has waited. Must not deliver a message. Default: `None`.
@@ -190,7 +191,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the number of messages that [`publish_all`](super::Broker::publish_all) publishes at once. Default:
     /// 4,096, or 1 if the queue [needs serial publishing](Self::needs_serial_publishing).
     fn max_unconfirmed(&self, queue: &str) -> usize {
-        if self.needs_serial_publishing(queue) { 1 } else { 4_096 }
+        if self.needs_serial_publishing(queue) { 1 } else { MAX_UNCONFIRMED }
+    }
+
+    #[doc(hidden)]
+    fn migrator(&self) -> Option<Migrator<'_>> {
+        None
     }
 }
 
@@ -202,7 +208,12 @@ fn refuse_options(queue: &str, options: &SourceOptions) -> Result<()> {
     options.refuse_beyond(&SourceOptions { dead_letter_queue, ..default })
 }
 
-fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
+pub(crate) fn cannot_list() -> Error {
+    Error::new(ErrorKind::Unsupported, "list queues")
+        .with_message("name the queues; on RabbitMQ, you can instead set `Connector::management_api`")
+}
+
+pub(crate) fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
     let error = Error::new(ErrorKind::Unsupported, operation)
         .with_message("see the guide `brokers` for those that support it");
     Box::pin(ready(Err(error)))

@@ -1,6 +1,7 @@
 #![doc = include_str!("../guide/brokers/amqp10.md")]
 
 mod backend;
+mod browse;
 mod checks;
 mod connection;
 mod decode;
@@ -21,9 +22,10 @@ mod wire;
 use self::backend::Amqp10Backend;
 use self::connection::Server;
 use crate::broker::Broker;
+use crate::drivers::common::backend::BuiltinBackend;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::error::Result;
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
-    Ok(Broker::new(Amqp10Backend::new(Server::start(endpoint).await?)))
+    Ok(Amqp10Backend::new(Server::start(endpoint).await?).into_broker())
 }

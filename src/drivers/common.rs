@@ -7,9 +7,11 @@
 pub(crate) mod amqp;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod amqp_url;
+pub(crate) mod backend;
 #[cfg(any(feature = "postgres", feature = "sqs"))]
 pub(crate) mod batcher;
 pub(crate) mod dialer;
+pub(crate) mod driver;
 pub(crate) mod endpoint;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod pushed;

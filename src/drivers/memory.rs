@@ -25,6 +25,8 @@ use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, until};
+use crate::drivers::common::backend::BuiltinBackend;
+use crate::drivers::common::driver::AsDriver;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::invalid;
 use crate::engine::{Driver, Engine};
@@ -75,7 +77,7 @@ impl MemoryBroker {
 
     /// Returns a connection, for code that works with any broker.
     pub fn broker(&self) -> Broker {
-        Broker::new(Connection { memory: self.clone() })
+        Connection { memory: self.clone() }.into_broker()
     }
 
     /// Returns a queue. Creates it and its dead-letter queue if necessary.
@@ -86,7 +88,7 @@ impl MemoryBroker {
 
     /// Opens a source for a queue, which is called `name` in events.
     fn open(&self, queue: String, name: &str) -> Arc<dyn MessageSource> {
-        let driver = MemoryDriver::new(Arc::clone(&self.0), queue, name);
+        let driver = AsDriver(MemoryDriver::new(Arc::clone(&self.0), queue, name));
         Arc::new(Engine::new(driver, Arc::clone(&self.0.clock)))
     }
 }
@@ -120,7 +122,7 @@ impl MemoryQueue {
     /// For [`history`](Self::history) and [`in_flight`](Self::in_flight), the wrapper must forward
     /// [`note_settlement`](Driver::note_settlement) and [`set_in_use`](Driver::set_in_use).
     pub fn driver(&self) -> impl Driver<Token = u64> {
-        MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name)
+        AsDriver(MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name))
     }
 
     /// Adds a message, even if [`fail_next`](Self::fail_next) makes publishing fail.

@@ -8,6 +8,7 @@ mod client;
 mod config;
 mod connection;
 mod driver;
+mod errors;
 mod guard;
 mod message;
 mod options;

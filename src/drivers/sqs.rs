@@ -2,6 +2,7 @@
 
 mod backend;
 mod browse;
+mod checks;
 mod connection;
 mod deliveries;
 mod driver;

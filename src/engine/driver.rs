@@ -1,6 +1,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use super::looks::Lookout;
 use crate::error::{Error, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Prefetch, Settlement};
@@ -173,6 +174,11 @@ pub trait Driver: Send + Sync + 'static {
     fn close(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
+
+    #[doc(hidden)]
+    fn lookout(&self) -> Option<Lookout<'_>> {
+        None
+    }
 }
 
 /// An operation on one delivery.
@@ -196,7 +202,8 @@ pub enum Action {
     /// the reason in its headers.
     ///
     /// If this fails, the engine sends a [`Retry`](Self::Retry) with a delay of 30 s and a mark in the headers. It
-    /// dead-letters a marked message as soon as it is fetched.
+    /// dead-letters a marked message as soon as it is fetched. If a retry cannot store headers, recognize the mark with
+    /// [`DeadLetter::pending`](crate::source::DeadLetter::pending), and refuse that retry as for a missing permission.
     DeadLetter(Message),
     /// Starts the lease again. Never sent to a driver without leases.
     Extend,

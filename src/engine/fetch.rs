@@ -41,6 +41,7 @@ impl<D: Driver> Shared<D> {
                 state.pace.measure(self.clock.now());
             }
             state.spawn(Arc::clone(self).fetch_messages());
+            self.plan_look(state);
         }
     }
 
@@ -135,11 +136,11 @@ impl<D: Driver> Shared<D> {
         }
     }
 
-    async fn wait_for_messages(&self, requested: usize) {
+    async fn wait_for_messages(self: &Arc<Self>, requested: usize) {
         let interrupted = self.interrupt.notified();
         let has_room = self.with(|state| {
             state.parallel.end(requested, 0);
-            state.recovery.succeed(Call::Fetch);
+            self.note_fetched(state);
             // Waiting can reserve messages, as a long poll of SQS does.
             state.pace.measure_if_outdated(self.clock.now());
             state.room() > 0
@@ -172,7 +173,7 @@ impl<D: Driver> Shared<D> {
     ) {
         let (received_at, now) = (self.clock.wall(), self.clock.now());
         state.parallel.end(max, messages.len());
-        state.recovery.succeed(Call::Fetch);
+        self.note_fetched(state);
         // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
         if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
             state.fetch_size.was_fast(max);
@@ -193,6 +194,14 @@ impl<D: Driver> Shared<D> {
         }
         self.start_reviews(state);
         self.wake_receivers(state);
+    }
+
+    fn note_fetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        state.recovery.succeed(Call::Fetch);
+        if let Some(lookout) = self.driver.lookout() {
+            state.looks.reached(lookout.0.lost_connections());
+            self.plan_look(state);
+        }
     }
 
     fn fail_fetch(self: &Arc<Self>, plan: Plan, error: &Error) {

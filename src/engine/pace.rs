@@ -31,6 +31,10 @@ impl Pace {
         Self { horizon, ahead: 0, received: 0, acked: 0, measured_at: now, starved_since: None }
     }
 
+    pub(super) fn set_horizon(&mut self, horizon: Duration) {
+        self.horizon = horizon;
+    }
+
     /// Returns the number of messages to buffer.
     pub(super) fn ahead(&self) -> usize {
         self.ahead

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::backoff::Backoff;
 use crate::clock::after;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 /// The delay before a dead letter is offered again to a queue that refused it.
 pub(super) const DEAD_LETTER_DELAY: Duration = Duration::from_secs(30);
@@ -22,6 +22,16 @@ pub(super) enum Call {
     Fetch,
     Settle,
     DeadLetter,
+    Look,
+}
+
+impl Call {
+    pub(super) const ALL: [Self; 4] = [Self::Fetch, Self::Settle, Self::DeadLetter, Self::Look];
+}
+
+/// Returns true if a call got no reply from the broker.
+pub(super) fn is_unreachable(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout)
 }
 
 /// The last error of one kind of call, and the number of failures since its last success.
@@ -34,7 +44,7 @@ pub(super) struct Fault {
 /// The faults of a source.
 #[derive(Default)]
 pub(super) struct Recovery {
-    faults: [Option<Fault>; 3],
+    faults: [Option<Fault>; Call::ALL.len()],
     /// The end of a pause, in which no message is fetched or received.
     pub(super) paused_until: Option<Instant>,
     /// True after the warning that retries wait in this process.

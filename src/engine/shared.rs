@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::buffer::Claim;
 use super::driver::Driver;
 use super::parallel::Parallel;
-use super::recovery::Call;
+use super::recovery::{Call, is_unreachable};
 use super::state::State;
 use crate::clock::{Clock, after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
@@ -146,16 +146,23 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Records a failure, and logs the first one of its kind. Returns the time for the next try.
-    pub(super) fn record(&self, state: &mut State<D::Token>, call: Call, error: &Error) -> Instant {
+    pub(super) fn record(self: &Arc<Self>, state: &mut Locked<'_, D>, call: Call, error: &Error) -> Instant {
         let now = self.clock.now();
         if state.recovery.recent_error(call, now).is_none() {
             let text = match call {
                 Call::Fetch => "cannot receive messages; trying again",
                 Call::Settle => "cannot settle a message; it will be delivered again",
                 Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
+                Call::Look => "the source cannot work; checking again",
             };
             tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));
         }
+        if is_unreachable(error) {
+            state.looks.lose()
+        } else {
+            state.looks.want()
+        }
+        self.plan_look(state);
         state.recovery.fail(call, error.clone(), now)
     }
 

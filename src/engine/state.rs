@@ -6,6 +6,7 @@ use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
 use super::delayed::Delayed;
+use super::looks::Looks;
 use super::pace::Pace;
 use super::parallel::Parallel;
 use super::recovery::Recovery;
@@ -32,6 +33,7 @@ pub(super) struct State<T> {
     pub(super) batches: Batches<T, Pending>,
     pub(super) delayed: Delayed<T>,
     pub(super) recovery: Recovery,
+    pub(super) looks: Looks,
     /// The number of deliveries of each delayed message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
     /// The error that ends all receiving, after a task has died and left this state incomplete.
@@ -94,6 +96,7 @@ impl<T> State<T> {
             batches: Batches::new(),
             delayed: Delayed::new(),
             recovery: Recovery::default(),
+            looks: Looks::new(now),
             postponements: RecentMessages::default(),
             fatal: None,
             fetch_size: BatchSize::Unlimited,

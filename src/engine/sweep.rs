@@ -1,5 +1,5 @@
-//! Does all that falls due inside of the engine, in one task: ends pauses and delays, and renews or requeues the messages
-//! that wait here.
+//! Does all that falls due inside of the engine, in one task: ends pauses and delays, starts looks, and renews or
+//! requeues the messages that wait here.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use super::delayed::{Delay, Delayed};
 use super::driver::{Action, Driver};
 use super::reply::Reply;
 use super::shared::{LOG, Locked, Shared};
+use super::state::Phase;
 use crate::clock::after;
 use crate::error::{Chain, Error, Escaped};
 use crate::message::Message;
@@ -80,6 +81,16 @@ impl<D: Driver> Shared<D> {
         }
     }
 
+    pub(super) fn plan_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if let Some(due) = self.next_look(state) {
+            self.sweep_at(state, due);
+        }
+    }
+
+    fn next_look(&self, state: &Locked<'_, D>) -> Option<Instant> {
+        state.looks.due().filter(|_| matches!(state.phase, Phase::Open) && self.driver.lookout().is_some())
+    }
+
     fn patience(&self) -> Duration {
         self.capabilities.lease.map_or(MAX_BUFFERED, |lease| MAX_BUFFERED.min(lease / 4))
     }
@@ -124,7 +135,11 @@ impl<D: Driver> Shared<D> {
             self.wake_receivers(state);
             self.fetch_if_needed(state);
         }
-        let times = [state.delayed.next_end(), state.recovery.paused_until, state.next_review];
+        if self.next_look(state).is_some_and(is_over) {
+            self.start_look(state);
+        }
+        let times =
+            [state.delayed.next_end(), state.recovery.paused_until, state.next_review, self.next_look(state)];
         state.next_sweep = times.into_iter().flatten().min();
         state.next_sweep
     }

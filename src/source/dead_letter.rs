@@ -83,8 +83,9 @@ impl DeadLetter {
         letter.with_header(PENDING, true)
     }
 
-    /// Returns the dead letter without its mark, if `message` is [marked](Self::mark_pending).
-    pub(crate) fn pending(message: &Message) -> Option<Message> {
+    /// Returns the dead letter that `message` stands for, if its dead-letter queue has refused it. For authors of a
+    /// [`Driver`](crate::engine::Driver), which gets such a message in an [`Action::Retry`](crate::engine::Action::Retry).
+    pub fn pending(message: &Message) -> Option<Message> {
         message.headers().get(PENDING)?;
         let mut headers = message.headers().clone();
         headers.remove(PENDING);

@@ -2,11 +2,10 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio_util::task::TaskTracker;
 
+use super::browse;
 use super::checks::inspect_dead_letters;
 use super::connection::{LOG, Server};
 use super::description::{DeadLetterTarget, Description};
@@ -15,17 +14,15 @@ use super::errors::is_forbidden;
 use super::management::{Access, Management};
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
-use crate::broker::{Backend, QueueStats, Visitor, browse_by_scan};
-use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::{Count, InOrder, refuse_reserved_name};
-use crate::engine::{Driver, Engine};
+use crate::broker::{QueueStats, Visitor};
+use crate::clock::SystemClock;
+use crate::drivers::common::amqp::{InOrder, refuse_reserved_name};
+use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
+use crate::drivers::common::driver::AsDriver;
+use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Escaped, Result};
-use crate::message::Message;
 use crate::queue::dead_letter_queue;
-use crate::source::{MessageSource, Prefetch, SourceOptions};
-
-/// `browse` ends if no message arrives for this time, because another consumer took the rest.
-const BROWSE_LIMIT: Duration = Duration::from_secs(1);
+use crate::source::{MessageSource, SourceOptions};
 
 /// The number of warnings that are remembered, so that they are not repeated.
 const MAX_WARNINGS: usize = 1_000;
@@ -78,11 +75,15 @@ impl Amqp10Backend {
         self.warn_once(&queue.name, queue.delivery_limit_warning(&self.server.options.virtual_host));
         Ok(())
     }
+}
 
-    async fn open(&self, queue: &str, options: &SourceOptions) -> Result<Arc<dyn MessageSource>> {
-        refuse_unsupported(options)?;
+impl BuiltinBackend for Amqp10Backend {
+    const FACTS: BrokerFacts = BrokerFacts { has_native_dead_letters: true, ..BrokerFacts::new("rabbitmq") };
+
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let mut node = self.manage("open");
-        let source = || Engine::new(self.driver(queue, options, Purpose::Consume), Arc::new(SystemClock));
+        let source =
+            || Engine::new(AsDriver(self.driver(queue, options, Purpose::Consume)), Arc::new(SystemClock));
         let Some(found) = node.try_describe(queue).await? else { return Ok(Arc::new(source())) };
         self.check(&found, options)?;
         if let Access::Forbidden(error) = node.try_reading(queue).await? {
@@ -92,8 +93,16 @@ impl Amqp10Backend {
         Ok(if found.has_single_consumer() { Arc::new(InOrder::new(source())) } else { Arc::new(source()) })
     }
 
-    /// Declares only missing queues, so that existing ones need no permission.
-    async fn create(&self, queue: &str) -> Result<()> {
+    async fn publish(&self, Publish { queue, message, .. }: Publish<'_>) -> Result<()> {
+        self.publisher.publish(queue, &message).await
+    }
+
+    async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        refuse_reserved_name(queue)
+    }
+
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        // Declares only missing queues, so that existing ones need no permission.
         let (mut node, dead_letters) = (self.manage("create queue"), dead_letter_queue(queue));
         let mut missing = Vec::new();
         for name in [&dead_letters, queue] {
@@ -112,49 +121,21 @@ impl Amqp10Backend {
         Ok(())
     }
 
-    /// Takes messages, and returns them by closing the link. This does not count against a delivery limit.
-    async fn look(&self, queue: &str, options: &SourceOptions, mut visitor: Visitor<'_>) -> Result<()> {
-        refuse_unsupported(options)?;
-        let mut node = self.manage("browse");
-        let described = node.describe(queue).await?;
-        described.check_type(options)?;
-        let Count { messages, has_consumers } = node.count(queue).await?;
-        drop(node);
-        let count = usize::try_from(messages).unwrap_or(usize::MAX).min(visitor.left());
-        let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);
-        let (driver, mut first) = (self.driver(queue, options, Purpose::Browse), None);
-        let (mut seen, mut asked) = (0, 0);
-        while seen < count && visitor.wanted() > 0 {
-            if seen == asked {
-                asked = count.min(seen + visitor.wanted());
-            }
-            driver
-                .prefetch_within(asked, Prefetch::default().with_bytes(usize::MAX).with_ordered(true))
-                .await?;
-            // After a lost connection, the broker delivers the same messages again.
-            if first.as_ref().is_some_and(|token| driver.is_lost(token)) {
-                return Err(fail(ErrorKind::Disconnected));
-            }
-            let fetched = driver.fetch(asked - seen).await?;
-            if fetched.is_empty() && within(&SystemClock, BROWSE_LIMIT, driver.wait()).await.is_none() {
-                break;
-            }
-            seen += fetched.len();
-            for (message, token) in fetched {
-                first.get_or_insert(token);
-                visitor.visit(message);
-            }
-        }
-        driver.close().await?;
-        if seen == 0 && count > 0 && described.has_single_consumer() && has_consumers {
-            let text = "only the single active consumer gets messages; pause all consumers first";
-            return Err(fail(ErrorKind::Refused).with_message(text));
-        }
-        Ok(())
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
+        self.manage("delete queue").delete(queue).await
     }
 
-    async fn find_dead_letters(&self, queue: &str, options: &SourceOptions) -> Result<String> {
-        refuse_unsupported(options)?;
+    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
+        let ready = self.manage("stats").count(queue).await?.messages;
+        Ok(QueueStats { ready, ..QueueStats::default() })
+    }
+
+    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        let driver = self.driver(queue, options, Purpose::Browse);
+        browse::scan(self.manage("browse"), driver, View { queue, options }, visitor).await
+    }
+
+    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
         if !options.native_dead_letters || options.dead_letter_queue.is_some() {
             return Ok(options.dead_letters_of(queue));
         }
@@ -165,116 +146,22 @@ impl Amqp10Backend {
         let text = "AMQP does not show where a dead-letter exchange leads; set `dead_letter_queue`";
         Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
     }
-}
 
-fn refuse_unsupported(options: &SourceOptions) -> Result<()> {
-    let SourceOptions { dead_letter_queue, native_dead_letters, .. } = options.clone();
-    options.refuse_beyond(&SourceOptions {
-        dead_letter_queue,
-        native_dead_letters,
-        ..SourceOptions::default()
-    })
-}
-
-impl Backend for Amqp10Backend {
-    fn system(&self) -> &'static str {
-        "rabbitmq"
+    async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
+        self.publisher.publish_to(exchange, key, &message).await
     }
 
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
+        self.manage("bind").bind(queue, exchange, pattern).await
     }
 
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(self.open(queue, options))
+    async fn unbind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
+        self.manage("unbind").unbind(queue, exchange, pattern).await
     }
 
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.publisher.publish(queue, &message).await })
-    }
-
-    fn publish_to<'a>(
-        &'a self,
-        exchange: &'a str,
-        key: &'a str,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.publisher.publish_to(exchange, key, &message).await })
-    }
-
-    fn bind<'a>(&'a self, queue: &'a str, exchange: &'a str, pattern: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.manage("bind").bind(queue, exchange, pattern).await })
-    }
-
-    fn unbind<'a>(
-        &'a self,
-        queue: &'a str,
-        exchange: &'a str,
-        pattern: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.manage("unbind").unbind(queue, exchange, pattern).await })
-    }
-
-    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { refuse_reserved_name(queue) })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.create(queue))
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.manage("delete queue").delete(queue).await })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            let ready = self.manage("stats").count(queue).await?.messages;
-            Ok(QueueStats { ready, ..QueueStats::default() })
-        })
-    }
-
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            refuse_unsupported(options)?;
-            self.stats(queue).await
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
-    }
-
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.look(queue, options, visitor))
-    }
-
-    fn dead_letter_queue<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        Box::pin(self.find_dead_letters(queue, options))
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            self.publisher.close();
-            self.closing.close();
-            self.closing.wait().await;
-        })
+    async fn close(&self) {
+        self.publisher.close();
+        self.closing.close();
+        self.closing.wait().await;
     }
 }

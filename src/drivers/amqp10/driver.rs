@@ -13,12 +13,13 @@ use super::management::Management;
 use super::outcome;
 use super::publisher::Publisher;
 use super::receiver::{Receiver, Subscription};
+use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::common::reconnect::Reconnecting;
-use crate::engine::{Action, Driver};
+use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
-use crate::source::{Capabilities, Prefetch};
+use crate::source::Capabilities;
 
 pub(super) struct Amqp10Driver {
     subscription: Arc<Subscription>,
@@ -123,26 +124,18 @@ impl Settling<'_> {
     }
 }
 
-impl Driver for Amqp10Driver {
+impl BuiltinDriver for Amqp10Driver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.subscription.queue
     }
 
-    fn system(&self) -> &'static str {
-        "rabbitmq"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts::new("rabbitmq", Capabilities::new().with_retries_overtake(true))
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_retries_overtake(true)
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         self.connected("receive")?.slot.with(|link| link.fetch(max, bytes))
     }
 
@@ -176,7 +169,7 @@ impl Driver for Amqp10Driver {
         !self.receiver.current().is_some_and(holds)
     }
 
-    async fn prefetch_within(&self, count: usize, limits: Prefetch) -> Result<()> {
+    async fn prefetch(&self, Credit { count, limits }: Credit) -> Result<()> {
         let _guard = self.changing.lock().await;
         let receiver = if count == 0 { self.receiver.current() } else { Some(self.connect().await?) };
         let Some(Receiver { slot, .. }) = receiver.as_deref() else { return Ok(()) };

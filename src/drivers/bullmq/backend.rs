@@ -3,24 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-
 use super::driver::BullDriver;
 use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
 use super::{LOG, browse, publisher, scripts};
-use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
-use crate::clock::SystemClock;
+use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::dialer::log_events;
+use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::listener::Listener;
 use crate::drivers::common::redis::options as server;
 use crate::drivers::common::redis::sender::{Addition, Sender};
 use crate::drivers::common::redis::servers::Servers;
 use crate::drivers::common::redis::startup::Profile;
-use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
@@ -32,7 +30,7 @@ pub(super) async fn connect(options: Options, server: server::Options) -> Result
     let profile = Profile::read(&servers, &connection, &scripts::frequent()).await?;
     check_eviction(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
-    Ok(Broker::new(BullBackend { servers, connection, sender, options, in_cluster: profile.in_cluster }))
+    Ok(BullBackend { servers, connection, sender, options, in_cluster: profile.in_cluster }.into_broker())
 }
 
 fn check_eviction(profile: &Profile) -> Result<()> {
@@ -88,136 +86,73 @@ impl BullBackend {
     }
 }
 
-fn source_of(driver: impl Driver) -> Arc<dyn MessageSource> {
-    Arc::new(Engine::new(driver, Arc::new(SystemClock)))
-}
+impl BuiltinBackend for BullBackend {
+    const FACTS: BrokerFacts = BrokerFacts { has_delays: true, ..BrokerFacts::new("bullmq") };
 
-impl Backend for BullBackend {
-    fn system(&self) -> &'static str {
-        "bullmq"
+    async fn source(&self, View { queue: name, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        let queue = self.find("open", name, options).await?;
+        // Large messages of publishers must not delay the consumer.
+        let queue = Arc::new(Queue { connection: Connection::new(&self.servers, "consume"), ..queue });
+        queue.check_permissions().await?;
+        let listener = Listener::new(Connection::new(&self.servers, "wait"));
+        if queue.part == Part::Failed {
+            return FailedDriver::new(queue, listener, name).open().await;
+        }
+        BullDriver::new(queue, listener, self.options.keep_completed).await?.open().await
     }
 
-    fn source<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move { self.source_with(name, &SourceOptions::default()).await })
-    }
-
-    fn source_with<'a>(
-        &'a self,
-        name: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            let queue = self.find("open", name, options).await?;
-            // Large messages of publishers must not delay the consumer.
-            let queue = Arc::new(Queue { connection: Connection::new(&self.servers, "consume"), ..queue });
-            queue.check_permissions().await?;
-            let listener = Listener::new(Connection::new(&self.servers, "wait"));
-            if queue.part == Part::Failed {
-                return Ok(source_of(FailedDriver::new(queue, listener, name)));
-            }
-            BullDriver::open(queue, listener, self.options.keep_completed).await.map(source_of)
-        })
-    }
-
-    fn publish<'a>(&'a self, name: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(name, message, Duration::ZERO)
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        name: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let queue = self.find("publish", name, &SourceOptions::default()).await?;
-            if queue.part == Part::Failed {
-                let text =
-                    format!("{name:?} stands for the failed jobs of {:?}; publish to that queue", queue.name);
-                return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
-            }
-            let mut command = queue.script(&scripts::PUBLISH);
-            publisher::write(&mut command, &message, delay)?;
-            let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
-            self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
-        })
+    async fn publish(&self, Publish { queue: name, message, delay }: Publish<'_>) -> Result<()> {
+        let queue = self.find("publish", name, &SourceOptions::default()).await?;
+        if queue.part == Part::Failed {
+            let text =
+                format!("{name:?} stands for the failed jobs of {:?}; publish to that queue", queue.name);
+            return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
+        }
+        let mut command = queue.script(&scripts::PUBLISH);
+        publisher::write(&mut command, &message, delay.unwrap_or_default())?;
+        let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
+        self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
     }
 
     /// Moves the failed job itself, so that it keeps its id, its options and its place in a flow.
-    fn republish<'a>(
-        &'a self,
-        name: &'a str,
-        _: &'a SourceOptions,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            match message.metadata::<Job>() {
-                Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
-                Some(job) => failed::redrive(job).await,
-                None => self.publish(name, message).await,
-            }
-        })
+    async fn republish(&self, View { queue: name, .. }: View<'_>, message: Message) -> Result<()> {
+        match message.metadata::<Job>() {
+            Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
+            Some(job) => failed::redrive(job).await,
+            None => self.publish(Publish { queue: name, message, delay: None }).await,
+        }
     }
 
-    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.queue(queue, Part::All).check_name("create queue", self.in_cluster) })
+    async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        self.queue(queue, Part::All).check_name("create queue", self.in_cluster)
     }
 
-    fn create_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(
-            async move { self.find("create queue", name, &SourceOptions::default()).await?.create().await },
-        )
+    async fn create_queue(&self, name: &str) -> Result<()> {
+        self.find("create queue", name, &SourceOptions::default()).await?.create().await
     }
 
-    fn delete_queue<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(
-            async move { self.find("delete queue", name, &SourceOptions::default()).await?.delete().await },
-        )
+    async fn delete_queue(&self, name: &str) -> Result<()> {
+        self.find("delete queue", name, &SourceOptions::default()).await?.delete().await
     }
 
-    fn stats<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move { self.stats_with(name, &SourceOptions::default()).await })
+    async fn stats(&self, View { queue: name, options }: View<'_>) -> Result<QueueStats> {
+        let queue = self.find("stats", name, options).await?;
+        queue.count().await
     }
 
-    fn stats_with<'a>(
-        &'a self,
-        name: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            let queue = self.find("stats", name, options).await?;
-            queue.count().await
-        })
+    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        browse::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await
     }
 
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
+    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        browse::list(&self.connection, &self.options.prefix, self.in_cluster).await
     }
 
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(
-            async move { browse::scan(&Arc::new(self.find("browse", queue, options).await?), visitor).await },
-        )
+    async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
+        browse::age_of_oldest(&self.find("stats", queue, options).await?).await
     }
 
-    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(browse::list(&self.connection, &self.options.prefix, self.in_cluster))
-    }
-
-    fn age_of_oldest<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(async move { browse::age_of_oldest(&self.find("stats", queue, options).await?).await })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.connection.close() })
+    async fn close(&self) {
+        self.connection.close()
     }
 }

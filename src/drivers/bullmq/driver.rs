@@ -20,11 +20,12 @@ use super::message::Stored;
 use super::queue::Queue;
 use super::{BATCH, LOG, schedulers, scripts};
 use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::common::redis::connection::Link;
 use crate::drivers::common::redis::errors::{is_worth_repeating, optional};
 use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::engine::{Action, Driver};
+use crate::engine::Action;
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, DeadLetter, Nack, Settlement};
@@ -51,7 +52,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl BullDriver {
-    pub(super) async fn open(
+    pub(super) async fn new(
         queue: Arc<Queue>,
         listener: Listener,
         keep_completed: Option<u32>,
@@ -156,26 +157,25 @@ impl BullDriver {
     }
 }
 
-impl Driver for BullDriver {
+impl BuiltinDriver for BullDriver {
     type Token = Job;
 
     fn queue_name(&self) -> &str {
         &self.queue.name
     }
 
-    fn system(&self) -> &'static str {
-        "bullmq"
+    fn facts(&self) -> SourceFacts {
+        let usual = SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.queue.lease)));
+        SourceFacts {
+            is_worth_repeating,
+            poll_interval: SAFETY_INTERVAL,
+            // The limits count a job when it is taken, so it must start at once.
+            prefetch_time: if self.is_limited { Duration::ZERO } else { usual.prefetch_time },
+            ..usual
+        }
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.queue.lease))
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Job)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Job)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {
         self.introduce().await?;
         let (queue, token) = (&self.queue, Arc::<str>::from(Uuid::new_v4().to_string()));
         let mut take = queue.script(&scripts::TAKE);
@@ -209,22 +209,9 @@ impl Driver for BullDriver {
         Ok(replies.map(|((job, _), reply)| self.outcome(job, reply)).collect())
     }
 
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        is_worth_repeating(error)
-    }
-
     async fn wait(&self) {
         let outlook = take(&mut *lock(&self.outlook));
         outlook.wait(&self.queue, &self.listener).await;
-    }
-
-    fn poll_interval(&self) -> Duration {
-        SAFETY_INTERVAL
-    }
-
-    fn prefetch_time(&self) -> Duration {
-        // The limits count a job when it is taken, so it must start at once.
-        if self.is_limited { Duration::ZERO } else { Duration::from_millis(100) }
     }
 
     async fn close(&self) -> Result<()> {

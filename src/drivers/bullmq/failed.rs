@@ -16,11 +16,12 @@ use super::message::{Failure, Stored};
 use super::queue::Queue;
 use super::{BATCH, idle, scripts};
 use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::common::redis::errors::is_worth_repeating;
 use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::engine::{Action, Driver};
-use crate::error::{Error, Result};
+use crate::engine::Action;
+use crate::error::Result;
 use crate::message::Message;
 use crate::source::Capabilities;
 
@@ -133,26 +134,23 @@ impl FailedDriver {
     }
 }
 
-impl Driver for FailedDriver {
+impl BuiltinDriver for FailedDriver {
     type Token = Job;
 
     fn queue_name(&self) -> &str {
         &self.name
     }
 
-    fn system(&self) -> &'static str {
-        "bullmq"
+    fn facts(&self) -> SourceFacts {
+        let capabilities = Capabilities::new().with_lease(Some(self.queue.lease));
+        SourceFacts {
+            is_worth_repeating,
+            poll_interval: SAFETY_INTERVAL,
+            ..SourceFacts::new("bullmq", capabilities)
+        }
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.queue.lease))
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Job)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Job)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {
         let (queue, token) = (&self.queue, Arc::<str>::from(Uuid::new_v4().to_string()));
         loop {
             let ids = self.next_ids(max.min(BATCH)).await?;
@@ -184,16 +182,8 @@ impl Driver for FailedDriver {
         Ok(results)
     }
 
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        is_worth_repeating(error)
-    }
-
     async fn wait(&self) {
         idle::wait_for_failure(&self.queue, &self.listener).await;
-    }
-
-    fn poll_interval(&self) -> Duration {
-        SAFETY_INTERVAL
     }
 
     async fn close(&self) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::error::Error as _;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::endpoint::{Endpoint, OnEvent};
@@ -45,6 +45,7 @@ pub(crate) struct Dialer {
     first_host: AtomicUsize,
     /// True after [`start`](Self::start) has succeeded.
     has_started: AtomicBool,
+    lost_connections: AtomicU64,
 }
 
 impl Dialer {
@@ -56,6 +57,7 @@ impl Dialer {
             clarity: endpoint.url.clarity,
             first_host: AtomicUsize::new(0),
             has_started: AtomicBool::new(false),
+            lost_connections: AtomicU64::new(0),
         })
     }
 
@@ -141,6 +143,11 @@ impl Dialer {
         }
     }
 
+    /// Returns the number of connections that have been [lost](Watch::lose).
+    pub(crate) fn lost_connections(&self) -> u64 {
+        self.lost_connections.load(Ordering::Relaxed)
+    }
+
     /// Reports a new connection. `purpose` is a word for the log, such as `publish`.
     pub(crate) fn connected(self: &Arc<Self>, purpose: &'static str, host: &Address) -> Watch {
         let watch = Watch { dialer: Arc::clone(self), purpose, has_ended: Arc::default() };
@@ -186,6 +193,7 @@ impl Watch {
     /// Reports that the connection is lost, unless it has ended before.
     pub(crate) fn lose(&self, error: Error) {
         if !self.has_ended.swap(true, Ordering::Relaxed) {
+            self.dialer.lost_connections.fetch_add(1, Ordering::Relaxed);
             self.report(ConnectionEvent::Lost { error });
         }
     }

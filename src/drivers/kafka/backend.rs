@@ -3,9 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryFutureExt;
-use futures::future::{BoxFuture, ready};
-
 use super::admin::{Admin, Settings};
 use super::browse::{scan, with_reader};
 use super::checks::inspect;
@@ -17,10 +14,11 @@ use super::names::{Role, Topics, check_topic};
 use super::options::REQUEST_LIMIT;
 use super::publisher::Producer;
 use super::threads::TICK;
-use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
+use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
 use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::endpoint::Endpoint;
-use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, origin_of};
@@ -30,7 +28,6 @@ struct Kafka {
     cluster: Arc<Cluster>,
     publisher: Producer,
     copies: Arc<Copies>,
-    defaults: SourceOptions,
 }
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
@@ -39,15 +36,10 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
         Producer::new(&cluster, "publish", cluster.options.publish_limit, cluster.options.publisher());
     cluster.dialer.start(|| publisher.connect()).await?;
     let copies = Arc::new(Copies::new(&cluster));
-    Ok(Broker::new(Kafka { cluster, publisher, copies, defaults: SourceOptions::default() }))
+    Ok(Kafka { cluster, publisher, copies }.into_broker())
 }
 
 impl Kafka {
-    /// Runs a method that sends requests.
-    fn run<'a, T>(&'a self, method: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
-        Box::pin(method.map_err(|error| self.cluster.explain(error)))
-    }
-
     fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
         self.cluster.options.names.topics(queue, options)
     }
@@ -58,7 +50,7 @@ impl Kafka {
             return check_topic(queue).map(|()| vec![(queue.into(), Role::Main)]);
         }
         Ok(self
-            .topics(queue, &self.defaults)?
+            .topics(queue, &SourceOptions::default())?
             .all()
             .iter()
             .map(|topic| (topic.name.clone(), topic.role))
@@ -125,144 +117,94 @@ impl Kafka {
 
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
         if is_dead_letter_queue(queue) {
-            return self.republish(queue, &self.defaults, message).await;
+            return self.republish(View::standard(queue), message).await;
         }
         check_topic(queue)?;
         self.publisher.send(queue, Role::Main, &Outgoing::original(&message)?, |_| None).await
     }
 }
 
-impl Backend for Kafka {
-    fn system(&self) -> &'static str {
-        "kafka"
+impl BuiltinBackend for Kafka {
+    const FACTS: BrokerFacts = BrokerFacts { has_groups: true, ..BrokerFacts::new("kafka") };
+
+    fn explain(&self, error: Error) -> Error {
+        self.cluster.explain(error)
     }
 
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        self.source_with(queue, &self.defaults)
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        let topics = self.topics(queue, options)?;
+        tokio::try_join!(inspect(&self.cluster, &topics), self.copies.producer.connect())?;
+        let driver = KafkaDriver::join(&self.cluster, queue, topics, Arc::clone(&self.copies)).await?;
+        driver.open().await
     }
 
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        self.run(async move {
-            let topics = self.topics(queue, options)?;
-            tokio::try_join!(inspect(&self.cluster, &topics), self.copies.producer.connect())?;
-            let driver = KafkaDriver::join(&self.cluster, queue, topics, Arc::clone(&self.copies)).await?;
-            Ok(Arc::new(Engine::new(driver, self.clock())) as _)
+    async fn publish(&self, Publish { queue, message, .. }: Publish<'_>) -> Result<()> {
+        self.send(queue, message).await.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
+            _ => error,
         })
     }
 
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.run(async move {
-            self.send(queue, message).await.map_err(|error| match error.kind() {
-                ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
-                _ => error,
-            })
-        })
+    async fn republish(&self, View { queue, options }: View<'_>, message: Message) -> Result<()> {
+        self.copies.write(self.topics(queue, options)?.retries(), &message, Duration::ZERO).await
     }
 
-    fn republish<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        self.run(async move {
-            self.copies.write(self.topics(queue, options)?.retries(), &message, Duration::ZERO).await
-        })
+    async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        self.managed_topics(queue).map(drop)
     }
 
-    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(ready(self.managed_topics(queue).map(drop)))
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        self.create(queue).await
     }
 
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.run(self.create(queue))
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
+        self.delete(queue).await
     }
 
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.run(self.delete(queue))
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        self.stats_with(queue, &self.defaults)
-    }
-
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        self.run(async move {
-            let topics = self.topics(queue, options)?;
-            let count = |topic| with_reader(&self.cluster, "stats", topic, |reader| reader.count());
-            // In this order, a record that becomes a retry meanwhile is not missed.
-            let (ready, delayed) = match &topics {
-                Topics::Queue { main, retries, .. } => {
-                    (count(main).await?, unless_missing(count(retries).await)?)
-                }
-                Topics::DeadLetters(topic) => {
-                    let counted =
-                        with_reader(&self.cluster, "stats", topic, |reader| reader.count_dead_letters());
-                    counted.await.map(|(ready, delayed)| (ready, Some(delayed)))?
-                }
-            };
-            Ok(QueueStats { ready, delayed, in_flight: None })
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
-    }
-
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        mut visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        self.run(async move {
-            for topic in self.topics(queue, options)?.consumed() {
-                let scanned = scan(&self.cluster, topic, &mut visitor).await;
-                if topic.role == Role::Retries { unless_missing(scanned).map(drop)? } else { scanned? }
+    async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
+        let topics = self.topics(queue, options)?;
+        let count = |topic| with_reader(&self.cluster, "stats", topic, |reader| reader.count());
+        // In this order, a record that becomes a retry meanwhile is not missed.
+        let (ready, delayed) = match &topics {
+            Topics::Queue { main, retries, .. } => {
+                (count(main).await?, unless_missing(count(retries).await)?)
             }
-            Ok(())
-        })
+            Topics::DeadLetters(topic) => {
+                let counted =
+                    with_reader(&self.cluster, "stats", topic, |reader| reader.count_dead_letters());
+                counted.await.map(|(ready, delayed)| (ready, Some(delayed)))?
+            }
+        };
+        Ok(QueueStats { ready, delayed, in_flight: None })
     }
 
-    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        self.run(async move {
-            let queues = self.cluster.options.names.queues_among(&self.publisher.list_topics().await?);
-            Ok(queues.into_iter().map(ListedQueue::new).collect())
-        })
+    async fn scan(&self, View { queue, options }: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
+        for topic in self.topics(queue, options)?.consumed() {
+            let scanned = scan(&self.cluster, topic, &mut visitor).await;
+            if topic.role == Role::Retries { unless_missing(scanned).map(drop)? } else { scanned? }
+        }
+        Ok(())
     }
 
-    fn age_of_oldest<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        self.run(async move {
-            let Topics::Queue { main, .. } = self.topics(queue, options)? else { return Ok(None) };
-            let oldest = with_reader(&self.cluster, "stats", &main, |reader| reader.oldest()).await?;
-            Ok(oldest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
-        })
+    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        let queues = self.cluster.options.names.queues_among(&self.publisher.list_topics().await?);
+        Ok(queues.into_iter().map(ListedQueue::new).collect())
     }
 
-    fn dead_letter_queue<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        Box::pin(ready(self.cluster.options.names.dead_letter_queue(queue, options)))
+    async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
+        let Topics::Queue { main, .. } = self.topics(queue, options)? else { return Ok(None) };
+        let oldest = with_reader(&self.cluster, "stats", &main, |reader| reader.oldest()).await?;
+        Ok(oldest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
     }
 
-    fn close(&self) -> BoxFuture<'_, ()> {
+    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
+        self.cluster.options.names.dead_letter_queue(queue, options)
+    }
+
+    async fn close(&self) {
         self.publisher.close();
         self.copies.producer.close();
-        Box::pin(self.cluster.threads.close())
+        self.cluster.threads.close().await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Joins the members of a source into one [`Driver`].
+//! Joins the members of a source into one driver.
 
 use std::iter::{once, repeat_n};
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use super::copies::Copies;
 use super::member::{Member, Room, Token, stale};
 use super::names::{Role, Topics};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, within};
-use crate::engine::{Action, Driver};
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::engine::Action;
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::Capabilities;
@@ -95,26 +96,18 @@ impl KafkaDriver {
     }
 }
 
-impl Driver for KafkaDriver {
+impl BuiltinDriver for KafkaDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.queue
     }
 
-    fn system(&self) -> &'static str {
-        "kafka"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts::new("kafka", Capabilities::new().with_retries_overtake(true).with_partitioned(true))
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_retries_overtake(true).with_partitioned(true)
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let (mut room, mut fetched) = (Room { records: max, bytes }, Vec::new());
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % self.members.len();
         for member in self.members[first..].iter().chain(&self.members[..first]) {

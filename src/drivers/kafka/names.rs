@@ -74,8 +74,6 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
-        let (dead_letter_queue, group) = (options.dead_letter_queue.clone(), options.group.clone());
-        options.refuse_beyond(&SourceOptions { dead_letter_queue, group, ..SourceOptions::default() })?;
         if let Some((topic, group)) =
             queue.split_once('@').filter(|_| options.dead_letters_of(queue) == queue)
         {

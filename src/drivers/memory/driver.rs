@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::Shared;
 use super::store::{Operation, next_number};
 use crate::clock::LONGEST_WAIT;
-use crate::engine::{Action, Driver};
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::engine::Action;
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::{Capabilities, Settlement};
@@ -52,26 +53,22 @@ impl MemoryDriver {
     }
 }
 
-impl Driver for MemoryDriver {
+impl BuiltinDriver for MemoryDriver {
     type Token = u64;
 
     fn queue_name(&self) -> &str {
         &self.name
     }
 
-    fn system(&self) -> &'static str {
-        "memory"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts {
+            // `wait` misses nothing, so there is no need to poll.
+            poll_interval: LONGEST_WAIT,
+            ..SourceFacts::new("memory", Capabilities::new().with_lease(self.lease))
+        }
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(self.lease)
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, u64)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, u64)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, u64)>> {
         let now = self.shared.clock.now();
         let messages = {
             let mut store = self.shared.lock();
@@ -148,11 +145,6 @@ impl Driver for MemoryDriver {
                 () = due => return,
             }
         }
-    }
-
-    /// `wait` misses nothing, so there is no need to poll.
-    fn poll_interval(&self) -> Duration {
-        LONGEST_WAIT
     }
 
     fn is_lost(&self, delivery: &u64) -> bool {

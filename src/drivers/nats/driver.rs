@@ -21,12 +21,13 @@ use super::pull::{LONG_WAIT, Puller};
 use super::queues::Queue;
 use super::wire::{self, Frame};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
+use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::common::reconnect::Reconnecting;
-use crate::engine::{Action, Driver};
+use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::missing;
-use crate::source::{Capabilities, DeadLetter, Prefetch};
+use crate::source::{Capabilities, DeadLetter};
 
 /// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
 /// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.
@@ -83,7 +84,7 @@ pub(super) struct Delivered {
 type Token = Arc<Delivered>;
 
 impl NatsDriver {
-    pub(super) async fn open(connection: Reconnecting<Session>, names: Names) -> Result<Self> {
+    pub(super) async fn new(connection: Reconnecting<Session>, names: Names) -> Result<Self> {
         let session = connection.get().await?;
         let (main, redriven) =
             Box::pin(Queue::open(Api { session: &session, operation: "open" }, &names)).await?;
@@ -279,27 +280,23 @@ fn position(reply: &[u8]) -> Option<(u32, u64)> {
     Some((numbers.next()??.try_into().unwrap_or(u32::MAX), numbers.next()??))
 }
 
-impl Driver for NatsDriver {
+impl BuiltinDriver for NatsDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.names.queue
     }
 
-    fn system(&self) -> &'static str {
-        "nats"
-    }
-
-    fn capabilities(&self) -> Capabilities {
+    fn facts(&self) -> SourceFacts {
         let lease = self.redriven.iter().fold(self.main.lease, |lease, (puller, _)| lease.min(puller.lease));
-        Capabilities::new().with_lease(Some(lease)).with_exact_attempts(false).with_retries_overtake(true)
+        let capabilities = Capabilities::new()
+            .with_lease(Some(lease))
+            .with_exact_attempts(false)
+            .with_retries_overtake(true);
+        SourceFacts { poll_interval: LONG_WAIT * 2, ..SourceFacts::new("nats", capabilities) }
     }
 
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let session = self.connection.get().await?;
         let api = Api { session: &session, operation: "receive" };
         let (puller, frames) = self.pull(api, max, bytes).await?;
@@ -345,11 +342,7 @@ impl Driver for NatsDriver {
         }
     }
 
-    fn poll_interval(&self) -> Duration {
-        LONG_WAIT * 2
-    }
-
-    async fn prefetch_within(&self, _: usize, limits: Prefetch) -> Result<()> {
+    async fn prefetch(&self, Credit { limits, .. }: Credit) -> Result<()> {
         self.is_ordered.store(limits.ordered, Ordering::Relaxed);
         Ok(())
     }

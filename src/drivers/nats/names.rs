@@ -86,8 +86,6 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn new(operation: &'static str, queue: &str, options: &SourceOptions) -> Result<Self> {
         check_name(operation, queue)?;
-        let (group, dead_letter_queue) = (options.group.clone(), options.dead_letter_queue.clone());
-        options.refuse_beyond(&SourceOptions { group, dead_letter_queue, ..SourceOptions::default() })?;
         // Each dead-letter queue has the default consumer.
         let group = options.group.as_deref().filter(|_| options.dead_letters_of(queue) != queue);
         let group = group.unwrap_or(DEFAULT_GROUP);

@@ -1,10 +1,7 @@
 //! The methods of a broker on PostgreSQL.
 
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
-
-use futures::future::BoxFuture;
 
 use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
@@ -15,14 +12,14 @@ use super::options::Options;
 use super::publisher::{NewRow, Publisher};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, queues};
-use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
-use crate::clock::{LONGEST_WAIT, SystemClock};
+use super::{browse, checks, queues};
+use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::batcher::Batcher;
-use crate::engine::Engine;
+use crate::drivers::common::driver::BuiltinDriver;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::source::{MessageSource, SourceOptions};
+use crate::source::MessageSource;
 
 const LEASE: Duration = Duration::from_secs(30);
 
@@ -58,127 +55,63 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         notifier: Arc::clone(&notifier),
         waiters: Arc::clone(&server.waiters),
     };
-    Ok(Broker::new(PostgresBackend {
+    Ok(PostgresBackend {
         connection,
         counting: Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes()),
         batcher: Batcher::new(publisher, limit),
         notifier,
         watchers: Watchers::new(&server, connections),
         lease,
-    }))
+    }
+    .into_broker())
 }
 
-/// Refuses all options except the dead-letter queue.
-fn check(options: &SourceOptions) -> Result<()> {
-    let dead_letter_queue = options.dead_letter_queue.clone();
-    options.refuse_beyond(&SourceOptions { dead_letter_queue, ..SourceOptions::default() })
-}
+impl BuiltinBackend for PostgresBackend {
+    const FACTS: BrokerFacts = BrokerFacts { has_delays: true, ..BrokerFacts::new("postgresql") };
 
-impl Backend for PostgresBackend {
-    fn system(&self) -> &'static str {
-        "postgresql"
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        checks::check_source(&self.connection, queue, options).await?;
+        let driver = PostgresDriver {
+            member: self.watchers.join(queue),
+            queue: queue.to_owned(),
+            options: options.clone(),
+            lease: self.lease,
+            bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
+        };
+        driver.open().await
     }
 
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
+        self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await
     }
 
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            check(options)?;
-            queues::check_source(&self.connection, queue, options).await?;
-            let driver = PostgresDriver {
-                member: self.watchers.join(queue),
-                queue: queue.to_owned(),
-                options: options.clone(),
-                lease: self.lease,
-                bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
-            };
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        queues::create(&self.connection, queue).await
     }
 
-    fn dead_letter_queue<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        Box::pin(ready(check(options).map(|()| options.dead_letters_of(queue))))
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
+        queues::delete(&self.connection, queue).await
     }
 
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
+    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
+        browse::stats(&self.counting, queue).await
     }
 
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.batcher.publish(NewRow::new(queue, message, delay)?).await })
+    async fn scan(&self, View { queue, .. }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        browse::scan(&self.connection, queue, visitor).await
     }
 
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(queues::create(&self.connection, queue))
+    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        browse::list(&self.counting).await
     }
 
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(queues::delete(&self.connection, queue))
+    async fn age_of_oldest(&self, View { queue, .. }: View<'_>) -> Result<Option<Duration>> {
+        browse::age_of_oldest(&self.counting, queue).await
     }
 
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(browse::stats(&self.counting, queue))
-    }
-
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            check(options)?;
-            self.stats(queue).await
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
-    }
-
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check(options)?;
-            browse::scan(&self.connection, queue, visitor).await
-        })
-    }
-
-    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(browse::list(&self.counting))
-    }
-
-    fn age_of_oldest<'a>(
-        &'a self,
-        queue: &'a str,
-        _: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(browse::age_of_oldest(&self.counting, queue))
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.notifier.close().await;
-            self.connection.close().await;
-            self.counting.close().await;
-        })
+    async fn close(&self) {
+        self.notifier.close().await;
+        self.connection.close().await;
+        self.counting.close().await;
     }
 }

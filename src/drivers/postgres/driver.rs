@@ -15,7 +15,8 @@ use super::pool::{FETCHING, SETTLING};
 use super::queues;
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::engine::{Action, Driver};
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -267,6 +268,11 @@ impl PostgresDriver {
     }
 }
 
+/// Repeats after a deadlock or a failover, and while the server is full or a password is being replaced.
+fn is_worth_repeating(error: &Error) -> bool {
+    error.is_transient() && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized)
+}
+
 fn is_dead_letter((_, action): &(Token, Action)) -> bool {
     matches!(action, Action::DeadLetter(_))
 }
@@ -287,26 +293,23 @@ fn result(state: State, action: &Action, claimed: bool) -> Result<()> {
     }
 }
 
-impl Driver for PostgresDriver {
+impl BuiltinDriver for PostgresDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.queue
     }
 
-    fn system(&self) -> &'static str {
-        "postgresql"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts {
+            is_worth_repeating,
+            // One statement polls for all sources.
+            poll_interval: LONGEST_WAIT,
+            ..SourceFacts::new("postgresql", Capabilities::new().with_lease(Some(self.lease)))
+        }
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.lease))
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         self.member.begin_fetch();
         let rows = match &self.bookmark {
             Some(bookmark) => self.lease_behind(bookmark, max, bytes).await,
@@ -334,18 +337,8 @@ impl Driver for PostgresDriver {
         }
     }
 
-    /// Repeats after a deadlock or a failover, and while the server is full or a password is being replaced.
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        error.is_transient() && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized)
-    }
-
     async fn wait(&self) {
         self.member.wait().await;
-    }
-
-    /// One statement polls for all sources.
-    fn poll_interval(&self) -> Duration {
-        LONGEST_WAIT
     }
 
     async fn close(&self) -> Result<()> {

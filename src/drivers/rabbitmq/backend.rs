@@ -1,25 +1,24 @@
 //! The methods of a broker.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::BoxFuture;
 use lapin::{Channel, ExchangeKind};
 use uuid::Uuid;
 
 use super::LOG;
 use super::browse::scan;
 use super::checks::inspect;
-use super::client::{Client, lacks_permission};
+use super::client::Client;
 use super::connection::Connection;
 use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
+use super::errors::lacks_permission;
 use super::profile::Profile;
 use super::publisher::{Publisher, Target};
 use super::wait::Wait;
-use crate::broker::{Backend, Broker, QueueStats, Visitor, browse_by_scan};
-use crate::clock::SystemClock;
+use crate::broker::{Broker, QueueStats, Visitor};
 use crate::drivers::common::amqp::{delivery_limit_advice, refuse_reserved_name};
-use crate::engine::Engine;
+use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
+use crate::drivers::common::driver::BuiltinDriver;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing_exchange};
@@ -35,7 +34,7 @@ const LONGEST_UNICODE: usize = 100;
 /// Creates a broker on its two connections.
 pub(super) fn broker(consuming: Connection, publishing: Connection) -> Broker {
     let client = Client { consuming, publisher: Publisher::new(publishing) };
-    Broker::new(RabbitBackend { client: Arc::new(client) })
+    RabbitBackend { client: Arc::new(client) }.into_broker()
 }
 
 struct RabbitBackend {
@@ -53,7 +52,7 @@ impl RabbitBackend {
         let (client, dead_letters) = (Arc::clone(&self.client), DeadLetterPlan::standard(name));
         let driver = RabbitDriver::new(client, queue, access, Profile::exclusive(), dead_letters);
         driver.occupy().await?;
-        Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))))
+        driver.open().await
     }
 
     /// Creates a queue, or accepts an existing one with other settings.
@@ -76,222 +75,139 @@ impl RabbitBackend {
     }
 }
 
-impl Backend for RabbitBackend {
-    fn system(&self) -> &'static str {
-        "rabbitmq"
+impl BuiltinBackend for RabbitBackend {
+    const FACTS: BrokerFacts =
+        BrokerFacts { has_delays: true, has_native_dead_letters: true, ..BrokerFacts::new("rabbitmq") };
+
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        check_source("open", queue, options)?;
+        let profile = inspect(&self.client, "open", queue).await?;
+        let dead_letters = DeadLetterPlan::new(queue, options, &profile);
+        dead_letters.check(&self.client).await?;
+        if let Some(argument) = profile.deleting_argument() {
+            tracing::warn!(
+                target: LOG,
+                queue,
+                "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
+                 requeued; to keep them, set a dead-letter exchange, unless a policy has one", argument = Escaped(&argument)
+            );
+        }
+        let client = Arc::clone(&self.client);
+        let driver = RabbitDriver::new(client, queue.to_owned(), Access::Shared, profile, dead_letters);
+        driver.open().await
     }
 
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
-    }
-
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            check_source("open", queue, options)?;
-            let profile = inspect(&self.client, "open", queue).await?;
-            let dead_letters = DeadLetterPlan::new(queue, options, &profile);
-            dead_letters.check(&self.client).await?;
-            if let Some(argument) = profile.deleting_argument() {
-                tracing::warn!(
-                    target: LOG,
-                    queue,
-                    "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
-                     requeued; to keep them, set a dead-letter exchange, unless a policy has one", argument = Escaped(&argument)
-                );
-            }
-            let client = Arc::clone(&self.client);
-            let driver = RabbitDriver::new(client, queue.to_owned(), Access::Shared, profile, dead_letters);
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as _)
-        })
-    }
-
-    fn dead_letter_queue<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        Box::pin(async move {
-            check_source("find queue", queue, options)?;
-            if !options.native_dead_letters || options.dead_letter_queue.is_some() {
-                return Ok(options.dead_letters_of(queue));
-            }
-            let profile = inspect(&self.client, "find queue", queue).await?;
-            let plan = DeadLetterPlan::new(queue, options, &profile);
-            let exists = self.client.may_exist("find queue", &plan.queue).await?;
-            if exists { Ok(plan.queue) } else { Err(unknown_destination("find queue")) }
-        })
-    }
-
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check("publish", queue)?;
-            self.client.publish(queue, &message).await
-        })
-    }
-
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check("publish", queue)?;
-            let wait = Wait::new(delay, queue, None);
-            let name = wait.queue();
-            match self.client.publish(&name, &message).await {
-                Err(error) if error.kind() == ErrorKind::Unroutable => {
-                    if !self.client.may_exist("publish", queue).await? {
-                        return Err(error);
-                    }
-                    self.client.declare(&name, Some(&wait)).await?;
-                    self.client.publish(&name, &message).await
+    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
+        check("publish", queue)?;
+        let Some(delay) = delay else { return self.client.publish(queue, &message).await };
+        let wait = Wait::new(delay, queue, None);
+        let name = wait.queue();
+        match self.client.publish(&name, &message).await {
+            Err(error) if error.kind() == ErrorKind::Unroutable => {
+                if !self.client.may_exist("publish", queue).await? {
+                    return Err(error);
                 }
-                published => published,
+                self.client.declare(&name, Some(&wait)).await?;
+                self.client.publish(&name, &message).await
             }
+            published => published,
+        }
+    }
+
+    async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        check("create queue", queue).and_then(|()| refuse_reserved_name(queue))
+    }
+
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        check("create queue", queue)?;
+        self.create(queue).await?;
+        self.create(&dead_letter_queue(queue)).await
+    }
+
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
+        check("delete queue", queue)?;
+        let delete = async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
+        self.client.on_channel("delete queue", delete).await.map(drop)
+    }
+
+    async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
+        check_source("stats", queue, options)?;
+        let ready = self.client.count("stats", queue).await?.messages;
+        Ok(QueueStats { ready, ..QueueStats::default() })
+    }
+
+    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        check_source("browse", queue, options)?;
+        scan(&self.client, queue, options.dead_letters_of(queue) == queue, visitor).await
+    }
+
+    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
+        check_source("find queue", queue, options)?;
+        if !options.native_dead_letters || options.dead_letter_queue.is_some() {
+            return Ok(options.dead_letters_of(queue));
+        }
+        let profile = inspect(&self.client, "find queue", queue).await?;
+        let plan = DeadLetterPlan::new(queue, options, &profile);
+        let exists = self.client.may_exist("find queue", &plan.queue).await?;
+        if exists { Ok(plan.queue) } else { Err(unknown_destination("find queue")) }
+    }
+
+    async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
+        check("publish", exchange)?;
+        let published = self.client.publisher.publish(Target::Exchange { exchange, key }, &message).await;
+        published.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => missing_exchange("publish", exchange),
+            _ => error,
         })
     }
 
-    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { check("create queue", queue).and_then(|()| refuse_reserved_name(queue)) })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check("create queue", queue)?;
-            self.create(queue).await?;
-            self.create(&dead_letter_queue(queue)).await
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check("delete queue", queue)?;
-            let delete =
-                async |channel: &Channel| channel.queue_delete(queue.into(), Default::default()).await;
-            self.client.on_channel("delete queue", delete).await.map(drop)
-        })
-    }
-
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            check("stats", queue)?;
-            let ready = self.client.count("stats", queue).await?.messages;
-            Ok(QueueStats { ready, ..QueueStats::default() })
-        })
-    }
-
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move {
-            check_source("stats", queue, options)?;
-            self.stats(queue).await
-        })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
-    }
-
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check_source("browse", queue, options)?;
-            scan(&self.client, queue, options.dead_letters_of(queue) == queue, visitor).await
-        })
-    }
-
-    fn publish_to<'a>(
-        &'a self,
-        exchange: &'a str,
-        key: &'a str,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check("publish", exchange)?;
-            let published = self.client.publisher.publish(Target::Exchange { exchange, key }, &message).await;
-            published.map_err(|error| match error.kind() {
-                ErrorKind::NotFound => missing_exchange("publish", exchange),
-                _ => error,
-            })
-        })
-    }
-
-    fn bind<'a>(&'a self, queue: &'a str, exchange: &'a str, pattern: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check_binding("bind", queue, exchange, pattern)?;
-            let bind = async |channel: &Channel| {
-                let (options, arguments) = Default::default();
-                channel.queue_bind(queue.into(), exchange.into(), pattern.into(), options, arguments).await
-            };
-            self.client.look_up("bind", queue).await?;
-            match self.client.on_channel("bind", bind).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    self.client.declare_exchange("bind", exchange, ExchangeKind::Topic).await?;
-                    self.client.on_channel("bind", bind).await
-                }
-                bound => bound,
+    async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
+        check_binding("bind", queue, exchange, pattern)?;
+        let bind = async |channel: &Channel| {
+            let (options, arguments) = Default::default();
+            channel.queue_bind(queue.into(), exchange.into(), pattern.into(), options, arguments).await
+        };
+        self.client.look_up("bind", queue).await?;
+        match self.client.on_channel("bind", bind).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.client.declare_exchange("bind", exchange, ExchangeKind::Topic).await?;
+                self.client.on_channel("bind", bind).await
             }
-        })
+            bound => bound,
+        }
     }
 
-    fn unbind<'a>(
-        &'a self,
-        queue: &'a str,
-        exchange: &'a str,
-        pattern: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check_binding("unbind", queue, exchange, pattern)?;
-            let unbind = async |channel: &Channel| {
-                channel.queue_unbind(queue.into(), exchange.into(), pattern.into(), Default::default()).await
-            };
-            self.client.on_channel("unbind", unbind).await
-        })
+    async fn unbind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
+        check_binding("unbind", queue, exchange, pattern)?;
+        let unbind = async |channel: &Channel| {
+            channel.queue_unbind(queue.into(), exchange.into(), pattern.into(), Default::default()).await
+        };
+        self.client.on_channel("unbind", unbind).await
     }
 
-    fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            check("broadcast", topic)?;
-            match self.client.publisher.publish(Target::Topic(topic), &message).await {
-                // The topic has never had a subscriber.
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                published => published,
-            }
-        })
+    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        check("broadcast", topic)?;
+        match self.client.publisher.publish(Target::Topic(topic), &message).await {
+            // The topic has never had a subscriber.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            published => published,
+        }
     }
 
-    fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            check("subscribe", topic)?;
-            let queue = format!("{topic}.{}", &Uuid::new_v4().simple().to_string()[..12]);
-            self.open_exclusive(topic, queue, Access::Subscribed(topic.to_owned())).await
-        })
+    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        check("subscribe", topic)?;
+        let queue = format!("{topic}.{}", &Uuid::new_v4().simple().to_string()[..12]);
+        self.open_exclusive(topic, queue, Access::Subscribed(topic.to_owned())).await
     }
 
-    fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            check("claim", queue)?;
-            self.open_exclusive(queue, queue.to_owned(), Access::Claimed).await
-        })
+    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        check("claim", queue)?;
+        self.open_exclusive(queue, queue.to_owned(), Access::Claimed).await
     }
 
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let Client { consuming, publisher } = &*self.client;
-            futures::join!(consuming.close(), publisher.close());
-        })
+    async fn close(&self) {
+        let Client { consuming, publisher } = &*self.client;
+        futures::join!(consuming.close(), publisher.close());
     }
 }
 
@@ -309,12 +225,7 @@ fn check(operation: &'static str, name: &str) -> Result<()> {
 
 fn check_source(operation: &'static str, queue: &str, options: &SourceOptions) -> Result<()> {
     check(operation, queue)?;
-    options.dead_letter_queue.iter().try_for_each(|name| check(operation, name))?;
-    options.refuse_beyond(&SourceOptions {
-        dead_letter_queue: options.dead_letter_queue.clone(),
-        native_dead_letters: options.native_dead_letters,
-        ..SourceOptions::default()
-    })
+    options.dead_letter_queue.iter().try_for_each(|name| check(operation, name))
 }
 
 fn check_binding(operation: &'static str, queue: &str, exchange: &str, pattern: &str) -> Result<()> {

@@ -6,7 +6,8 @@ use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOption
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind, Queue};
 
-use super::connection::{Connection, classify};
+use super::connection::Connection;
+use super::errors::{classify, lacks_permission};
 use super::message::{short, table, text};
 use super::publisher::{Publisher, Target};
 use super::wait::Wait;
@@ -139,11 +140,6 @@ impl Counter for ChannelCounter<'_> {
 /// Returns the arguments of the queues that `create_queue` creates.
 pub(super) fn standard_arguments() -> [(&'static str, AMQPValue); 2] {
     [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(DELIVERY_LIMIT))]
-}
-
-/// Returns true if the broker has refused a command because of the permissions of the user.
-pub(super) fn lacks_permission(error: &Error) -> bool {
-    error.kind() == ErrorKind::Refused && Chain(error).to_string().contains("ACCESS_REFUSED")
 }
 
 /// Returns the numbers of waiting messages and of consumers.

@@ -1,4 +1,4 @@
-//! Connects with lapin, opens channels, and maps errors to their kinds.
+//! Connects with lapin, and opens channels.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,13 +9,13 @@ use async_compat::Compat;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use lapin::ConnectionProperties;
-use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::tcp::AsyncTcpStream;
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo, SASLMechanism};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::config::Config;
+use super::errors::{classify, is_forbidden, is_soft};
 use super::guard::{self, Guarded};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::connection::ConnectionEvent;
@@ -229,48 +229,5 @@ async fn report(
             lapin::Event::Error(error) => return watch.lose(classify("connection", &error)),
             _ => {}
         }
-    }
-}
-
-fn is_soft(error: &lapin::Error) -> bool {
-    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if matches!(error.kind(), AMQPErrorKind::Soft(_)))
-}
-
-/// Returns true if the user lacks a permission.
-pub(super) fn is_forbidden(error: &lapin::Error) -> bool {
-    let forbidden = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
-    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if *error.kind() == forbidden)
-}
-
-/// Maps an error of the client to its kind.
-pub(super) fn classify(operation: &'static str, error: &lapin::Error) -> Error {
-    let text = error.to_string();
-    let kind = match error.kind() {
-        lapin::ErrorKind::ProtocolError(error) => match error.kind() {
-            AMQPErrorKind::Soft(AMQPSoftError::CONTENTTOOLARGE) => ErrorKind::Invalid,
-            AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => ErrorKind::NotFound,
-            AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) if operation == "connect" => {
-                ErrorKind::Unauthorized
-            }
-            AMQPErrorKind::Soft(AMQPSoftError::RESOURCELOCKED) => ErrorKind::AlreadyClaimed,
-            AMQPErrorKind::Soft(_) if text.ends_with("in exclusive use") => ErrorKind::AlreadyClaimed,
-            AMQPErrorKind::Soft(_) => ErrorKind::Refused,
-            // The user has no access to the virtual host, or it does not exist.
-            AMQPErrorKind::Hard(_) if text.contains(" refused for user ") => ErrorKind::Unauthorized,
-            AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED) if operation == "connect" => ErrorKind::NotFound,
-            AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED | AMQPHardError::RESOURCEERROR) => {
-                ErrorKind::Refused
-            }
-            AMQPErrorKind::Hard(_) => ErrorKind::Disconnected,
-        },
-        lapin::ErrorKind::ChannelsLimitReached => ErrorKind::Refused,
-        lapin::ErrorKind::AuthProviderError(_) => ErrorKind::Unauthorized,
-        lapin::ErrorKind::SerialisationError(_) => ErrorKind::Invalid,
-        _ => ErrorKind::Disconnected,
-    };
-    match text.split_once(" for user '") {
-        // Errors must not name the user.
-        Some((text, _)) => Error::new(kind, operation).with_source(text),
-        None => Error::new(kind, operation).with_source(error.clone()),
     }
 }

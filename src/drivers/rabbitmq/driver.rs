@@ -20,10 +20,11 @@ use super::client::Client;
 use super::profile::{Profile, Tenure};
 use super::subscription::{Subscription, Token};
 use crate::clock::{Clock, SystemClock};
-use crate::engine::{Action, Driver};
+use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
+use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Prefetch};
+use crate::source::Capabilities;
 
 /// The consumers that may use a queue.
 pub(super) enum Access {
@@ -120,26 +121,18 @@ impl RabbitDriver {
     }
 }
 
-impl Driver for RabbitDriver {
+impl BuiltinDriver for RabbitDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         if let Access::Subscribed(topic) = &self.access { topic } else { &self.queue }
     }
 
-    fn system(&self) -> &'static str {
-        "rabbitmq"
+    fn facts(&self) -> SourceFacts {
+        SourceFacts::new("rabbitmq", Capabilities::new())
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let mut subscription = self.lock();
         let Some(open) = &mut *subscription else {
             return Err(Error::new(ErrorKind::Disconnected, "receive"));
@@ -168,7 +161,7 @@ impl Driver for RabbitDriver {
         self.with(token, |_| ()).is_err()
     }
 
-    async fn prefetch_within(&self, count: usize, limits: Prefetch) -> Result<()> {
+    async fn prefetch(&self, Credit { count, limits }: Credit) -> Result<()> {
         let _guard = self.changing.lock().await;
         // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
         self.lock().take_if(Subscription::has_ended);

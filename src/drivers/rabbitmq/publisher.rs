@@ -11,7 +11,8 @@ use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation};
 use tokio_util::task::TaskTracker;
 
-use super::connection::{CLOSE_LIMIT, Connection, classify, is_forbidden};
+use super::connection::{CLOSE_LIMIT, Connection};
+use super::errors::{classify, is_forbidden};
 use super::message::{frame_size, invalid, properties, short};
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, within};

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
 use super::acks::{Acks, Burst, Turnover};
-use super::connection::classify;
+use super::errors::classify;
 use super::message::received;
 use super::profile::{Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, after, within};

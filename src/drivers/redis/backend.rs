@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, ready};
 use redis::cmd;
 
 use super::driver::RedisDriver;
@@ -12,15 +11,15 @@ use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
 use super::{LOG, browse, scripts};
-use crate::broker::{Backend, Broker, ListedQueue, QueueStats, Visitor, browse_by_scan};
-use crate::clock::SystemClock;
+use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::dialer::log_events;
+use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::is_denial;
 use crate::drivers::common::redis::options::Options;
 use crate::drivers::common::redis::servers::Servers;
 use crate::drivers::common::redis::startup::Profile;
-use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 use crate::source::{Body, MessageSource, SourceOptions};
@@ -30,7 +29,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let connection = Connection::new(&servers, "publish");
     let in_cluster = Profile::read(&servers, &connection, &scripts::frequent()).await?.in_cluster;
     let publisher = Publisher::new(servers.options.endpoint.publish_timeout, in_cluster);
-    Ok(Broker::new(RedisBackend { servers, connection, publisher, in_cluster }))
+    Ok(RedisBackend { servers, connection, publisher, in_cluster }.into_broker())
 }
 
 struct RedisBackend {
@@ -41,9 +40,9 @@ struct RedisBackend {
 }
 
 impl RedisBackend {
-    fn queue(&self, name: &str, stream: Stream, options: &SourceOptions) -> Result<Queue> {
-        let group = group(options)?;
-        Ok(Queue {
+    fn queue(&self, name: &str, stream: Stream, options: &SourceOptions) -> Queue {
+        let group = group(options);
+        Queue {
             connection: Arc::clone(&self.connection),
             name: name.to_owned(),
             dead_letters: stream.dead_letters(group),
@@ -51,11 +50,11 @@ impl RedisBackend {
             group: group.to_owned(),
             body: options.body.clone(),
             lease: self.servers.options.lease,
-        })
+        }
     }
 
     /// Returns a queue at the place where windlass creates it.
-    fn own(&self, name: &str) -> Result<Queue> {
+    fn own(&self, name: &str) -> Queue {
         self.queue(name, Stream::of(name, self.in_cluster), &SourceOptions::default())
     }
 
@@ -63,7 +62,7 @@ impl RedisBackend {
     async fn find(&self, name: &str, options: &SourceOptions) -> Result<Queue> {
         let own = Stream::of(name, self.in_cluster);
         let is_plain = own.key != name && !self.sees(&own.key).await? && self.sees(name).await?;
-        self.queue(name, if is_plain { Stream::at(name, self.in_cluster) } else { own }, options)
+        Ok(self.queue(name, if is_plain { Stream::at(name, self.in_cluster) } else { own }, options))
     }
 
     /// Sends to the queue that [`find`](Self::find) would return, and searches only if the usual key is missing.
@@ -75,7 +74,7 @@ impl RedisBackend {
     ) -> Result<()> {
         let own = Stream::of(name, self.in_cluster);
         let has_braces = own.key != name;
-        let sent = send(self.queue(name, own, options)?).await;
+        let sent = send(self.queue(name, own, options)).await;
         let is_missing = |error: &Error| error.kind() == ErrorKind::Unroutable || is_denial(error);
         if has_braces && sent.as_ref().is_err_and(is_missing) {
             return send(self.find(name, options).await?).await;
@@ -92,133 +91,79 @@ impl RedisBackend {
     }
 }
 
-/// Returns the group of the options, or an error for an option of another broker.
-fn group(options: &SourceOptions) -> Result<&str> {
-    let body = if options.body == Body::Sns { Body::Standard } else { options.body.clone() };
-    options.refuse_beyond(&options.clone().with_native_dead_letters(false).with_body(body))?;
-    Ok(options.group.as_deref().unwrap_or(DEFAULT_GROUP))
+fn group(options: &SourceOptions) -> &str {
+    options.group.as_deref().unwrap_or(DEFAULT_GROUP)
 }
 
-impl Backend for RedisBackend {
-    fn system(&self) -> &'static str {
-        "redis"
+impl BuiltinBackend for RedisBackend {
+    const FACTS: BrokerFacts = BrokerFacts {
+        has_delays: true,
+        has_groups: true,
+        has_body: |body| *body != Body::Sns,
+        ..BrokerFacts::new("redis")
+    };
+
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        // Large messages of publishers must not delay the consumer.
+        let connection = Connection::new(&self.servers, "consume");
+        let queue = Queue { connection: Arc::clone(&connection), ..self.find(queue, options).await? };
+        let chosen = match &options.dead_letter_queue {
+            Some(name) => Some(Queue { connection, ..self.find(name, options).await? }),
+            None => None,
+        };
+        let waiting = Connection::new(&self.servers, "wait");
+        let driver = RedisDriver::new(queue, chosen, waiting, self.in_cluster).await?;
+        driver.open().await
     }
 
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
+        let (message, delay) = (&message, delay.unwrap_or_default());
+        let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
+        self.send_to(queue, &SourceOptions::default(), send).await
     }
 
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move {
-            // Large messages of publishers must not delay the consumer.
-            let connection = Connection::new(&self.servers, "consume");
-            let queue = Queue { connection: Arc::clone(&connection), ..self.find(queue, options).await? };
-            let chosen = match &options.dead_letter_queue {
-                Some(name) => Some(Queue { connection, ..self.find(name, options).await? }),
-                None => None,
-            };
-            let waiting = Connection::new(&self.servers, "wait");
-            let driver = RedisDriver::open(queue, chosen, waiting, self.in_cluster).await?;
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
+    async fn republish(&self, View { queue, options }: View<'_>, message: Message) -> Result<()> {
+        let (mut options, mut headers) = (options.clone(), message.headers().clone());
+        // A dead letter returns to the group that has failed.
+        if options.dead_letters_of(queue) != queue
+            && let Some(HeaderValue::Text(group)) = headers.remove(GROUP_HEADER)
+        {
+            options.group = Some(group);
+        }
+        let message = &message.with_headers(headers);
+        let send = |queue| async move { self.publisher.republish(&queue, message).await };
+        self.send_to(queue, &options, send).await
     }
 
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        self.own(queue).create().await
     }
 
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let message = &message;
-            let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
-            self.send_to(queue, &SourceOptions::default(), send).await
-        })
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
+        self.own(queue).delete().await
     }
 
-    fn republish<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let (mut options, mut headers) = (options.clone(), message.headers().clone());
-            // A dead letter returns to the group that has failed.
-            if options.dead_letters_of(queue) != queue
-                && let Some(HeaderValue::Text(group)) = headers.remove(GROUP_HEADER)
-            {
-                options.group = Some(group);
-            }
-            let message = &message.with_headers(headers);
-            let send = |queue| async move { self.publisher.republish(&queue, message).await };
-            self.send_to(queue, &options, send).await
-        })
+    async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
+        self.find(queue, options).await?.stats().await
     }
 
-    fn dead_letter_queue<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        let default = group(options).map(|group| dead_letters_of(queue, group));
-        Box::pin(ready(default.map(|default| options.dead_letter_queue.clone().unwrap_or(default))))
+    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        self.find(queue, options).await?.scan(visitor).await
     }
 
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.own(queue)?.create().await })
+    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        browse::list(&self.connection, self.in_cluster).await
     }
 
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.own(queue)?.delete().await })
+    async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
+        self.find(queue, options).await?.age_of_oldest().await
     }
 
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move { self.stats_with(queue, &SourceOptions::default()).await })
+    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
+        Ok(options.dead_letter_queue.clone().unwrap_or_else(|| dead_letters_of(queue, group(options))))
     }
 
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move { self.find(queue, options).await?.stats().await })
-    }
-
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
-    }
-
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.find(queue, options).await?.scan(visitor).await })
-    }
-
-    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        Box::pin(browse::list(&self.connection, self.in_cluster))
-    }
-
-    fn age_of_oldest<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Option<Duration>>> {
-        Box::pin(async move { self.find(queue, options).await?.age_of_oldest().await })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.connection.close() })
+    async fn close(&self) {
+        self.connection.close()
     }
 }

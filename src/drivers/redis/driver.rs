@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -15,11 +14,12 @@ use super::names::dead_letters_of;
 use super::queue::Queue;
 use super::{LOG, scripts};
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_worth_repeating};
 use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::engine::{Action, Driver};
+use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -61,7 +61,7 @@ pub(super) struct RedisDriver {
 
 impl RedisDriver {
     /// Checks the permissions and the dead-letter queue, and joins the group.
-    pub(super) async fn open(
+    pub(super) async fn new(
         mut queue: Queue,
         chosen: Option<Queue>,
         waiting: Arc<Connection>,
@@ -260,26 +260,23 @@ impl RedisDriver {
     }
 }
 
-impl Driver for RedisDriver {
+impl BuiltinDriver for RedisDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.queue.name
     }
 
-    fn system(&self) -> &'static str {
-        "redis"
+    fn facts(&self) -> SourceFacts {
+        let capabilities = Capabilities::new().with_lease(Some(self.queue.lease));
+        SourceFacts {
+            is_worth_repeating,
+            poll_interval: SAFETY_INTERVAL,
+            ..SourceFacts::new("redis", capabilities)
+        }
     }
 
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new().with_lease(Some(self.queue.lease))
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
-        self.fetch_within(max, usize::MAX).await
-    }
-
-    async fn fetch_within(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         match self.read(max, bytes).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 *self.outlook() = None;
@@ -306,10 +303,6 @@ impl Driver for RedisDriver {
         Ok(batch.iter().map_while(result).collect())
     }
 
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        is_worth_repeating(error)
-    }
-
     async fn wait(&self) {
         let outlook = self.outlook().take();
         match outlook {
@@ -317,10 +310,6 @@ impl Driver for RedisDriver {
             // The fetch has only created the group.
             None => SystemClock.sleep(POLL_INTERVAL).await,
         }
-    }
-
-    fn poll_interval(&self) -> Duration {
-        SAFETY_INTERVAL
     }
 
     async fn close(&self) -> Result<()> {

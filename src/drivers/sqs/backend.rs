@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use aws_sdk_sqs::error::ProvideErrorMetadata;
 use aws_sdk_sqs::types::QueueAttributeName;
-use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 
 use super::browse::{self, SHORTEST_LEASE};
+use super::checks::check_looking;
 use super::connection::{Connection, Effect};
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
@@ -17,12 +17,12 @@ use super::publisher::{Features, Publisher};
 use super::queue::{Policy, Queue};
 use super::receiver::Receiver;
 use super::targets::{self, Targets};
-use crate::broker::{Backend, ListedQueue, QueueStats, Visitor, browse_by_scan};
-use crate::clock::SystemClock;
-use crate::engine::Engine;
+use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::driver::BuiltinDriver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{dead_letter_queue, is_dead_letter_queue};
+use crate::queue::dead_letter_queue;
 use crate::source::{Body, MessageSource, SourceOptions};
 
 /// The time for which SQS keeps a message, in seconds: 14 days, the longest.
@@ -47,14 +47,6 @@ impl SqsBackend {
         let connection = Arc::new(connection);
         let publisher = Arc::new(Publisher::new(&connection, features, publish_limit));
         Self { connection, publisher, lease, polls_long: !features.only_short_polls }
-    }
-
-    /// Checks the options, and finds the queue.
-    async fn find(&self, operation: &'static str, queue: &str, options: &SourceOptions) -> Result<Queue> {
-        let body = if options.body == Body::Sns { Body::Sns } else { Body::Standard };
-        let dead_letter_queue = options.dead_letter_queue.clone();
-        options.refuse_beyond(&SourceOptions { dead_letter_queue, body, ..SourceOptions::default() })?;
-        Queue::find(&self.connection, operation, queue).await
     }
 
     fn deliveries(
@@ -109,91 +101,64 @@ impl SqsBackend {
     }
 }
 
-impl Backend for SqsBackend {
-    fn system(&self) -> &'static str {
-        "aws_sqs"
+impl BuiltinBackend for SqsBackend {
+    const FACTS: BrokerFacts = BrokerFacts {
+        has_delays: true,
+        has_body: |body| matches!(body, Body::Standard | Body::Sns),
+        needs_serial_publishing: |queue| Name::new(queue).is_fifo(),
+        // The batcher keeps the order of each group, unless a message fails.
+        max_unconfirmed: 1_000,
+        ..BrokerFacts::new("aws_sqs")
+    };
+
+    /// Marks a missing permission as transient, because it can be granted. Otherwise `Forward` would dead-letter a message.
+    fn explain(&self, error: Error) -> Error {
+        if is_denial(&error) { error.with_transient(true) } else { error }
     }
 
-    fn needs_serial_publishing(&self, queue: &str) -> bool {
-        Name::new(queue).is_fifo()
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        let queue = Queue::find(&self.connection, "open", queue).await?;
+        let policy = queue.policy().await?;
+        let reads_dead_letters = options.dead_letter_queue.as_ref() == Some(&queue.text);
+        if reads_dead_letters {
+            // A redrive or a purge also receives the messages that it leaves in the queue.
+            check_looking(&queue, &policy)?;
+        }
+        let targets = Targets::choose(&queue, &policy, options).await?;
+        // A long poll would outlive a redrive, and hide the messages that the redrive has left.
+        let polls_long = self.polls_long && !reads_dead_letters;
+        let driver = SqsDriver::new(self.deliveries(queue, policy, targets, options), polls_long);
+        driver.open().await
     }
 
-    /// The batcher keeps the order of each group, unless a message fails.
-    fn max_unconfirmed(&self, _: &str) -> usize {
-        1_000
+    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
+        self.publisher.publish(queue, &message, delay.unwrap_or_default()).await
     }
 
-    fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        Box::pin(async move { self.source_with(queue, &SourceOptions::default()).await })
+    async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {
+        self.publisher.copy(queue, &message, None).await
     }
 
-    fn source_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
-        for_user(async move {
-            let queue = self.find("open", queue, options).await?;
-            let policy = queue.policy().await?;
-            let reads_dead_letters = options.dead_letter_queue.as_ref() == Some(&queue.text);
-            if reads_dead_letters {
-                // A redrive or a purge also receives the messages that it leaves in the queue.
-                check_looking(&queue, &policy)?;
-            }
-            let targets = Targets::choose(&queue, &policy, options).await?;
-            // A long poll would outlive a redrive, and hide the messages that the redrive has left.
-            let polls_long = self.polls_long && !reads_dead_letters;
-            let driver = SqsDriver::new(self.deliveries(queue, policy, targets, options), polls_long);
-            Ok(Arc::new(Engine::new(driver, Arc::new(SystemClock))) as Arc<dyn MessageSource>)
-        })
+    async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        Name::new(queue).check(CREATE)?;
+        if self.has_redrive_policy(queue).await? {
+            return Ok(());
+        }
+        targets::refuse_native_name(CREATE, queue)?;
+        Name::new(&dead_letter_queue(queue)).check(CREATE)
     }
 
-    fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.publish_after(queue, message, Duration::ZERO)
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        if self.has_redrive_policy(queue).await? {
+            return Ok(());
+        }
+        targets::refuse_native_name(CREATE, queue)?;
+        // If only the longer name of the dead-letter queue is refused, no queue is created.
+        self.create(&dead_letter_queue(queue)).await?;
+        self.create(queue).await
     }
 
-    fn publish_after<'a>(
-        &'a self,
-        queue: &'a str,
-        message: Message,
-        delay: Duration,
-    ) -> BoxFuture<'a, Result<()>> {
-        for_user(async move { self.publisher.publish(queue, &message, delay).await })
-    }
-
-    fn republish<'a>(
-        &'a self,
-        queue: &'a str,
-        _: &'a SourceOptions,
-        message: Message,
-    ) -> BoxFuture<'a, Result<()>> {
-        for_user(async move { self.publisher.copy(queue, &message, None).await })
-    }
-
-    fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        for_user(async move {
-            Name::new(queue).check(CREATE)?;
-            if self.has_redrive_policy(queue).await? {
-                return Ok(());
-            }
-            targets::refuse_native_name(CREATE, queue)?;
-            Name::new(&dead_letter_queue(queue)).check(CREATE)
-        })
-    }
-
-    fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        for_user(async move {
-            if self.has_redrive_policy(queue).await? {
-                return Ok(());
-            }
-            targets::refuse_native_name(CREATE, queue)?;
-            // If only the longer name of the dead-letter queue is refused, no queue is created.
-            self.create(&dead_letter_queue(queue)).await?;
-            self.create(queue).await
-        })
-    }
-
-    fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
         let deleted = async move {
             let url = self.connection.url("delete queue", queue).await?;
             let deleted = self.connection.call("delete queue", queue, Effect::Idempotent, |client| {
@@ -201,98 +166,48 @@ impl Backend for SqsBackend {
             });
             deleted.await
         };
-        for_user(deleted.map(|deleted| match deleted {
+        match deleted.await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             deleted => deleted.map(drop),
-        }))
+        }
     }
 
-    fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats>> {
-        Box::pin(async move { self.stats_with(queue, &SourceOptions::default()).await })
+    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
+        Queue::find(&self.connection, "stats", queue).await?.stats().await
     }
 
-    fn stats_with<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<QueueStats>> {
-        for_user(async move { self.find("stats", queue, options).await?.stats().await })
+    async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        let queue = Queue::find(&self.connection, "browse", queue).await?;
+        check_looking(&queue, &queue.policy().await?)?;
+        let mut deliveries = self.deliveries(queue, Policy::None, Targets::default(), options);
+        deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
+        browse::scan(&deliveries, visitor).await
     }
 
-    fn browse<'a>(&'a self, queue: &'a str, limit: usize) -> BoxFuture<'a, Result<Vec<Message>>> {
-        browse_by_scan(self, queue, limit)
+    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        browse::list(&self.connection).await
     }
 
-    fn scan<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-        visitor: Visitor<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
-        for_user(async move {
-            let queue = self.find("browse", queue, options).await?;
-            check_looking(&queue, &queue.policy().await?)?;
-            let mut deliveries = self.deliveries(queue, Policy::None, Targets::default(), options);
-            deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
-            browse::scan(&deliveries, visitor).await
-        })
+    async fn dead_letter_queue(&self, View { queue, options }: View<'_>) -> Result<String> {
+        match async {
+            targets::to_read(&Queue::find(&self.connection, "find queue", queue).await?, options).await
+        }
+        .await
+        {
+            // Dead letters outlive their queue.
+            Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
+                target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
+                target => Ok(target),
+            },
+            found => found,
+        }
     }
 
-    fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
-        for_user(browse::list(&self.connection))
+    async fn close(&self) {
+        self.connection.close()
     }
-
-    fn dead_letter_queue<'a>(
-        &'a self,
-        queue: &'a str,
-        options: &'a SourceOptions,
-    ) -> BoxFuture<'a, Result<String>> {
-        for_user(async move {
-            match async { targets::to_read(&self.find("find queue", queue, options).await?, options).await }
-                .await
-            {
-                // Dead letters outlive their queue.
-                Err(error) if is_out_of_reach(&error) => match options.dead_letters_of(queue) {
-                    target if Name::new(&target).is_plain() => Ok(Name::new(queue).sibling(&target)),
-                    target => Ok(target),
-                },
-                found => found,
-            }
-        })
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.connection.close() })
-    }
-}
-
-/// Marks a missing permission as transient, because it can be granted. Otherwise `Forward` would dead-letter a message.
-fn for_user<'a, T>(work: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
-    Box::pin(work.map_err(|error| if is_denial(&error) { error.with_transient(true) } else { error }))
 }
 
 fn is_out_of_reach(error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || is_denial(error)
-}
-
-/// Returns an error if receiving a message and returning it could dead-letter the message.
-fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {
-    let (kind, text) = match policy {
-        Policy::None => return Ok(()),
-        // windlass creates these queues without a policy, and their messages are dead letters already.
-        Policy::Unknown if is_dead_letter_queue(&queue.text) => return Ok(()),
-        Policy::Moves { target, receives } => (
-            ErrorKind::Unsupported,
-            format!(
-                "the redrive policy moves a message to \"{target}\" after {receives}; use `stats`, or remove the policy"
-            ),
-        ),
-        Policy::Unknown => (
-            ErrorKind::Refused,
-            "a redrive policy could move the message; allow `sqs:GetQueueAttributes` to rule that out"
-                .to_owned(),
-        ),
-    };
-    let text = format!("SQS counts each look as a receive, and {text}");
-    Err(Error::new(kind, queue.operation).with_message(text).with_context("queue", &queue.text))
 }

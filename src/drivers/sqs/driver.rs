@@ -9,8 +9,9 @@ use super::long_poll::LongPoll;
 use super::queue::Policy;
 use super::receiver::SHORT_WAIT;
 use crate::clock::LONGEST_WAIT;
-use crate::engine::{Action, Driver};
-use crate::error::{Error, Result};
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::engine::Action;
+use crate::error::Result;
 use crate::message::Message;
 use crate::source::Capabilities;
 
@@ -38,23 +39,39 @@ impl SqsDriver {
     }
 }
 
-impl Driver for SqsDriver {
+impl BuiltinDriver for SqsDriver {
     type Token = Token;
 
     fn queue_name(&self) -> &str {
         &self.deliveries.queue.text
     }
 
-    fn system(&self) -> &'static str {
-        "aws_sqs"
+    fn facts(&self) -> SourceFacts {
+        let Deliveries { queue, policy, receiver, .. } = &*self.deliveries;
+        let capabilities = Capabilities::new()
+            .with_lease(Some(receiver.lease))
+            .with_exact_attempts(false)
+            .with_retries_overtake(true);
+        let is_fifo = queue.name().is_fifo();
+        SourceFacts {
+            // A larger reply of a FIFO queue could have several messages of one group.
+            largest_fetch: if is_fifo { 1 } else { BATCH },
+            concurrent_fetches: RECEIVES,
+            // A standard queue promises no order, but keeps it roughly, and servers for tests keep it exactly.
+            fetches_keep_order: is_fifo,
+            is_worth_repeating: is_brief,
+            poll_interval: LONGEST_WAIT,
+            prefetch_time: match policy {
+                // Each stop or crash would use up a receive of all prefetched messages.
+                Policy::Moves { .. } => Duration::ZERO,
+                // Longer than the default, because a request to a distant region takes longer.
+                Policy::None | Policy::Unknown => Duration::from_millis(500),
+            },
+            ..SourceFacts::new("aws_sqs", capabilities)
+        }
     }
 
-    fn capabilities(&self) -> Capabilities {
-        let lease = Some(self.deliveries.receiver.lease);
-        Capabilities::new().with_lease(lease).with_exact_attempts(false).with_retries_overtake(true)
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, Fetch { max, .. }: Fetch) -> Result<Vec<(Message, Token)>> {
         if let Some(messages) = self.long_poll.as_ref().and_then(|long_poll| long_poll.take(max)) {
             return Ok(messages);
         }
@@ -62,41 +79,14 @@ impl Driver for SqsDriver {
         Box::pin(self.deliveries.receive(max, SHORT_WAIT)).await.map_err(|error| error.with_transient(true))
     }
 
-    /// A larger reply of a FIFO queue could have several messages of one group.
-    fn largest_fetch(&self) -> usize {
-        if self.deliveries.queue.name().is_fifo() { 1 } else { BATCH }
-    }
-
-    /// A standard queue promises no order, but keeps it roughly, and servers for tests keep it exactly.
-    fn concurrent_fetches(&self, needs_order: bool) -> usize {
-        if needs_order && !self.deliveries.queue.name().is_fifo() { 1 } else { RECEIVES }
-    }
-
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         self.deliveries.settle(batch).await
-    }
-
-    fn is_worth_repeating(&self, error: &Error) -> bool {
-        is_brief(error)
     }
 
     /// Without long polls, there is no pause, because each fetch waits for messages.
     async fn wait(&self) {
         if let Some(long_poll) = &self.long_poll {
             long_poll.wait().await;
-        }
-    }
-
-    fn poll_interval(&self) -> Duration {
-        LONGEST_WAIT
-    }
-
-    fn prefetch_time(&self) -> Duration {
-        match self.deliveries.policy {
-            // Each stop or crash would use up a receive of all prefetched messages.
-            Policy::Moves { .. } => Duration::ZERO,
-            // Longer than the default, because a request to a distant region takes longer.
-            Policy::None | Policy::Unknown => Duration::from_millis(500),
         }
     }
 

@@ -18,6 +18,7 @@ use super::http;
 use super::publisher::Features;
 use crate::broker::Broker;
 use crate::connection::Tls;
+use crate::drivers::common::backend::BuiltinBackend;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::{Dialect, Host, Url, invalid, split_scheme, wrong_value};
 use crate::error::{Error, ErrorKind, Result};
@@ -79,7 +80,7 @@ impl Sqs {
     ///
     /// `Invalid` if the configuration has no region.
     pub fn broker(self) -> Result<Broker> {
-        self.backend().map(Broker::new)
+        self.backend().map(SqsBackend::into_broker)
     }
 
     fn backend(self) -> Result<SqsBackend> {
@@ -121,7 +122,7 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     if waits {
         backend.connection.wait_for_sqs().await?;
     }
-    Ok(Broker::new(backend))
+    Ok(backend.into_broker())
 }
 
 /// Completes the settings from the environment. The result has no HTTP client, because each session creates one.

@@ -11,7 +11,7 @@ use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::rabbitmq::acks::SETTLING_TIME;
 use crate::rabbitmq::client::count_until;
-use crate::rabbitmq::connection::classify;
+use crate::rabbitmq::errors::classify;
 use crate::rabbitmq::message::table;
 use crate::rabbitmq::profile::{Kind, Tenure};
 use crate::rabbitmq::subscription::{Reading, Subscription};

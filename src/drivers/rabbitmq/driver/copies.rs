@@ -10,7 +10,7 @@ use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::rabbitmq::client::lacks_permission;
+use crate::rabbitmq::errors::lacks_permission;
 use crate::rabbitmq::publisher::Target;
 use crate::rabbitmq::subscription::Token;
 use crate::rabbitmq::wait::Wait;

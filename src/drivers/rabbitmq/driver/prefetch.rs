@@ -6,7 +6,8 @@ use lapin::options::{BasicGetOptions, BasicQosOptions};
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::engine::{Action, Driver};
+use crate::drivers::common::driver::BuiltinDriver;
+use crate::engine::Action;
 use crate::error::{ErrorKind, Result};
 use crate::rabbitmq::client::count;
 use crate::rabbitmq::profile::Tenure;

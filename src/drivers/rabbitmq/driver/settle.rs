@@ -6,7 +6,8 @@ use futures::future::join_all;
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
-use crate::engine::{Action, Driver};
+use crate::drivers::common::driver::BuiltinDriver;
+use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::client::count_until;

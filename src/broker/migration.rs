@@ -1,0 +1,42 @@
+//! Updates the schema of a broker that keeps its queues in tables.
+
+use futures::future::BoxFuture;
+
+use super::Broker;
+use crate::error::Result;
+
+/// The result of [`Broker::migrate`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Migration {
+    /// The version of the schema before the call, or 0 if there was no schema.
+    pub from: u32,
+    /// The version after the call. It equals [`from`](Self::from) if the schema was up to date.
+    pub to: u32,
+}
+
+impl Broker {
+    /// Updates the schema of the broker to this version of windlass, or creates it. Returns `None` if the broker needs no
+    /// schema: only PostgreSQL has one.
+    ///
+    /// Other processes can publish and consume meanwhile, also those of earlier versions.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if the user does not own the schema. A [transient](crate::Error::is_transient) error if other
+    /// transactions keep the tables locked. Nothing has changed then, so call it again.
+    pub async fn migrate(&self) -> Result<Option<Migration>> {
+        match self.backend("migrate")?.migrator() {
+            Some(migrator) => migrator.0.migrate().await,
+            None => Ok(None),
+        }
+    }
+}
+
+pub(crate) trait Migrating: Sync {
+    fn migrate(&self) -> BoxFuture<'_, Result<Option<Migration>>>;
+}
+
+/// Leads from a built-in [`Backend`](super::Backend) to its private methods. Other crates cannot name it.
+#[allow(missing_debug_implementations, unnameable_types)]
+pub struct Migrator<'a>(pub(crate) &'a dyn Migrating);

@@ -1,0 +1,57 @@
+//! Reads the messages of a queue, and returns them by closing the link. This does not count against a delivery limit.
+
+use std::time::Duration;
+
+use super::driver::Amqp10Driver;
+use super::management::Management;
+use crate::broker::Visitor;
+use crate::clock::{SystemClock, within};
+use crate::drivers::common::amqp::Count;
+use crate::drivers::common::backend::View;
+use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch};
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::Prefetch;
+
+/// A scan ends if no message arrives for this time, because another consumer took the rest.
+const BROWSE_LIMIT: Duration = Duration::from_secs(1);
+
+pub(super) async fn scan(
+    mut node: Management<'_>,
+    driver: Amqp10Driver,
+    View { queue, options }: View<'_>,
+    mut visitor: Visitor<'_>,
+) -> Result<()> {
+    let described = node.describe(queue).await?;
+    described.check_type(options)?;
+    let Count { messages, has_consumers } = node.count(queue).await?;
+    drop(node);
+    let count = usize::try_from(messages).unwrap_or(usize::MAX).min(visitor.left());
+    let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);
+    let limits = Prefetch::default().with_bytes(usize::MAX).with_ordered(true);
+    let (mut first, mut seen, mut asked) = (None, 0, 0);
+    while seen < count && visitor.wanted() > 0 {
+        if seen == asked {
+            asked = count.min(seen + visitor.wanted());
+        }
+        driver.prefetch(Credit { count: asked, limits }).await?;
+        // After a lost connection, the broker delivers the same messages again.
+        if first.as_ref().is_some_and(|token| driver.is_lost(token)) {
+            return Err(fail(ErrorKind::Disconnected));
+        }
+        let fetched = driver.fetch(Fetch { max: asked - seen, bytes: usize::MAX }).await?;
+        if fetched.is_empty() && within(&SystemClock, BROWSE_LIMIT, driver.wait()).await.is_none() {
+            break;
+        }
+        seen += fetched.len();
+        for (message, token) in fetched {
+            first.get_or_insert(token);
+            visitor.visit(message);
+        }
+    }
+    driver.close().await?;
+    if seen == 0 && count > 0 && described.has_single_consumer() && has_consumers {
+        let text = "only the single active consumer gets messages; pause all consumers first";
+        return Err(fail(ErrorKind::Refused).with_message(text));
+    }
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! Maps the errors of lapin to kinds.
+
+use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
+
+use crate::error::{Chain, Error, ErrorKind};
+
+/// Returns true if the broker has refused a command because of the permissions of the user.
+pub(super) fn lacks_permission(error: &Error) -> bool {
+    error.kind() == ErrorKind::Refused && Chain(error).to_string().contains("ACCESS_REFUSED")
+}
+
+pub(super) fn is_soft(error: &lapin::Error) -> bool {
+    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if matches!(error.kind(), AMQPErrorKind::Soft(_)))
+}
+
+/// Returns true if the user lacks a permission.
+pub(super) fn is_forbidden(error: &lapin::Error) -> bool {
+    let forbidden = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
+    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if *error.kind() == forbidden)
+}
+
+/// Maps an error of the client to its kind.
+pub(super) fn classify(operation: &'static str, error: &lapin::Error) -> Error {
+    let text = error.to_string();
+    let kind = match error.kind() {
+        lapin::ErrorKind::ProtocolError(error) => match error.kind() {
+            AMQPErrorKind::Soft(AMQPSoftError::CONTENTTOOLARGE) => ErrorKind::Invalid,
+            AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => ErrorKind::NotFound,
+            AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) if operation == "connect" => {
+                ErrorKind::Unauthorized
+            }
+            AMQPErrorKind::Soft(AMQPSoftError::RESOURCELOCKED) => ErrorKind::AlreadyClaimed,
+            AMQPErrorKind::Soft(_) if text.ends_with("in exclusive use") => ErrorKind::AlreadyClaimed,
+            AMQPErrorKind::Soft(_) => ErrorKind::Refused,
+            // The user has no access to the virtual host, or it does not exist.
+            AMQPErrorKind::Hard(_) if text.contains(" refused for user ") => ErrorKind::Unauthorized,
+            AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED) if operation == "connect" => ErrorKind::NotFound,
+            AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED | AMQPHardError::RESOURCEERROR) => {
+                ErrorKind::Refused
+            }
+            AMQPErrorKind::Hard(_) => ErrorKind::Disconnected,
+        },
+        lapin::ErrorKind::ChannelsLimitReached => ErrorKind::Refused,
+        lapin::ErrorKind::AuthProviderError(_) => ErrorKind::Unauthorized,
+        lapin::ErrorKind::SerialisationError(_) => ErrorKind::Invalid,
+        _ => ErrorKind::Disconnected,
+    };
+    match text.split_once(" for user '") {
+        // Errors must not name the user.
+        Some((text, _)) => Error::new(kind, operation).with_source(text),
+        None => Error::new(kind, operation).with_source(error.clone()),
+    }
+}

@@ -1,0 +1,66 @@
+//! Lets a driver look at its broker again, because permissions, settings and leaders change while a source is open.
+
+use std::sync::Arc;
+
+use super::driver::{CALL_LIMIT, Driver};
+use super::looks::{Findings, Look};
+use super::recovery::{Call, is_unreachable};
+use super::shared::{LOG, Locked, Shared};
+use crate::clock::within;
+use crate::error::{Chain, ErrorKind, Escaped, Result};
+
+const OPERATION: &str = "check queue";
+
+impl<D: Driver> Shared<D> {
+    /// Looks while the source opens.
+    pub(super) async fn look_first(self: &Arc<Self>) -> Result<()> {
+        let Some(lookout) = self.driver.lookout() else { return Ok(()) };
+        self.with(|state| state.looks.begin(lookout.0.lost_connections()));
+        let findings = lookout.0.look(Look { operation: "open", is_first: true }).await?;
+        self.with(|state| self.adopt(state, findings));
+        Ok(())
+    }
+
+    /// Starts the look that is due.
+    pub(super) fn start_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if let Some(lookout) = self.driver.lookout() {
+            state.looks.begin(lookout.0.lost_connections());
+            state.spawn(Arc::clone(self).look());
+        }
+    }
+
+    async fn look(self: Arc<Self>) {
+        let Some(lookout) = self.driver.lookout() else { return };
+        let look = self.call(OPERATION, || lookout.0.look(Look { operation: OPERATION, is_first: false }));
+        let look = self.closing.run_until_cancelled(within(&*self.clock, CALL_LIMIT, look));
+        let Some(found) = look.await else { return };
+        self.with(|state| {
+            state.looks.end(self.clock.now());
+            match found.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, OPERATION))) {
+                Ok(findings) => self.adopt(state, findings),
+                // The next fetch reports that, unless the broker is back by then.
+                Err(error) if is_unreachable(&error) => {
+                    let (queue, error) = (self.driver.queue_name(), Chain(&error));
+                    tracing::debug!(target: LOG, queue, error = %Escaped(&error), "cannot check the queue");
+                    state.looks.lose();
+                    self.interrupt.notify_waiters();
+                }
+                Err(error) => _ = self.record(state, Call::Look, &error),
+            }
+            self.plan_look(state);
+        });
+    }
+
+    fn adopt(&self, state: &mut Locked<'_, D>, findings: Findings) {
+        state.looks.end(self.clock.now());
+        state.recovery.succeed(Call::Look);
+        state.pace.set_horizon(self.driver.prefetch_time());
+        let (queue, (new, ended)) = (self.driver.queue_name(), state.looks.compare(findings));
+        for text in new {
+            tracing::warn!(target: LOG, queue, "{}", Escaped(&text));
+        }
+        for subject in ended {
+            tracing::info!(target: LOG, queue, subject, "an earlier warning no longer applies");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Describes a look at the broker, and decides when the next one is due.
+
+use std::mem::replace;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+
+use crate::clock::after;
+use crate::error::Result;
+
+/// The time between two looks while nothing happens.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The shortest time between two looks, however many calls fail.
+const GAP: Duration = Duration::from_secs(5);
+
+/// A driver that can read again what it learned when its source opened.
+///
+/// The engine looks after a reconnect, after an error from the broker, and once a minute. A source that is released or
+/// has never received does not look.
+pub(crate) trait Looking: Sync {
+    fn look(&self, request: Look) -> BoxFuture<'_, Result<Findings>>;
+    fn lost_connections(&self) -> u64;
+}
+
+/// Leads from a built-in [`Driver`](super::Driver) to its private methods. Other crates cannot name it.
+#[allow(missing_debug_implementations, unnameable_types)]
+pub struct Lookout<'a>(pub(crate) &'a dyn Looking);
+
+/// A request to look.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
+pub(crate) struct Look {
+    /// The operation for errors.
+    pub(crate) operation: &'static str,
+    /// True while the source opens. An error then reaches the caller. Later, it reaches the log and the health.
+    pub(crate) is_first: bool,
+}
+
+/// The warnings of one look. The engine logs each one when it appears, and not again while it lasts.
+#[derive(Default)]
+pub(crate) struct Findings(Vec<(&'static str, String)>);
+
+impl Findings {
+    /// Adds a warning. `subject` identifies it, because its text can contain a number that changes.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
+    pub(crate) fn warn(&mut self, subject: &'static str, text: impl Into<String>) {
+        self.0.push((subject, text.into()));
+    }
+}
+
+/// The schedule of the looks of one source. At most one look runs.
+pub(super) struct Looks {
+    /// The end of the last look. `None` while one runs.
+    last: Option<Instant>,
+    is_wanted: bool,
+    /// The number of lost connections that the last look has seen. `None` if it did not reach the broker.
+    lost_connections: Option<u64>,
+    /// The subjects of the warnings that have been logged, and still apply.
+    subjects: Vec<&'static str>,
+}
+
+impl Looks {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { last: Some(now), is_wanted: false, lost_connections: None, subjects: Vec::new() }
+    }
+
+    /// Returns the time of the next look. `None` while one runs.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.last.map(|last| after(last, if self.is_wanted { GAP } else { INTERVAL }))
+    }
+
+    /// Asks for a look soon. One that runs already does not count, because it may have missed the change.
+    pub(super) fn want(&mut self) {
+        self.is_wanted = true;
+    }
+
+    /// Notes that the broker replies. Asks for a look if a connection was lost since the last one.
+    pub(super) fn reached(&mut self, lost_connections: u64) {
+        self.is_wanted |= self.lost_connections.replace(lost_connections) != Some(lost_connections);
+    }
+
+    /// Notes that the broker does not reply, so the next look waits until it is [reached](Self::reached).
+    pub(super) fn lose(&mut self) {
+        self.lost_connections = None;
+    }
+
+    pub(super) fn begin(&mut self, lost_connections: u64) {
+        (self.last, self.is_wanted, self.lost_connections) = (None, false, Some(lost_connections));
+    }
+
+    pub(super) fn end(&mut self, now: Instant) {
+        self.last = Some(now);
+    }
+
+    /// Returns the texts of the warnings that are new, and the subjects of those that no longer apply.
+    pub(super) fn compare(&mut self, Findings(found): Findings) -> (Vec<String>, Vec<&'static str>) {
+        let mut known = replace(&mut self.subjects, found.iter().map(|(subject, _)| *subject).collect());
+        let new = found.into_iter().filter(|(subject, _)| !known.contains(subject));
+        let new = new.map(|(_, text)| text).collect();
+        known.retain(|subject| !self.subjects.contains(subject));
+        (new, known)
+    }
+}
