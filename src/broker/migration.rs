@@ -9,7 +9,8 @@ use crate::error::Result;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Migration {
-    /// The version of the schema before the call, or 0 if there was no schema.
+    /// The version of the schema before the call, or 0 if there was no schema. If its parts had different versions, the
+    /// earliest one.
     pub from: u32,
     /// The version after the call. It equals [`from`](Self::from) if the schema was up to date.
     pub to: u32,

@@ -17,6 +17,7 @@ mod pool;
 mod prepared;
 mod publisher;
 mod queues;
+mod schema;
 mod server;
 mod session;
 mod waiters;
@@ -39,7 +40,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
 use crate::precompiled::Precompiled;
 
-/// The SQL script that creates the schema `windlass` with its tables and functions. It can run again.
+/// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](self#migrate) an older
+/// one. It can run again.
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");
 
 /// As in libpq, only `@` ends the login.

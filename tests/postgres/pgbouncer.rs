@@ -14,7 +14,7 @@ use crate::support::{Direction, Proxy, Server, receive, until};
 use crate::{assert_fails, connect, migrate, new_database, set_up, shared_server};
 
 /// Starts PgBouncer for the shared server. Returns it with the URL of a database.
-async fn start(database: &str, setting: &str) -> (Server, String) {
+pub(crate) async fn start(database: &str, setting: &str) -> (Server, String) {
     let postgres = shared_server().await.port().to_string();
     let pooler = Server::start("PGBOUNCER_SERVER", &[&postgres, setting]).await;
     let url = format!("postgres://postgres:secret@127.0.0.1:{}/{database}", pooler.port());

@@ -8,7 +8,7 @@ use windlass::postgres::SCHEMA;
 use windlass::{Broker, ErrorKind};
 
 use crate::support::{bounded, receive, until};
-use crate::{connect, end_sessions, migrate, new_database};
+use crate::{connect, end_sessions, migrate, new_database, released};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_services_can_create_the_schema_at_once() {
@@ -47,6 +47,31 @@ async fn a_service_needs_no_permission_to_create_tables() {
     let source = broker.source("orders").await.unwrap();
     source.ack(receive(&source).await.receipt).await.unwrap();
     broker.delete_queue("orders").await.unwrap();
+}
+
+#[tokio::test]
+async fn the_owner_of_an_empty_schema_needs_no_permission_to_create_schemas() {
+    let (service, owner) = new_database("tenant").await;
+    connect(&owner).await.batch_execute("CREATE SCHEMA windlass AUTHORIZATION tenant").await.unwrap();
+    let broker = windlass::open(&service).await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    broker.publish("orders", "a").await.unwrap();
+    connect(&service).await.batch_execute(SCHEMA).await.unwrap();
+}
+
+#[tokio::test]
+async fn creating_a_queue_does_not_migrate_what_a_released_process_has_just_created() {
+    let (_, url) = new_database("raced").await;
+    let (first, watching) = (connect(&url).await, connect(&url).await);
+    let broker = windlass::open(&url).await.unwrap();
+    first.batch_execute(&format!("BEGIN; {}", released::SCHEMA)).await.unwrap();
+    let commit = async {
+        let waits = "SELECT FROM pg_stat_activity WHERE datname = 'raced' AND wait_event = 'advisory'";
+        until("the script waits", async || !watching.query(waits, &[]).await.unwrap().is_empty()).await;
+        first.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(broker.create_queue("orders"), commit).0.unwrap();
+    assert_eq!(broker.migrate().await.unwrap().unwrap().from, 1);
 }
 
 #[tokio::test]

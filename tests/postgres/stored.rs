@@ -7,6 +7,7 @@ use windlass::Broker;
 use windlass::postgres::SCHEMA;
 use windlass::source::Nack;
 
+use crate::released::SCHEMA as FORMAT_2;
 use crate::support::receive;
 use crate::support::stored::{
     AT, BODY, PROPERTIES, assert_dead_letter, assert_order, cause, dead_letter_properties, dead_lettered_at,
@@ -14,13 +15,12 @@ use crate::support::stored::{
 };
 use crate::{connect, shared_server, url};
 
-const FORMAT_2: &str = include_str!("format-2.sql");
-
-/// Describes each column, constraint and function.
+/// Describes each column, constraint and function. Triggers stand in for the foreign key, and `due_at` has a later default.
 const CATALOG: &str = "
-SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, column_default, identity_generation)
+SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, identity_generation,
+    replace(column_default, 'clock_timestamp', 'now'))
 FROM information_schema.columns WHERE table_schema = 'windlass'
-UNION SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE connamespace = 'windlass'::regnamespace
+UNION SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE connamespace = 'windlass'::regnamespace AND contype <> 'f'
 UNION SELECT concat_ws(' ', proname, pg_get_function_arguments(oid), pg_get_function_result(oid))
 FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace";
 

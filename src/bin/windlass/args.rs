@@ -104,6 +104,8 @@ pub(crate) enum Command {
     Move(Move),
     /// Show queues and dead letters in a browser
     Dashboard(Serve),
+    /// Create or update the schema on PostgreSQL, while services keep running
+    Migrate,
 }
 
 #[derive(Debug, Args)]
@@ -313,6 +315,7 @@ impl Cli {
         let (command, operation) = match self.command {
             Command::Create(_) => ("create", "create queue"),
             Command::Publish(_) => ("publish", "publish"),
+            Command::Migrate => ("migrate", "migrate"),
             _ => return Ok(()),
         };
         if self.source_options() == SourceOptions::default() {

@@ -23,6 +23,7 @@ pub(crate) async fn run(
     let overview = |queues| Overview::new(broker).queues(queues).options(options.clone());
     let (result, names) = match &cli.command {
         Command::Create(command) => (queues::create(broker, &command.queues).await, &[][..]),
+        Command::Migrate => (queues::migrate(broker).await, &[][..]),
         Command::Status { queues } => {
             (queues::status(&overview(queues), !queues.is_empty()).await, &queues[..])
         }

@@ -1,4 +1,4 @@
-//! The commands `create` and `status`, and the suggestion for a mistyped name.
+//! The commands `create`, `migrate` and `status`, and the suggestion for a mistyped name.
 
 use serde_json::{Value, json};
 use windlass::error::Chain;
@@ -11,6 +11,18 @@ pub(crate) async fn create(broker: &Broker, queues: &[String]) -> Result<Output>
     broker.create_queues(queues).await?;
     let lines: Vec<_> = queues.iter().map(|queue| format!("queue {} exists", printable(queue))).collect();
     Ok(Output::new(lines.join("\n"), Value::from_iter(queues.iter().map(|queue| json!({ "queue": queue })))))
+}
+
+pub(crate) async fn migrate(broker: &Broker) -> Result<Output> {
+    let versions = broker.migrate().await?.map(|migration| (migration.from, migration.to));
+    let text = match versions {
+        None => "this broker has no schema to migrate".to_owned(),
+        Some((0, to)) => format!("created the schema, at version {to}"),
+        Some((from, to)) if from == to => format!("the schema is up to date, at version {to}"),
+        Some((from, to)) => format!("migrated the schema from version {from} to {to}"),
+    };
+    let (from, to) = versions.unzip();
+    Ok(Output::new(text, json!({ "from": from, "to": to })))
 }
 
 /// With names, or if no queue can be counted, the first error ends the command.

@@ -10,10 +10,11 @@ use super::member::Watchers;
 use super::notifier::Notifier;
 use super::options::Options;
 use super::publisher::{NewRow, Publisher};
+use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
 use super::{browse, checks, queues};
-use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::broker::{Broker, ListedQueue, Migration, QueueStats, Visitor};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::batcher::Batcher;
@@ -29,10 +30,11 @@ const COUNT_LIMIT: Duration = Duration::from_secs(60);
 struct PostgresBackend {
     /// For everything but the sources and `counting`.
     connection: Arc<Connection>,
-    /// For `stats`, which takes long if the queue has millions of messages.
+    /// For `stats`, which takes long if the queue has millions of messages, and for `migrate`, which waits for locks.
     counting: Connection,
     batcher: Batcher<Publisher>,
     notifier: Arc<Notifier>,
+    schema: Arc<SchemaCheck>,
     watchers: Arc<Watchers>,
     lease: Duration,
 }
@@ -49,10 +51,12 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let connection = Arc::new(Connection::new(&server, "publish", Profile::new(LIMIT).with_indexes()));
     server.dialer.start(|| connection.session()).await?;
     let notifier = Arc::new(Notifier::default());
+    let schema = Arc::new(SchemaCheck::default());
     let publisher = Publisher {
         connection: Arc::clone(&connection),
         profile: Profile::new(limit),
         notifier: Arc::clone(&notifier),
+        schema: Arc::clone(&schema),
         waiters: Arc::clone(&server.waiters),
     };
     Ok(PostgresBackend {
@@ -60,6 +64,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         counting: Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes()),
         batcher: Batcher::new(publisher, limit),
         notifier,
+        schema,
         watchers: Watchers::new(&server, connections),
         lease,
     }
@@ -71,6 +76,7 @@ impl BuiltinBackend for PostgresBackend {
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         checks::check_source(&self.connection, queue, options).await?;
+        self.schema.run(&self.connection).await;
         let driver = PostgresDriver {
             member: self.watchers.join(queue),
             queue: queue.to_owned(),
@@ -107,6 +113,10 @@ impl BuiltinBackend for PostgresBackend {
 
     async fn age_of_oldest(&self, View { queue, .. }: View<'_>) -> Result<Option<Duration>> {
         browse::age_of_oldest(&self.counting, queue).await
+    }
+
+    async fn migrate(&self) -> Result<Option<Migration>> {
+        schema::migrate(&self.counting).await.map(Some)
     }
 
     async fn close(&self) {

@@ -108,7 +108,12 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     if *refusal.code() != SqlState::INSUFFICIENT_PRIVILEGE {
         return classified.with_message(text);
     }
-    let text = format!("{text}; this needs `GRANT USAGE ON SCHEMA windlass` and {}", grants(operation));
+    let text = match operation {
+        "migrate" => {
+            format!("{text}; connect as the role that owns the schema `windlass`, or that may create it")
+        }
+        _ => format!("{text}; this needs `GRANT USAGE ON SCHEMA windlass` and {}", grants(operation)),
+    };
     classified.with_message(text).for_missing_permission()
 }
 

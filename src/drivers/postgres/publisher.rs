@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::join3;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
 use super::message::properties;
 use super::notifier::Notifier;
+use super::schema::SchemaCheck;
 use super::session::{Profile, Session};
 use super::waiters::Waiters;
 use crate::clock::LONGEST_WAIT;
@@ -54,6 +55,7 @@ pub(super) struct Publisher {
     pub(super) connection: Arc<Connection>,
     pub(super) profile: Profile,
     pub(super) notifier: Arc<Notifier>,
+    pub(super) schema: Arc<SchemaCheck>,
     /// The sources of this broker. Behind a pooler, they get no notifications.
     pub(super) waiters: Arc<Waiters>,
 }
@@ -83,8 +85,15 @@ impl Outlet for Publisher {
         ];
         let insert = Box::pin(session.run_frequent("publish", &self.profile, INSERT, &values));
         let ready = BTreeSet::from_iter(rows.iter().filter(|row| row.delay.is_zero()).map(|row| &*row.queue));
+        // Goes first, so the result of the insert never waits for a later reply.
+        let check = async {
+            if self.schema.take_turn() {
+                Box::pin(self.schema.run_in(session)).await;
+            }
+        };
         // The first poll of `insert` sends its commit, so the notification follows that without a round trip.
-        let (inserted, ()) = join(insert, async { self.notifier.announce(session, &ready) }).await;
+        let ((), inserted, ()) =
+            join3(check, insert, async { self.notifier.announce(session, &ready) }).await;
         inserted.map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
             _ => error,

@@ -2,8 +2,8 @@
 
 use tokio_postgres::types::Type;
 
-use super::SCHEMA;
 use super::connection::Connection;
+use super::schema;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 
@@ -19,7 +19,7 @@ WITH batch AS MATERIALIZED (
 )
 DELETE FROM windlass.messages AS message USING batch WHERE message.number = batch.number RETURNING 1";
 
-/// Waits for open transactions that have locked messages, and fails after 5 s.
+/// Waits for open transactions that have published or locked messages, and fails after 5 s.
 const DELETE: &str = "DELETE FROM windlass.queues WHERE name = $1";
 
 /// Creates a queue, its dead-letter queue, and the schema if it is missing.
@@ -27,13 +27,7 @@ pub(super) async fn create(connection: &Connection, queue: &str) -> Result<()> {
     let queues = [queue, &dead_letter_queue(queue)];
     match insert(connection, &queues).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            connection.execute("create queue", SCHEMA).await.map_err(|error| match error.kind() {
-                ErrorKind::Refused if !error.is_transient() => error.with_message(
-                    "the schema `windlass` is missing, and this user may not create it; run `postgres::SCHEMA` as \
-                     the owner of the database",
-                ),
-                _ => error,
-            })?;
+            schema::create(connection).await?;
             insert(connection, &queues).await
         }
         inserted => inserted,

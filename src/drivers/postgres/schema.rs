@@ -1,0 +1,161 @@
+//! Creates and migrates the schema, and warns if it is out of date.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Row;
+
+use super::SCHEMA;
+use super::connection::{Connection, LIMIT};
+use super::session::{Profile, Session};
+use crate::broker::Migration;
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
+
+/// The version that [`SCHEMA`] creates. Version 1 has no function `schema_version`.
+const VERSION: u32 = 2;
+
+/// The time between two checks of a running broker.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+const CHECK: &str = "check schema";
+
+/// Returns no row if the tables are missing. Reads only the catalog, so it needs no grant and waits for no lock.
+///
+/// The stated version is not enough, because an older script or dump replaces the other parts and leaves that function.
+const INSPECT: &str = r"
+SELECT
+    (
+        SELECT substring(prosrc FROM '\d{1,9}')::int FROM pg_catalog.pg_proc
+        WHERE proname = 'schema_version' AND pronamespace = space.oid AND pronargs = 0
+    ) AS version,
+    (
+        SELECT count(*) >= 7 FROM pg_catalog.pg_trigger
+        WHERE tgrelid IN (messages.oid, queues.oid) AND tgname LIKE 'windlass\_%'
+    ) AS has_triggers,
+    EXISTS (
+        SELECT FROM pg_catalog.pg_proc
+        WHERE proname = 'publish' AND pronamespace = space.oid AND prosrc LIKE '%clock_timestamp%'
+    ) AS has_functions
+FROM pg_catalog.pg_namespace AS space
+JOIN pg_catalog.pg_class AS messages ON messages.relname = 'messages' AND messages.relnamespace = space.oid
+JOIN pg_catalog.pg_class AS queues ON queues.relname = 'queues' AND queues.relnamespace = space.oid
+WHERE nspname = 'windlass'";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Found {
+    Missing,
+    Old,
+    /// The script of version 1 has run after the migration.
+    Replaced,
+    /// [`VERSION`], or a later one.
+    Current(u32),
+}
+
+impl Found {
+    fn read(rows: &[Row]) -> Self {
+        let Some(row) = rows.first() else { return Self::Missing };
+        let version = row.get::<_, Option<i32>>("version").map_or(1, i32::unsigned_abs);
+        match version {
+            _ if version > VERSION => Self::Current(version),
+            VERSION if row.get("has_triggers") && row.get("has_functions") => Self::Current(version),
+            VERSION if row.get("has_triggers") => Self::Replaced,
+            _ => Self::Old,
+        }
+    }
+
+    fn warning(self) -> Option<&'static str> {
+        match self {
+            Self::Old => Some("the schema `windlass` works, but is out of date"),
+            Self::Replaced => {
+                Some("the script of an earlier version has replaced the functions of the schema `windlass`")
+            }
+            Self::Missing | Self::Current(_) => None,
+        }
+    }
+}
+
+/// Creates the schema. Leaves it as it is if another process was faster, which can be of an earlier version.
+pub(super) async fn create(connection: &Connection) -> Result<()> {
+    let script = format!(
+        "SELECT pg_advisory_xact_lock(hashtext('windlass'));
+        SELECT FROM pg_catalog.pg_namespace LIMIT 0;
+        DO $create$ BEGIN
+            IF to_regclass('windlass.queues') IS NULL THEN EXECUTE $script${SCHEMA}$script$; END IF;
+        END $create$"
+    );
+    connection.execute("create queue", &script).await.map_err(|error| match error.kind() {
+        ErrorKind::Refused if !error.is_transient() => error.with_message(
+            "the schema `windlass` or its tables are missing, and this user may not create them; run `windlass migrate` \
+             or `postgres::SCHEMA` as the owner of the database",
+        ),
+        _ => error,
+    })
+}
+
+/// Runs [`SCHEMA`], unless the schema is up to date. In that case, any user may call this.
+pub(super) async fn migrate(connection: &Connection) -> Result<Migration> {
+    let from = match Found::read(&connection.query("migrate", INSPECT, &[]).await?) {
+        Found::Current(version) => return Ok(Migration { from: version, to: version }),
+        Found::Missing => 0,
+        Found::Old | Found::Replaced => 1,
+    };
+    connection.execute("migrate", SCHEMA).await?;
+    Ok(Migration { from, to: VERSION })
+}
+
+/// Warns once for a whole broker while the schema is out of date. A check fails no call, because the old schema works.
+#[derive(Default)]
+pub(super) struct SchemaCheck(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The time of the next turn. `None` before the first one.
+    next: Option<Instant>,
+    found: Option<Found>,
+}
+
+impl SchemaCheck {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns true for one caller in each minute, which must then check.
+    pub(super) fn take_turn(&self) -> bool {
+        let (now, mut state) = (SystemClock.now(), self.lock());
+        let is_due = state.next.is_none_or(|next| next <= now);
+        if is_due {
+            state.next = Some(after(now, INTERVAL));
+        }
+        is_due
+    }
+
+    pub(super) async fn run(&self, connection: &Connection) {
+        self.report(connection.query(CHECK, INSPECT, &[]).await);
+    }
+
+    /// Sends its statement when it is first polled. The caller limits the time.
+    pub(super) async fn run_in(&self, session: &Session) {
+        let query = session.client.query_typed(INSPECT, &[]);
+        self.report(session.transact(CHECK, &Profile::bare(LIMIT), query).await);
+    }
+
+    fn report(&self, rows: Result<Vec<Row>>) {
+        let found = match rows {
+            Ok(rows) => Found::read(&rows),
+            Err(error) => {
+                let error = Chain(&error);
+                tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not check the schema");
+                return;
+            }
+        };
+        let is_new = self.lock().found.replace(found) != Some(found);
+        if let Some(warning) = found.warning().filter(|_| is_new) {
+            tracing::warn!(
+                target: "windlass::postgres",
+                "{}; run `windlass migrate` or `Broker::migrate` as its owner, while your services keep running",
+                Escaped(&warning)
+            );
+        }
+    }
+}
