@@ -129,7 +129,8 @@ pub trait MessageSource: Send + Sync + 'static {
     /// # Errors
     ///
     /// `Stale` if the delivery is no longer in flight here, because its connection or lease has ended, or the source
-    /// was closed. After every error, expect the message again.
+    /// was closed. After every error, expect the message again. If the broker is away, the source still repeats the ack
+    /// while its lease holds.
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>>;
 
     /// Acks several messages, and returns one result for each, in order. Starts at once, like [`ack`](Self::ack).

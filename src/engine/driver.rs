@@ -79,8 +79,8 @@ pub trait Driver: Send + Sync + 'static {
     /// `Stale` itself when the lease has ended.
     ///
     /// Return an error for the whole batch only if its outcome is unknown. After 10 s, the engine drops the call, and
-    /// each action fails. The engine requeues a message whose settlement has failed, except as [`Action::Retry`] and
-    /// [`Action::DeadLetter`] describe.
+    /// each action fails. While a lease holds, the engine repeats an ack or a retry that got no reply. It requeues any other
+    /// message whose settlement has failed, except as [`Action::Retry`] and [`Action::DeadLetter`] describe.
     ///
     /// The engine runs two calls at once: one for [`Action::Remove`], and one for all others. So an ack never waits for
     /// a slow retry, and a lease is never renewed after its message was retried.

@@ -193,6 +193,7 @@ impl<D: Driver> Shared<D> {
             }
         }
         self.start_reviews(state);
+        self.watch_surplus(state, now);
         self.wake_receivers(state);
     }
 

@@ -102,3 +102,22 @@ impl Looks {
         (new, known)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Findings, Looks};
+    use crate::clock::{Clock, SystemClock};
+
+    #[test]
+    fn a_warning_is_new_only_when_it_appears() {
+        let mut looks = Looks::new(SystemClock.now());
+        let changes = [Some("for 1 min"), Some("for 2 min"), None, Some("again")].map(|text| {
+            let mut findings = Findings::default();
+            text.into_iter().for_each(|text| findings.warn("snapshot", text));
+            let (new, ended) = looks.compare(findings);
+            (new.concat(), ended.concat())
+        });
+        let expected = [("for 1 min", ""), ("", ""), ("", "snapshot"), ("again", "")];
+        assert_eq!(changes, expected.map(|(new, ended)| (new.to_owned(), ended.to_owned())));
+    }
+}

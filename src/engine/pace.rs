@@ -52,6 +52,11 @@ impl Pace {
         self.acked += 1;
     }
 
+    /// Forgets the measured pace, because the consumer has become much slower.
+    pub(super) fn restart(&mut self, now: Instant) {
+        *self = Self::new(self.horizon, now);
+    }
+
     /// Begins a wait for messages.
     pub(super) fn starve(&mut self, now: Instant) {
         self.starved_since.get_or_insert(now);

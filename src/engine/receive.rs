@@ -95,6 +95,7 @@ impl<D: Driver> Shared<D> {
         state.receivers.count += 1;
         state.receivers.wanted += wanted;
         if state.receivers.count == 2 {
+            state.receivers.have_overlapped = true;
             state.parallel.allow(self.driver.concurrent_fetches(false));
         }
         // A consumer that keeps an order has one receiver, so all its free workers wait for this call.

@@ -11,7 +11,7 @@ use super::batches::Lane;
 use super::buffer::{Claim, Held};
 use super::delayed::Delay;
 use super::driver::{Action, CALL_LIMIT, Driver};
-use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES};
+use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES, is_unreachable};
 use super::reply::{Reply, Results, first_error};
 use super::shared::{LOG, Locked, Shared};
 use super::state::{Pending, Phase};
@@ -243,6 +243,9 @@ impl<D: Driver> Shared<D> {
     ///
     /// After a failure, the source pauses, and then requeues the message. If only a retry was refused, for example because
     /// the queue in which retries wait is full, other messages go on. A forbidden retry succeeds in this process instead.
+    ///
+    /// A lease outlives an outage of the broker. So an ack or a retry that failed in one is repeated while its lease holds,
+    /// because a requeue would call the handler again, and without the delay.
     fn follow_up<'a>(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
@@ -264,6 +267,9 @@ impl<D: Driver> Shared<D> {
                 continue;
             };
             let is_refused = error.kind() == ErrorKind::Refused;
+            let may_repeat = self.capabilities.lease.is_some()
+                && !state.is_closing()
+                && (is_unreachable(&error) || self.driver.is_worth_repeating(&error));
             match action {
                 Action::DeadLetter(letter) => {
                     self.record(state, Call::DeadLetter, &error);
@@ -279,23 +285,25 @@ impl<D: Driver> Shared<D> {
                     *result = Ok(());
                     continue;
                 }
-                Action::Retry { message, .. } => match DeadLetter::pending(&message) {
-                    None if !is_refused => failed.push(claim),
+                Action::Remove if may_repeat => failed.push((claim, action)),
+                Action::Retry { ref message, .. } => match DeadLetter::pending(message) {
+                    None if may_repeat => failed.push((claim, action)),
+                    None if !is_refused => failed.push((claim, Action::Requeue)),
                     // A dead letter does not return to the handler, but is offered to its queue again.
                     letter => {
                         let next = Delay::Action(claim, letter.map_or(Action::Requeue, Action::DeadLetter));
                         self.delay(state, after(self.clock.now(), REFUSED_PAUSE), next);
                     }
                 },
-                _ => failed.push(claim),
+                _ => failed.push((claim, Action::Requeue)),
             }
             last_error = Some(error);
         }
         let Some(error) = last_error else { return };
         let until = self.record(state, Call::Settle, &error);
-        for claim in failed {
+        for (claim, action) in failed {
             self.pause(state, until);
-            self.delay(state, until, Delay::Action(claim, Action::Requeue));
+            self.delay(state, until, Delay::Action(claim, action));
         }
     }
 

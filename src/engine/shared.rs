@@ -151,7 +151,7 @@ impl<D: Driver> Shared<D> {
         if state.recovery.recent_error(call, now).is_none() {
             let text = match call {
                 Call::Fetch => "cannot receive messages; trying again",
-                Call::Settle => "cannot settle a message; it will be delivered again",
+                Call::Settle => "cannot settle a message; it may be delivered again",
                 Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
                 Call::Look => "the source cannot work; checking again",
             };

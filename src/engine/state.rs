@@ -46,6 +46,8 @@ pub(super) struct State<T> {
     pub(super) next_sweep: Option<Instant>,
     /// The time at which a sweep next looks at the whole buffer. `None` while nothing in it can grow old.
     pub(super) next_review: Option<Instant>,
+    /// The time at which a sweep next looks for a [surplus](Self::has_surplus).
+    pub(super) next_surplus: Option<Instant>,
 }
 
 pub(super) enum Phase {
@@ -65,6 +67,8 @@ pub(super) struct Receivers {
     pub(super) wanted: usize,
     /// The time at which the last one ended.
     pub(super) left_at: Instant,
+    /// True if two have ever waited at once. Until then, the receiver may depend on the order of the messages.
+    pub(super) have_overlapped: bool,
 }
 
 /// The next calls of the driver. `window` is the number of unsettled messages that the broker may push.
@@ -89,7 +93,7 @@ impl<T> State<T> {
     pub(super) fn new(prefetch_time: Duration, parallel: Parallel, now: Instant) -> Self {
         Self {
             phase: Phase::Open,
-            receivers: Receivers { count: 0, wanted: 0, left_at: now },
+            receivers: Receivers { count: 0, wanted: 0, left_at: now, have_overlapped: false },
             pace: Pace::new(prefetch_time, now),
             budget: Budget::default(),
             buffer: Buffer::new(),
@@ -104,6 +108,7 @@ impl<T> State<T> {
             is_fetching: false,
             next_sweep: None,
             next_review: None,
+            next_surplus: None,
         }
     }
 
@@ -153,6 +158,13 @@ impl<T> State<T> {
         within_limits(goal)
             .min(beside_settlements)
             .saturating_sub(self.buffer.ready() + self.parallel.requested())
+    }
+
+    /// Returns true if more messages wait than are in flight, and a requeue would break no order.
+    pub(super) fn has_surplus(&self) -> bool {
+        self.receivers.have_overlapped
+            && !self.budget.limits.ordered
+            && self.buffer.ready() > self.buffer.in_flight().max(1)
     }
 
     /// Returns true if no fetch runs.

@@ -20,6 +20,9 @@ use crate::source::DeadLetter;
 /// leases, the limit is a quarter of a lease.
 const MAX_BUFFERED: Duration = Duration::from_secs(10);
 
+/// After this time, a [surplus](Shared::return_surplus) in the buffer is requeued.
+const MAX_SURPLUS: Duration = Duration::from_secs(1);
+
 /// The memory of a held message besides its content: its entries here and in the driver.
 const HOLD_OVERHEAD: usize = 2_048;
 
@@ -81,6 +84,17 @@ impl<D: Driver> Shared<D> {
         }
     }
 
+    /// Begins to watch for a [surplus](Self::return_surplus), if a requeue costs nothing. On other brokers, it uses up an
+    /// attempt or a delivery limit, or the message stays with this source anyway.
+    pub(super) fn watch_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) {
+        let is_free = self.capabilities.lease.is_some() && self.capabilities.exact_attempts;
+        if is_free && state.next_surplus.is_none() && state.has_surplus() {
+            let at = after(now, MAX_SURPLUS);
+            state.next_surplus = Some(at);
+            self.sweep_at(state, at);
+        }
+    }
+
     pub(super) fn plan_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if let Some(due) = self.next_look(state) {
             self.sweep_at(state, due);
@@ -131,6 +145,9 @@ impl<D: Driver> Shared<D> {
         if state.next_review.is_some_and(is_over) {
             state.next_review = if is_closing { None } else { self.review(state, now) };
         }
+        if state.next_surplus.is_some_and(is_over) {
+            state.next_surplus = if is_closing { None } else { self.return_surplus(state, now) };
+        }
         if has_resumed || state.delayed.held_bytes() < held_bytes && state.receivers.count > 0 {
             self.wake_receivers(state);
             self.fetch_if_needed(state);
@@ -138,15 +155,20 @@ impl<D: Driver> Shared<D> {
         if self.next_look(state).is_some_and(is_over) {
             self.start_look(state);
         }
-        let times =
-            [state.delayed.next_end(), state.recovery.paused_until, state.next_review, self.next_look(state)];
+        let times = [
+            state.delayed.next_end(),
+            state.recovery.paused_until,
+            state.next_review,
+            state.next_surplus,
+            self.next_look(state),
+        ];
         state.next_sweep = times.into_iter().flatten().min();
         state.next_sweep
     }
 
     fn end_delay(self: &Arc<Self>, state: &mut Locked<'_, D>, delay: Delay<D::Token>) {
         let (claim, action) = match delay {
-            Delay::Action(claim, _) if state.is_closing() => (claim, Action::Requeue),
+            Delay::Action(claim, Action::DeadLetter(_)) if state.is_closing() => (claim, Action::Requeue),
             Delay::Action(claim, action) => (claim, action),
             Delay::Hold { receipt, .. } => {
                 let Some(letter) = state.buffer.message(&receipt).and_then(DeadLetter::pending) else {
@@ -162,6 +184,30 @@ impl<D: Driver> Shared<D> {
         }
     }
 
+    /// Requeues the buffer if the handlers have become slow, so that other consumers can help. Returns the time at which to
+    /// look again.
+    ///
+    /// For example, 2 workers have handled quick messages, so 1,000 are prefetched. If the next ones take 500 ms each, the
+    /// buffer would last for minutes.
+    fn return_surplus(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) -> Option<Instant> {
+        let end = after(state.buffer.ready_since()?, MAX_SURPLUS);
+        if now < end {
+            return Some(end);
+        }
+        if state.has_surplus() {
+            self.requeue_prefetched(state);
+            state.pace.restart(now);
+        }
+        None
+    }
+
+    /// Requeues all prefetched messages, or the later ones would overtake the old ones.
+    fn requeue_prefetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        for claim in state.buffer.take_prefetched().into_iter().filter(self.ownership()) {
+            self.start(state, claim, Action::Requeue);
+        }
+    }
+
     /// Requeues or renews messages that stay in the buffer, and forgets deliveries that were lost. Releases a source
     /// without `receive` calls, because the broker may have reserved the next message for it.
     ///
@@ -171,10 +217,7 @@ impl<D: Driver> Shared<D> {
         let is_old = |time| after(time, patience) <= now;
         let is_stuck = state.buffer.ready_since().is_some_and(is_old);
         if is_stuck && !state.budget.limits.ordered {
-            // All of them, or the later ones would overtake the old ones.
-            for claim in state.buffer.take_prefetched().into_iter().filter(&owns) {
-                self.start(state, claim, Action::Requeue);
-            }
+            self.requeue_prefetched(state);
         }
         if is_stuck {
             for number in state.buffer.keep(now) {

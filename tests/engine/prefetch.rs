@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use windlass::clock::ControlledClock;
+use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::engine::{Action, Engine};
 use windlass::handler::Handler;
@@ -116,4 +116,38 @@ async fn an_ordered_source_keeps_its_buffer_and_returns_it_oldest_first() {
     source.release_with(vec![second.receipt, first.receipt]).await.unwrap();
     assert_eq!(queue.stats().ready, 80);
     assert!(requeued.lock().unwrap().is_sorted());
+}
+
+/// Handles 3,000 quick messages, and begins 40 of 500 ms. Returns the number that are in the queue after 1.3 s.
+async fn left_to_others(workers: usize) -> u64 {
+    let clock = ControlledClock::new();
+    let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+    queue.set_lease(Duration::from_secs(30));
+    (0..3_000).for_each(|_| queue.publish(""));
+    (0..40).for_each(|_| queue.publish("slow"));
+    let handle = |body: Bytes, context: Context| {
+        let time = Duration::from_millis(if body.is_empty() { 0 } else { 500 });
+        context.clock().sleep(time).map(Ok::<_, HandlerError>)
+    };
+    let mut driver = hooked(&queue);
+    let timer = clock.clone();
+    driver.fetch = Box::new(move |_| timer.sleep(Duration::from_millis(1)).boxed());
+    let source = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
+    let _consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(workers).start().unwrap();
+    clock.advance(Duration::from_millis(1_300)).await;
+    let left = queue.stats().ready;
+    clock.advance(Duration::from_secs(30)).await;
+    assert_eq!(queue.acked(), 3_040);
+    left
+}
+
+#[tokio::test]
+async fn a_surplus_returns_after_a_second_when_handlers_become_slow() {
+    let left = left_to_others(2).await;
+    assert!(left >= 30, "{left}");
+}
+
+#[tokio::test]
+async fn a_single_worker_keeps_its_surplus_and_so_its_order() {
+    assert_eq!(left_to_others(1).await, 0);
 }
