@@ -84,6 +84,30 @@ fn each_log_of_a_driver_names_its_public_target() {
 }
 
 #[test]
+fn all_drivers_have_the_same_files_for_the_same_jobs() {
+    let synonyms = [
+        ("error", "errors"),
+        ("inspect", "checks"),
+        ("inspection", "browse"),
+        ("listing", "browse"),
+        ("name", "names"),
+        ("keys", "names"),
+        ("producer", "publisher"),
+    ];
+    for driver in LAYERS[DRIVERS] {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/drivers").join(driver);
+        for (file, contract) in
+            [("backend.rs", "impl BuiltinBackend for"), ("driver.rs", "impl BuiltinDriver for")]
+        {
+            assert!(fs::read_to_string(folder.join(file)).unwrap().contains(contract), "{driver}/{file}");
+        }
+        for (wrong, right) in synonyms {
+            assert!(!folder.join(format!("{wrong}.rs")).exists(), "rename {driver}/{wrong}.rs to {right}.rs");
+        }
+    }
+}
+
+#[test]
 fn wrong_imports_are_found() {
     assert_eq!(imports("use crate::engine::Engine; // crate::memory").collect::<Vec<_>>(), ["engine"]);
     assert!(!is_allowed("source", "engine"));

@@ -1,5 +1,8 @@
 //! The contract of a built-in driver, and its adapter to the public [`Driver`].
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::time::Duration;
 

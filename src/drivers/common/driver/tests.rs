@@ -1,0 +1,130 @@
+//! The looks of the engine, on a driver whose broker a test can change.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{AsDriver, BuiltinDriver, Fetch, SourceFacts};
+use crate::clock::ControlledClock;
+use crate::engine::{Action, Engine, Findings, Look};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::source::{Capabilities, Health, MessageSource};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Server {
+    looks: u32,
+    lost_connections: u64,
+    fetch_error: Option<ErrorKind>,
+    look_error: Option<ErrorKind>,
+}
+
+type Changing = Arc<Mutex<Server>>;
+
+fn fail(kind: Option<ErrorKind>) -> Result<()> {
+    kind.map_or(Ok(()), |kind| Err(Error::new(kind, "test").with_message("the cause")))
+}
+
+impl BuiltinDriver for Changing {
+    type Token = ();
+
+    fn queue_name(&self) -> &str {
+        "work"
+    }
+
+    fn facts(&self) -> SourceFacts {
+        let lost_connections = self.lock().unwrap().lost_connections;
+        SourceFacts { looks: true, lost_connections, ..SourceFacts::new("test", Capabilities::new()) }
+    }
+
+    async fn fetch(&self, _: Fetch) -> Result<Vec<(Message, ())>> {
+        fail(self.lock().unwrap().fetch_error).map(|()| Vec::new())
+    }
+
+    async fn settle(&self, batch: &[((), Action)]) -> Result<Vec<Result<()>>> {
+        Ok(vec![Ok(()); batch.len()])
+    }
+
+    async fn wait(&self) {
+        pending().await
+    }
+
+    async fn close(&self) -> Result<()> {
+        Ok(())
+    }
+
+    async fn look(&self, _: Look) -> Result<Findings> {
+        let mut server = self.lock().unwrap();
+        server.looks += 1;
+        fail(server.look_error).map(|()| Findings::default())
+    }
+}
+
+struct Idle {
+    clock: ControlledClock,
+    server: Changing,
+    source: Arc<Engine<AsDriver<Changing>>>,
+    receiving: Option<AbortOnDropHandle<()>>,
+}
+
+impl Idle {
+    /// Returns a source that has waited for a message for 10 s.
+    async fn start() -> Self {
+        let (clock, server) = (ControlledClock::new(), Changing::default());
+        let source = Engine::open(AsDriver(Arc::clone(&server)), Arc::new(clock.clone())).await;
+        let source = Arc::new(source.unwrap());
+        let receiver = Arc::clone(&source);
+        let receiving = tokio::spawn(async move { while receiver.receive().await.is_err() {} });
+        let idle = Self { clock, server, source, receiving: Some(AbortOnDropHandle::new(receiving)) };
+        assert_eq!(idle.looks_within(10, |_| {}).await, 0);
+        idle
+    }
+
+    async fn looks_within(&self, seconds: u32, change: impl FnOnce(&mut Server)) -> u32 {
+        let before = self.server.lock().unwrap().looks;
+        change(&mut self.server.lock().unwrap());
+        self.clock.advance(seconds * SECOND).await;
+        self.server.lock().unwrap().looks - before
+    }
+}
+
+#[tokio::test]
+async fn an_idle_source_looks_once_a_minute_until_it_is_released() {
+    let mut idle = Idle::start().await;
+    assert_eq!(idle.looks_within(300, |_| {}).await, 5);
+    idle.receiving = None;
+    assert_eq!(idle.looks_within(300, |_| {}).await, 0);
+}
+
+#[tokio::test]
+async fn a_source_looks_once_after_a_reconnect() {
+    let idle = Idle::start().await;
+    assert_eq!(idle.looks_within(1, |server| server.lost_connections += 1).await, 1);
+    assert_eq!(idle.looks_within(20, |server| server.fetch_error = Some(ErrorKind::Disconnected)).await, 0);
+    assert_eq!(idle.looks_within(20, |server| server.fetch_error = None).await, 1);
+}
+
+#[tokio::test]
+async fn errors_of_the_broker_cause_a_look_every_five_seconds() {
+    let idle = Idle::start().await;
+    assert_eq!(idle.looks_within(18, |server| server.fetch_error = Some(ErrorKind::Refused)).await, 4);
+}
+
+#[tokio::test]
+async fn a_failed_look_shows_in_the_health_until_one_succeeds() {
+    let idle = Idle::start().await;
+    idle.looks_within(180, |server| server.look_error = Some(ErrorKind::Refused)).await;
+    assert!(matches!(idle.source.health(), Health::NotReady { reason } if reason.contains("the cause")));
+    idle.looks_within(5, |server| server.look_error = None).await;
+    assert_eq!(idle.source.health(), Health::Ready);
+}
+
+#[tokio::test]
+async fn a_failed_first_look_opens_no_source() {
+    let server = Changing::new(Server { look_error: Some(ErrorKind::Refused), ..Server::default() }.into());
+    assert_eq!(server.open().await.err().map(|error| error.kind()), Some(ErrorKind::Refused));
+}
