@@ -23,20 +23,8 @@ pub(crate) const LEASE: Duration = Duration::from_secs(30);
 
 broker_tests! {
     connect(LEASE);
-    a_missing_queue_is_named_with_the_fix,
-    many_messages_are_published_with_one_call_in_their_order,
-    creating_a_queue_again_keeps_its_messages,
-    several_queues_are_created_after_all_names_are_checked,
-    a_source_reports_a_deleted_queue_until_it_is_back,
-    messages_are_counted_and_browsed,
-    commands_for_dead_letters_can_follow_each_other_at_once,
-    a_retry_can_have_any_delay,
-    a_delayed_requeue_keeps_the_attempt,
-    a_fetch_stops_at_the_limit_in_bytes,
-    a_slow_consumer_leaves_messages_to_others,
-    a_message_is_published_after_its_delay,
-    claims_and_broadcasts_are_unsupported,
-    a_closed_broker_publishes_nothing,
+    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
+    skip each_subscriber_gets_a_broadcast: "no topics";
 }
 
 #[tokio::test]

@@ -7,25 +7,14 @@ use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
 use crate::{start, url};
 
 mixed_tests! {
-    connect(LEASE);
-    a_few_failing_messages_do_not_hold_up_later_ones,
-    a_hundred_failing_messages_do_not_hold_up_a_backlog,
-    bursts_of_keys_stay_in_order_and_use_all_workers,
-    a_busy_key_keeps_its_order_across_a_pause,
-    a_busy_key_keeps_its_order_across_a_restart,
-    large_messages_after_small_ones_are_handled_once,
-}
-
-mixed_tests! {
+    connect(LEASE),
     connect(SHORT_LEASE);
-    a_busy_key_keeps_its_order_behind_a_slow_handler,
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow, and retries do not come before unread messages on this broker";
 }
-
-handler_tests!(connect(LEASE));
 
 handler_tests! {
+    connect(LEASE),
     connect(SHORT_LEASE);
-    a_loop_keeps_the_leases_of_its_deliveries,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

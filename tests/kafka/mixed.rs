@@ -18,24 +18,21 @@ async fn connect() -> Broker {
 }
 
 mixed_tests! {
+    connect(),
     connect();
-    #[ignore = "slow; see `tests/run long`"]
-    a_few_failing_messages_do_not_hold_up_later_ones,
-    a_hundred_failing_messages_do_not_hold_up_a_backlog,
-    #[ignore = "slow; see `tests/run long`"]
-    a_thousand_failing_messages_do_not_hold_up_a_healthy_one,
-    bursts_of_keys_stay_in_order_and_use_all_workers,
-    #[ignore = "slow; see `tests/run long`"]
-    a_busy_key_keeps_its_order_behind_a_slow_handler,
-    #[ignore = "slow; see `tests/run long`"]
-    a_busy_key_keeps_its_order_across_a_pause,
-    #[ignore = "slow; see `tests/run long`"]
-    a_busy_key_keeps_its_order_across_a_restart,
-    #[ignore = "slow; see `tests/run long`"]
-    large_messages_after_small_ones_are_handled_once,
+    slow a_few_failing_messages_do_not_hold_up_later_ones: "slow; see `tests/run long`";
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow; see `tests/run long`";
+    slow a_busy_key_keeps_its_order_behind_a_slow_handler: "slow; see `tests/run long`";
+    slow a_busy_key_keeps_its_order_across_a_pause: "slow; see `tests/run long`";
+    slow a_busy_key_keeps_its_order_across_a_restart: "slow; see `tests/run long`";
+    slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
 }
 
-handler_tests!(connect());
+handler_tests! {
+    connect(),
+    connect();
+    skip a_loop_keeps_the_leases_of_its_deliveries: "no leases";
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by the tests of killers"]

@@ -17,26 +17,13 @@ async fn connect(lease: Duration) -> Broker {
 }
 
 mixed_tests! {
-    connect(Duration::from_secs(30));
-    a_few_failing_messages_do_not_hold_up_later_ones,
-    a_hundred_failing_messages_do_not_hold_up_a_backlog,
-    #[ignore = "slow"]
-    a_thousand_failing_messages_do_not_hold_up_a_healthy_one,
-    bursts_of_keys_stay_in_order_and_use_all_workers,
-    a_busy_key_keeps_its_order_across_a_pause,
-    a_busy_key_keeps_its_order_across_a_restart,
-    large_messages_after_small_ones_are_handled_once,
-}
-
-mixed_tests! {
+    connect(Duration::from_secs(30)),
     connect(SHORT_LEASE);
-    #[ignore = "slow"]
-    a_busy_key_keeps_its_order_behind_a_slow_handler,
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow; see `tests/run long`";
+    slow a_busy_key_keeps_its_order_behind_a_slow_handler: "slow; see `tests/run long`";
 }
-
-handler_tests!(connect(Duration::from_secs(30)));
 
 handler_tests! {
+    connect(Duration::from_secs(30)),
     connect(SHORT_LEASE);
-    a_loop_keeps_the_leases_of_its_deliveries,
 }

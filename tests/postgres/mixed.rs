@@ -23,27 +23,14 @@ async fn with_lease(url: &str, lease: Duration) -> Broker {
 }
 
 mixed_tests! {
-    async { windlass::open(&shared_url().await).await.unwrap() };
-    a_few_failing_messages_do_not_hold_up_later_ones,
-    a_hundred_failing_messages_do_not_hold_up_a_backlog,
-    #[ignore = "slow, and retries do not come before unread messages on this broker"]
-    a_thousand_failing_messages_do_not_hold_up_a_healthy_one,
-    bursts_of_keys_stay_in_order_and_use_all_workers,
-    a_busy_key_keeps_its_order_across_a_pause,
-    a_busy_key_keeps_its_order_across_a_restart,
-    large_messages_after_small_ones_are_handled_once,
-}
-
-mixed_tests! {
+    async { windlass::open(&shared_url().await).await.unwrap() },
     async { with_lease(&shared_url().await, SHORT_LEASE).await };
-    a_busy_key_keeps_its_order_behind_a_slow_handler,
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow, and retries do not come before unread messages on this broker";
 }
-
-handler_tests!(async { windlass::open(&shared_url().await).await.unwrap() });
 
 handler_tests! {
+    async { windlass::open(&shared_url().await).await.unwrap() },
     async { with_lease(&shared_url().await, SHORT_LEASE).await };
-    a_loop_keeps_the_leases_of_its_deliveries,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,19 +6,8 @@ use crate::support::rabbit::{Node, counts};
 
 broker_tests! {
     async { broker_with("any").await.1 };
-    a_missing_queue_is_named_with_the_fix,
-    many_messages_are_published_with_one_call_in_their_order,
-    creating_a_queue_again_keeps_its_messages,
-    several_queues_are_created_after_all_names_are_checked,
-    a_source_reports_a_deleted_queue_until_it_is_back,
-    messages_are_counted_and_browsed,
-    a_retry_can_have_any_delay,
-    a_delayed_requeue_keeps_the_attempt,
-    a_slow_consumer_leaves_messages_to_others,
-    a_message_is_published_after_its_delay,
-    a_claimed_queue_has_one_owner_and_ends_with_it,
-    each_subscriber_gets_a_broadcast,
-    a_closed_broker_publishes_nothing,
+    skip claims_and_broadcasts_are_unsupported: "both are supported";
+    skip a_fetch_stops_at_the_limit_in_bytes: "the broker pushes messages, and limits only their number";
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Tests of `Broker` for every broker. A binary lists the ones that its broker supports, in [`broker_tests`].
+//! Tests of `Broker` for every broker. [`broker_tests`] runs all of them.
 
 use std::time::Duration;
 
@@ -12,15 +12,32 @@ use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer,
 
 use super::wait::{receive, until, until_some};
 
-/// Creates a test for each of these cases. The expression is a future that returns a broker.
+/// Creates a test for each of these [`cases`](super::cases::cases). The expression is a future that returns a broker.
 macro_rules! broker_tests {
-    ($broker:expr; $($case:ident),+ $(,)?) => {
-        $(
-            #[tokio::test]
-            async fn $case() {
-                $crate::support::broker_cases::$case(&$broker.await).await;
-            }
-        )+
+    ($broker:expr; $($exceptions:tt)*) => {
+        $crate::support::cases::cases! {
+            broker_cases,
+            tokio::test,
+            [
+                a_missing_queue_is_named_with_the_fix: $broker,
+                many_messages_are_published_with_one_call_in_their_order: $broker,
+                creating_a_queue_again_keeps_its_messages: $broker,
+                several_queues_are_created_after_all_names_are_checked: $broker,
+                a_source_reports_a_deleted_queue_until_it_is_back: $broker,
+                messages_are_counted_and_browsed: $broker,
+                commands_for_dead_letters_can_follow_each_other_at_once: $broker,
+                a_retry_can_have_any_delay: $broker,
+                a_slow_consumer_leaves_messages_to_others: $broker,
+                a_message_is_published_after_its_delay: $broker,
+                a_claimed_queue_has_one_owner_and_ends_with_it: $broker,
+                each_subscriber_gets_a_broadcast: $broker,
+                claims_and_broadcasts_are_unsupported: $broker,
+                a_closed_broker_publishes_nothing: $broker,
+                a_delayed_requeue_keeps_the_attempt: $broker,
+                a_fetch_stops_at_the_limit_in_bytes: $broker,
+            ]
+            $($exceptions)*
+        }
     };
 }
 pub(crate) use broker_tests;
@@ -262,7 +279,6 @@ pub(crate) async fn a_delayed_requeue_keeps_the_attempt(broker: &Broker) {
     assert!(SystemClock.now() - start > delay);
 }
 
-/// Only for brokers that can limit the size of a fetch.
 pub(crate) async fn a_fetch_stops_at_the_limit_in_bytes(broker: &Broker) {
     let queue = "large";
     broker.create_queue(queue).await.unwrap();

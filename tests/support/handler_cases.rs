@@ -20,24 +20,21 @@ use super::wait::{bounded, is_empty, until};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Creates a test for each case that needs no short lease, or for the listed ones. The expression is a future that returns
-/// a broker.
+/// Creates a test for each of these [`cases`](super::cases::cases). Both expressions are futures that return a broker.
+/// The second one has a short lease, if the broker has leases.
 macro_rules! handler_tests {
-    ($broker:expr) => {
-        handler_tests! {
-            $broker;
-            batches_fill_up_and_settle_each_message,
-            a_message_for_later_returns_as_the_same_attempt,
-            a_busy_tenant_does_not_hold_up_the_others,
+    ($broker:expr, $short:expr; $($exceptions:tt)*) => {
+        $crate::support::cases::cases! {
+            handler_cases,
+            tokio::test(flavor = "multi_thread", worker_threads = 2),
+            [
+                batches_fill_up_and_settle_each_message: $broker,
+                a_message_for_later_returns_as_the_same_attempt: $broker,
+                a_busy_tenant_does_not_hold_up_the_others: $broker,
+                a_loop_keeps_the_leases_of_its_deliveries: $short,
+            ]
+            $($exceptions)*
         }
-    };
-    ($broker:expr; $($case:ident),+ $(,)?) => {
-        $(
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $case() {
-                $crate::support::handler_cases::$case(&$broker.await).await;
-            }
-        )+
     };
 }
 pub(crate) use handler_tests;

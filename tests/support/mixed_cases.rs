@@ -15,16 +15,25 @@ use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueCons
 
 use super::wait::{LIMIT, bounded, is_empty, until};
 
-/// Creates a test for each of these cases. The expression is a future that returns a broker.
+/// Creates a test for each of these [`cases`](super::cases::cases). Both expressions are futures that return a broker.
+/// The second one has a short lease, if the broker has leases.
 macro_rules! mixed_tests {
-    ($broker:expr; $($(#[$attribute:meta])* $case:ident),+ $(,)?) => {
-        $(
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            $(#[$attribute])*
-            async fn $case() {
-                $crate::support::mixed_cases::$case(&$broker.await).await;
-            }
-        )+
+    ($broker:expr, $short:expr; $($exceptions:tt)*) => {
+        $crate::support::cases::cases! {
+            mixed_cases,
+            tokio::test(flavor = "multi_thread", worker_threads = 2),
+            [
+                a_few_failing_messages_do_not_hold_up_later_ones: $broker,
+                a_hundred_failing_messages_do_not_hold_up_a_backlog: $broker,
+                a_thousand_failing_messages_do_not_hold_up_a_healthy_one: $broker,
+                bursts_of_keys_stay_in_order_and_use_all_workers: $broker,
+                a_busy_key_keeps_its_order_behind_a_slow_handler: $short,
+                a_busy_key_keeps_its_order_across_a_pause: $broker,
+                a_busy_key_keeps_its_order_across_a_restart: $broker,
+                large_messages_after_small_ones_are_handled_once: $broker,
+            ]
+            $($exceptions)*
+        }
     };
 }
 pub(crate) use mixed_tests;

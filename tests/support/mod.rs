@@ -13,6 +13,7 @@
 pub(crate) mod broker_cases;
 #[cfg(feature = "bullmq")]
 pub(crate) mod bullmq;
+pub(crate) mod cases;
 mod certificates;
 pub(crate) mod child;
 #[cfg(unix)]
