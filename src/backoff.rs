@@ -98,6 +98,11 @@ pub(crate) enum Pause {
     OfConsumer,
 }
 
+impl Pause {
+    /// Replaces [`OfConsumer`](Self::OfConsumer) if the consumer has no delays, because the producer has asked for some.
+    pub(crate) const FALLBACK: Backoff = Backoff::new(Duration::from_secs(1));
+}
+
 /// Returns a seed for a message id, the same on every machine: the FNV-1a hash.
 pub(crate) fn seed(id: &str) -> u64 {
     id.bytes()

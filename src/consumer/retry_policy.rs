@@ -78,7 +78,8 @@ impl RetryPolicy {
             }
             // A message can allow more retries than the list has.
             (Pause::OfConsumer, Delays::List(delays)) => {
-                delays.get(attempt as usize - 1).or(delays.last()).copied().unwrap_or_default()
+                let listed = delays.get(attempt as usize - 1).or(delays.last()).copied();
+                listed.unwrap_or_else(|| Pause::FALLBACK.delay(attempt, seed(message.id())))
             }
         };
         Nack::Retry { delay: Some(delay), cause }

@@ -2,6 +2,7 @@
 
 mod backend;
 mod browse;
+mod checks;
 mod driver;
 mod failed;
 mod failure;
@@ -15,6 +16,8 @@ mod retries;
 mod schedule;
 mod schedulers;
 mod scripts;
+mod settlement;
+mod unicode;
 
 pub use job::{Job, NAME, job_name};
 pub use publisher::JobOptions;

@@ -12,6 +12,7 @@ with_both_versions!(
     a_pause_and_a_resume_lose_no_job,
     the_global_concurrency_limits_the_active_jobs,
     the_global_rate_limit_holds,
+    a_manual_rate_limit_holds_without_a_global_one,
     a_duplicate_that_came_during_the_work_runs_next,
     a_parent_with_an_unfinished_child_fails_instead_of_completing,
 );
@@ -104,6 +105,22 @@ async fn the_global_rate_limit_holds(mut shop: Shop) {
         shop.node.run("return (await kept.queue.getCompleted()).map((job) => job.processedOn).sort()").await;
     let times: Vec<u64> = serde_json::from_value(times).unwrap();
     assert!(times[4] - times[0] >= 290 && times[8] - times[0] >= 580, "{times:?}");
+}
+
+async fn a_manual_rate_limit_holds_without_a_global_one(mut shop: Shop) {
+    let source = shop.source().await;
+    shop.node.run(&format!("kept.start = Date.now(); await kept.queue.rateLimit(1000); {ADD_TEN}")).await;
+    ack_next(&source).await;
+    let waited = shop.node.run("return (await kept.queue.getJob('1')).processedOn - kept.start").await;
+    assert!(waited.as_u64().unwrap() >= 990, "{waited}");
+}
+
+/// A worker for Node with the option `limiter` counts its jobs in the same key.
+#[tokio::test]
+async fn the_limiter_of_another_worker_holds_up_no_job() {
+    let mut shop = Shop::open(6).await;
+    shop.node.run(&format!("await redis.set('bull:orders:limiter', 500, 'PX', 3600000); {ADD_TEN}")).await;
+    assert_eq!(ack_next(&shop.source().await).await.id(), "1");
 }
 
 async fn a_duplicate_that_came_during_the_work_runs_next(mut shop: Shop) {

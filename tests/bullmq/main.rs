@@ -21,6 +21,7 @@ macro_rules! with_both_versions {
 
 mod attempts;
 mod broker;
+mod changes;
 #[cfg(feature = "cli")]
 mod cli;
 mod conformance;
@@ -29,6 +30,7 @@ mod controls;
 mod dead_letters;
 mod faults;
 mod idle;
+mod interference;
 mod ledger;
 mod mixed;
 mod permissions;
@@ -39,6 +41,7 @@ mod sharing;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
+mod text;
 #[path = "../redis/traffic.rs"]
 mod traffic;
 mod twins;

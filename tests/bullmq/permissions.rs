@@ -107,6 +107,17 @@ async fn a_child_stays_if_the_queue_of_its_parent_is_forbidden() {
 }
 
 #[tokio::test]
+async fn a_job_stays_if_its_user_loses_a_rule_during_the_work() {
+    let (server, owner) = with_queue().await;
+    owner.publish("orders", "{}").await.unwrap();
+    let source = user(&server, "worker", &rules(&CONSUME)).await.source("orders").await.unwrap();
+    let receipt = receive(&source).await.receipt;
+    run::<()>(&plain(&server).await, "ACL SETUSER worker -rpush").await;
+    source.nack(receipt, Nack::requeue_now("test")).await.unwrap_err();
+    assert_eq!(counts(&owner).await, (0, 1, 0));
+}
+
+#[tokio::test]
 async fn checking_the_rules_creates_no_key() {
     let (server, _) = with_queue().await;
     let broker = user(&server, "worker", "~* +@all -exists").await;

@@ -100,3 +100,23 @@ async fn a_repeatable_job_with_the_old_key_is_refused() {
     let text = shop.broker.source("orders").await.err().unwrap().to_string();
     assert!(text.contains("report::::0 3 * * *") && text.contains("`upsertJobScheduler`"), "{text}");
 }
+
+/// The ids of a repeatable job have whole intervals, and `repeat.offset` has the rest. Up to 5.58, so have a scheduler's.
+#[tokio::test]
+async fn an_interval_counts_from_the_first_run() {
+    for add in [
+        "kept.queue.add('report', {}, { repeat: { every: 3600000, immediately: true } })",
+        "kept.queue.upsertJobScheduler('report', { every: 3600000 })",
+    ] {
+        let mut shop = Shop::open(5).await;
+        shop.node.run(&format!("kept.start = (await {add}).timestamp")).await;
+        let source = shop.source().await;
+        for hours in 1..=3 {
+            ack_next(&source).await;
+            let next = "const [, score] = await redis.zrange('bull:orders:delayed', 0, 0, 'WITHSCORES');
+                await kept.queue.promoteJobs();
+                return Math.round((score / 4096 - kept.start) / 10000) / 360;";
+            assert_eq!(shop.node.run(next).await, hours, "{add}");
+        }
+    }
+}

@@ -8,7 +8,7 @@ use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
-use super::{LOG, browse, publisher, scripts};
+use super::{LOG, browse, checks, publisher, scripts};
 use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::dialer::log_events;
@@ -28,24 +28,9 @@ pub(super) async fn connect(options: Options, server: server::Options) -> Result
     let servers = Servers::new(server, log_events!(LOG, "BullMQ"));
     let connection = Connection::new(&servers, "publish");
     let profile = Profile::read(&servers, &connection, &scripts::frequent()).await?;
-    check_eviction(&profile)?;
+    checks::check_server(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
     Ok(BullBackend { servers, connection, sender, options, in_cluster: profile.in_cluster }.into_broker())
-}
-
-fn check_eviction(profile: &Profile) -> Result<()> {
-    const FIX: &str = "set `maxmemory-policy noeviction`";
-    if profile.setting("maxmemory") == "0" {
-        return Ok(());
-    }
-    if profile.evicts_any_key() {
-        let text = format!("Redis deletes jobs when its memory is full; {FIX}");
-        return Err(Error::new(ErrorKind::Refused, "connect").with_message(text).with_transient(false));
-    }
-    if profile.setting("maxmemory_policy").starts_with("volatile") {
-        tracing::warn!(target: LOG, "Redis may delete locks to free memory, so that jobs run twice; {FIX}");
-    }
-    Ok(())
 }
 
 struct BullBackend {
@@ -61,6 +46,7 @@ impl BullBackend {
         let prefix = self.options.prefix.clone();
         Queue {
             connection: Arc::clone(&self.connection),
+            dialer: Arc::clone(&self.servers.dialer),
             name: name.to_owned(),
             part,
             meta: format!("{prefix}:{name}:meta"),
@@ -93,12 +79,11 @@ impl BuiltinBackend for BullBackend {
         let queue = self.find("open", name, options).await?;
         // Large messages of publishers must not delay the consumer.
         let queue = Arc::new(Queue { connection: Connection::new(&self.servers, "consume"), ..queue });
-        queue.check_permissions().await?;
         let listener = Listener::new(Connection::new(&self.servers, "wait"));
         if queue.part == Part::Failed {
             return FailedDriver::new(queue, listener, name).open().await;
         }
-        BullDriver::new(queue, listener, self.options.keep_completed).await?.open().await
+        BullDriver::new(queue, listener, self.options.keep_completed).open().await
     }
 
     async fn publish(&self, Publish { queue: name, message, delay }: Publish<'_>) -> Result<()> {

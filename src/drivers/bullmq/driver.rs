@@ -1,34 +1,32 @@
 //! Takes and settles the jobs of one queue.
 
 use std::collections::HashMap;
-use std::mem::{replace, take};
+use std::mem::take;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures::future::{join_all, try_join_all};
-use redis::{Cmd, cmd};
-use serde_json::json;
+use futures::future::join_all;
+use redis::cmd;
 use uuid::Uuid;
 
-use super::failure::reason;
 use super::idle::Outlook;
-use super::job::{Job, Lease};
+use super::job::Job;
 use super::message::Stored;
 use super::queue::Queue;
-use super::{BATCH, LOG, schedulers, scripts};
-use crate::clock::LONGEST_WAIT;
+use super::{BATCH, LOG, checks, schedulers, scripts, settlement};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::common::redis::connection::Link;
-use crate::drivers::common::redis::errors::{is_worth_repeating, optional};
-use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
+use crate::drivers::common::redis::errors::optional;
+use crate::drivers::common::redis::listener::Listener;
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, DeadLetter, Nack, Settlement};
+use crate::source::{Nack, Settlement};
 
 /// The delay of a scheduled run whose successor cannot be planned.
 const UNPLANNED_DELAY: Duration = Duration::from_secs(10);
@@ -40,8 +38,10 @@ pub(super) struct BullDriver {
     queue: Arc<Queue>,
     listener: Listener,
     keep_completed: Option<u32>,
-    /// True if the queue had a global rate limit or concurrency when it was opened.
-    is_limited: bool,
+    /// True if the queue had a global rate limit or concurrency at the last look.
+    is_limited: AtomicBool,
+    /// True once the warning about a custom backoff has been logged.
+    has_reported_strategy: AtomicBool,
     outlook: Mutex<Outlook>,
     /// The connection that has the name of a worker.
     named: Mutex<Weak<Link>>,
@@ -52,23 +52,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl BullDriver {
-    pub(super) async fn new(
-        queue: Arc<Queue>,
-        listener: Listener,
-        keep_completed: Option<u32>,
-    ) -> Result<Self> {
-        schedulers::check(&queue).await?;
-        let limits: [Option<Bytes>; 2] =
-            queue.run("open", cmd("HMGET").arg(&queue.meta).arg(&["max", "concurrency"])).await?;
-        let is_limited = limits.iter().any(Option::is_some);
-        Ok(Self {
+    pub(super) fn new(queue: Arc<Queue>, listener: Listener, keep_completed: Option<u32>) -> Self {
+        Self {
             queue,
             listener,
             keep_completed,
-            is_limited,
+            is_limited: AtomicBool::new(false),
+            has_reported_strategy: AtomicBool::new(false),
             outlook: Mutex::default(),
             named: Mutex::default(),
-        })
+        }
     }
 
     /// Names each new connection, because `getWorkers` and dashboards find workers in the list of clients.
@@ -102,58 +95,17 @@ impl BullDriver {
         }
     }
 
-    /// Settles in one script.
-    async fn settle_together(&self, steps: &[(Job, Action)]) -> Result<Vec<String>> {
-        let (mut script, mut last_token) = (self.queue.script(&scripts::SETTLE), "");
-        script.arg(milliseconds(self.queue.lease));
-        script.arg(self.keep_completed.map(|count| count.to_string()).unwrap_or_default());
-        for (job, action) in steps {
-            // The jobs of one fetch share their token, which is as long as all other arguments of an ack.
-            let token = &*job.0.token;
-            script.arg(&job.0.id[..]).arg(if replace(&mut last_token, token) == token { "" } else { token });
-            Self::write(&mut script, job, action);
+    /// Warns once if a job asks for a backoff that is a function of a worker for Node.
+    fn report_strategy(&self, job: &Job) {
+        if let Some(strategy) = &job.0.strategy
+            && !self.has_reported_strategy.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                target: LOG, queue = self.queue.name, strategy = %Escaped(strategy),
+                "only Node can run a custom backoff, so such jobs get the delays of the retry policy, or 1 s to 30 s \
+                 if it has none; use the type `fixed` or `exponential` for the same delays in both"
+            );
         }
-        self.queue.run("settle", &script).await
-    }
-
-    /// Adds the name and the fields of one action for `settle.lua`.
-    fn write(script: &mut Cmd, job: &Job, action: &Action) {
-        let (Lease { attempt, stack, .. }, notes) = (&*job.0, job.notes());
-        // After a failed dead-lettering, the engine asks for a retry with the dead letter. Both take the same script.
-        let letter = match action {
-            Action::DeadLetter(letter) => DeadLetter::of(letter),
-            Action::Retry { message, .. } => DeadLetter::pending(message).as_ref().and_then(DeadLetter::of),
-            _ => None,
-        };
-        match (action, letter) {
-            (_, Some(DeadLetter { cause, attempts, .. })) => {
-                let record = json!({ "code": cause.code(), "detail": cause.detail() }).to_string();
-                script.arg("fail").arg(attempts).arg(reason(&cause)).arg(stack.with(&cause)).arg(record)
-            }
-            (Action::Retry { message, delay }, _) => {
-                let (reason, stack) = notes
-                    .failure
-                    .as_ref()
-                    .map(|cause| (reason(cause), stack.with(cause)))
-                    .unwrap_or_default();
-                let delay = milliseconds(LONGEST_WAIT.min(*delay));
-                script.arg("retry").arg(message.attempt() - 1).arg(delay).arg(reason).arg(stack)
-            }
-            (Action::Remove, _) => {
-                script.arg("complete").arg(attempt).arg(notes.result.as_deref().unwrap_or("null"))
-            }
-            (Action::Extend, _) => script.arg("extend"),
-            (Action::Requeue | Action::DeadLetter(_), _) => script.arg("requeue"),
-        };
-    }
-
-    fn outcome(&self, job: &Job, reply: &str) -> Result<()> {
-        if reply != "blocked" {
-            return self.queue.outcome("settle", reply);
-        }
-        let (queue, id) = (&self.queue.name, job.id());
-        tracing::warn!(target: LOG, queue, id, "an acked job has failed, because a child is unfinished or has failed");
-        Ok(())
     }
 }
 
@@ -165,14 +117,16 @@ impl BuiltinDriver for BullDriver {
     }
 
     fn facts(&self) -> SourceFacts {
-        let usual = SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.queue.lease)));
-        SourceFacts {
-            is_worth_repeating,
-            poll_interval: SAFETY_INTERVAL,
-            // The limits count a job when it is taken, so it must start at once.
-            prefetch_time: if self.is_limited { Duration::ZERO } else { usual.prefetch_time },
-            ..usual
-        }
+        let usual = self.queue.facts();
+        // The limits count a job when it is taken, so it must start at once.
+        let is_limited = self.is_limited.load(Ordering::Relaxed);
+        SourceFacts { prefetch_time: if is_limited { Duration::ZERO } else { usual.prefetch_time }, ..usual }
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        let findings = checks::look(&self.queue, request).await?;
+        self.is_limited.store(checks::is_limited(&self.queue, request.operation).await?, Ordering::Relaxed);
+        Ok(findings)
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {
@@ -198,15 +152,12 @@ impl BuiltinDriver for BullDriver {
     fn note_settlement(&self, job: &Job, _: u32, settlement: &Settlement) {
         if let Settlement::Nack(Nack::Retry { cause, .. }) = settlement {
             job.notes().failure = Some(cause.clone());
+            self.report_strategy(job);
         }
     }
 
     async fn settle(&self, batch: &[(Job, Action)]) -> Result<Vec<Result<()>>> {
-        // Requeued jobs go to the front, so they keep their order if the last ones start.
-        let parts = try_join_all(batch.chunks(BATCH).rev().map(|part| self.settle_together(part))).await?;
-        let replies =
-            batch.chunks(BATCH).zip(parts.iter().rev()).flat_map(|(part, replies)| part.iter().zip(replies));
-        Ok(replies.map(|((job, _), reply)| self.outcome(job, reply)).collect())
+        settlement::settle(&self.queue, self.keep_completed, batch).await
     }
 
     async fn wait(&self) {

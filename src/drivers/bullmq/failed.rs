@@ -14,16 +14,14 @@ use uuid::Uuid;
 use super::job::Job;
 use super::message::{Failure, Stored};
 use super::queue::Queue;
-use super::{BATCH, idle, scripts};
+use super::{BATCH, checks, idle, scripts};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::drivers::common::redis::errors::is_worth_repeating;
-use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
+use crate::drivers::common::redis::listener::Listener;
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::Capabilities;
 
 pub(super) struct FailedDriver {
     queue: Arc<Queue>,
@@ -142,12 +140,11 @@ impl BuiltinDriver for FailedDriver {
     }
 
     fn facts(&self) -> SourceFacts {
-        let capabilities = Capabilities::new().with_lease(Some(self.queue.lease));
-        SourceFacts {
-            is_worth_repeating,
-            poll_interval: SAFETY_INTERVAL,
-            ..SourceFacts::new("bullmq", capabilities)
-        }
+        self.queue.facts()
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        checks::look(&self.queue, request).await
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {

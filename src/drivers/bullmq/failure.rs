@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde_json::Value;
 
+use super::unicode;
 use crate::source::Cause;
 
 /// The number of failures that a job remembers without `stackTraceLimit`. Retries can go on for ever.
@@ -26,7 +27,7 @@ pub(super) struct Stack {
 impl Stack {
     /// Returns the field with one more failure.
     pub(super) fn with(&self, cause: &Cause) -> String {
-        let earlier = self.stored.as_ref().and_then(|stored| serde_json::from_slice(stored).ok());
+        let earlier = self.stored.as_ref().and_then(|stored| unicode::parse(stored).ok());
         let mut failures: Vec<Value> = earlier.unwrap_or_default();
         failures.push(cause.to_string().into());
         failures.drain(..failures.len().saturating_sub(self.limit.unwrap_or(MOST_FAILURES)));

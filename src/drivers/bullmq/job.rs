@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 
 use super::failure::Stack;
 use super::queue::Queue;
-use super::scripts;
+use super::{scripts, unicode};
+use crate::backoff::RetryRule;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -55,6 +56,10 @@ pub(super) struct Lease {
     pub(super) token: Arc<str>,
     /// The number of this attempt, counted from 1.
     pub(super) attempt: u32,
+    /// The options `attempts` and `backoff`.
+    pub(super) rule: Option<RetryRule>,
+    /// The name of a custom backoff.
+    pub(super) strategy: Option<String>,
     pub(super) stack: Stack,
     pub(super) notes: Mutex<Notes>,
 }
@@ -112,7 +117,7 @@ impl Job {
     pub async fn results_of_children<T: DeserializeOwned>(&self) -> Result<BTreeMap<String, T>> {
         const OPERATION: &str = "read results of children";
         let results = self.read_results(OPERATION).await?;
-        let decode = |(child, result): (String, Bytes)| match serde_json::from_slice(&result) {
+        let decode = |(child, result): (String, Bytes)| match unicode::parse(&result) {
             Ok(result) => Ok((child, result)),
             Err(error) => Err(Error::new(ErrorKind::Invalid, OPERATION)
                 .with_message("a result has another type; `serde_json::Value` reads all")

@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::failure::Stack;
 use super::job::{Job, Lease, NAME};
 use super::queue::Queue;
-use super::retries::{number, rule};
+use super::retries::{custom_strategy, number, rule};
+use super::unicode;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::json;
 use crate::message::{HeaderValue, Message};
@@ -57,7 +58,7 @@ fn parse<T: FromStr>(field: &Field) -> Option<T> {
 }
 
 fn parse_json(field: &Field) -> Value {
-    field.as_ref().and_then(|text| serde_json::from_slice(text).ok()).unwrap_or_default()
+    field.as_ref().and_then(|text| unicode::parse(text).ok()).unwrap_or_default()
 }
 
 pub(super) fn text(bytes: &[u8]) -> String {
@@ -105,7 +106,7 @@ impl Stored {
         let job = self.job(queue, token);
         let message = self.bare().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
         let message = json::received(message, self.properties.as_deref().map(text).as_deref(), &queue.name);
-        let mut message = self.complete(message, &job).with_retry_rule(rule(&self.options));
+        let mut message = self.complete(message, &job).with_retry_rule(job.0.rule);
         if let Some(reason) = &self.doom {
             message = doom(&message, Cause::new("failed").with_detail(text(reason)), queue);
         }
@@ -145,6 +146,8 @@ impl Stored {
             text_id: text(&self.id),
             token,
             attempt: self.attempts_made.saturating_add(1),
+            rule: rule(&self.options),
+            strategy: custom_strategy(&self.options["backoff"]).map(str::to_owned),
             stack: Stack { stored: self.stack.clone(), limit },
             notes: Mutex::default(),
         }))
@@ -158,7 +161,11 @@ impl Stored {
             Some(HeaderValue::Bytes(bytes)) => bytes,
             _ => self.data.clone().filter(|data| !data.is_empty()).unwrap_or(Bytes::from_static(b"{}")),
         };
-        Message::identified(text(self.message_id.as_ref().unwrap_or(&self.id)), body)
+        match &self.message_id {
+            // A published body keeps its bytes.
+            Some(id) => Message::identified(text(id), body),
+            None => Message::identified(text(&self.id), unicode::replace_lone_surrogates(body)),
+        }
     }
 
     fn complete(&self, message: Message, job: &Job) -> Message {

@@ -8,10 +8,14 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use super::scripts;
 use crate::broker::QueueStats;
+use crate::drivers::common::dialer::Dialer;
+use crate::drivers::common::driver::SourceFacts;
 use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::errors::{Reply, is_denial, may_pass};
+use crate::drivers::common::redis::errors::{Reply, is_denial, is_worth_repeating, may_pass};
+use crate::drivers::common::redis::listener::SAFETY_INTERVAL;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
+use crate::source::Capabilities;
 
 /// The jobs of a queue that a name stands for.
 #[derive(Clone, Copy, PartialEq)]
@@ -24,6 +28,7 @@ pub(super) enum Part {
 #[derive(Clone)]
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
+    pub(super) dialer: Arc<Dialer>,
     pub(super) name: String,
     pub(super) part: Part,
     /// The prefix of the URL.
@@ -93,17 +98,15 @@ impl Queue {
         }
     }
 
-    /// Returns an error if the queue does not exist, or names the access rules that a source lacks.
-    pub(super) async fn check_permissions(&self) -> Result<()> {
-        let failed: Vec<(String, String)> = self.ask("open", &self.script(&scripts::PROBE)).await?;
-        let denied = failed.iter().filter(|(_, reply)| Reply::new(reply).is_denial());
-        let rules: Vec<_> = denied.map(|(rule, _)| rule.as_str()).collect();
-        if rules.is_empty() {
-            return Ok(());
+    /// Returns the facts that the sources of both parts share.
+    pub(super) fn facts(&self) -> SourceFacts {
+        SourceFacts {
+            is_worth_repeating,
+            poll_interval: SAFETY_INTERVAL,
+            looks: true,
+            lost_connections: self.dialer.lost_connections(),
+            ..SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.lease)))
         }
-        let text = format!("the user lacks access rules; add `~{} {}`", self.key("*"), rules.join(" "));
-        let error = Error::new(ErrorKind::Refused, "open").with_message(text).with_transient(false);
-        Err(self.explain(error.for_missing_permission()))
     }
 
     /// Creates the queue if it is missing, with the default of BullMQ for the number of events.

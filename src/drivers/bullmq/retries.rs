@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::backoff::{Backoff, Pause, RetryRule};
+use crate::backoff::{Backoff, Pause, RetryRule, seed};
 
 /// Returns `None` if the job leaves its retries to the consumer. An unreadable option counts as missing.
 pub(super) fn rule(options: &Value) -> Option<RetryRule> {
@@ -18,6 +18,20 @@ pub(super) fn rule(options: &Value) -> Option<RetryRule> {
         delay => backoff(delay, 1.0, 0.0),
     };
     Some(RetryRule { retries, pause })
+}
+
+/// Returns the name of a custom strategy in the option `backoff`.
+pub(super) fn custom_strategy(option: &Value) -> Option<&str> {
+    option["type"].as_str().filter(|_| pause(option) == Pause::OfConsumer)
+}
+
+/// Returns the delay after a failed attempt that no retry policy sees. `None` unless the job has attempts left.
+pub(super) fn next_delay(rule: RetryRule, attempt: u32, id: &str) -> Option<Duration> {
+    (attempt <= rule.retries?).then(|| match rule.pause {
+        Pause::None => Duration::ZERO,
+        Pause::Backoff(backoff) => backoff.delay(attempt, seed(id)),
+        Pause::OfConsumer => Pause::FALLBACK.delay(attempt, seed(id)),
+    })
 }
 
 fn pause(option: &Value) -> Pause {

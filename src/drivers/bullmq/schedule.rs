@@ -12,7 +12,7 @@ use super::retries::number;
 #[derive(Debug, PartialEq)]
 pub(super) struct Run {
     pub(super) id: String,
-    /// In milliseconds since the Unix epoch, like all times here.
+    /// The time in the id, without an [`offset`]. In milliseconds since the Unix epoch, like all times here.
     pub(super) due: i64,
     pub(super) options: Value,
 }
@@ -29,10 +29,12 @@ pub(super) fn next_run(scheduler: &str, options: &Value, last: i64, now: i64) ->
     if integer(&repeat["limit"]).is_some_and(|limit| count > limit) || end.is_some_and(|end| now > end) {
         return Ok(None);
     }
+    let offset = offset(options, last);
     let due = match integer(&repeat["every"]).filter(|every| *every > 0) {
         Some(every) => {
             // Missed runs are skipped.
-            let periods = (now.saturating_sub(last).saturating_sub(1) / every).max(0) + 1;
+            let elapsed = now.saturating_sub(last).saturating_sub(offset.unwrap_or(0));
+            let periods = (elapsed.saturating_sub(1) / every).max(0) + 1;
             Some(last.saturating_add(every.saturating_mul(periods)))
         }
         None => {
@@ -46,13 +48,24 @@ pub(super) fn next_run(scheduler: &str, options: &Value, last: i64, now: i64) ->
         let (id, mut options) = (format!("repeat:{scheduler}:{due}"), options.clone());
         options["repeat"]["count"] = count.into();
         options["jobId"] = id.as_str().into();
-        options["delay"] = due.saturating_sub(now).max(0).into();
+        options["delay"] = due.saturating_add(offset.unwrap_or(0)).saturating_sub(now).max(0).into();
         options["timestamp"] = now.into();
-        if !repeat["pattern"].is_null() {
+        if !repeat["pattern"].is_null() || offset.is_some() {
             options["prevMillis"] = due.into();
         }
         Run { id, due, options }
     }))
+}
+
+/// Returns the time by which the runs of an interval follow the times in their ids. `None` if the ids have the real times.
+///
+/// Repeatable jobs, and schedulers up to BullMQ 5.58, round the time in an id down to a whole interval, and repeat it in
+/// `prevMillis`. With `every: 2000`, a first run at 1,500 has 0 in its id and the offset 1,500. Later versions also store
+/// an offset, but their ids include it.
+fn offset(options: &Value, last: i64) -> Option<i64> {
+    let every = integer(&options["repeat"]["every"]).filter(|every| *every > 0)?;
+    let is_rounded = integer(&options["prevMillis"]) == Some(last) && last % every == 0;
+    is_rounded.then(|| integer(&options["repeat"]["offset"]).unwrap_or(0))
 }
 
 /// A cron pattern in a time zone.
@@ -117,6 +130,26 @@ mod tests {
     fn an_interval_keeps_its_offset_and_skips_missed_runs() {
         for (now, expected) in [(0, 2_250), (1_250, 2_250), (2_250, 2_250), (2_251, 3_250), (9_000, 9_250)] {
             assert_eq!(due(json!({ "every": 1_000 }), 1_250, now), Some(expected), "{now}");
+        }
+    }
+
+    #[test]
+    fn an_offset_is_added_only_to_a_rounded_id() {
+        let next = |options: &Value, last, now| {
+            let run = next_run("report", options, last, now).unwrap().unwrap();
+            (run.due, now + run.options["delay"].as_i64().unwrap(), run.options)
+        };
+        let repeat = json!({ "every": 2_000, "offset": 1_500 });
+        let mut options = json!({ "repeat": repeat, "prevMillis": 0 });
+        for (last, now, id, start) in
+            [(0, 1_510, 2_000, 3_500), (2_000, 4_100, 4_000, 5_500), (4_000, 9_600, 10_000, 11_500)]
+        {
+            let run = next(&options, last, now);
+            assert_eq!((run.0, run.1), (id, start), "{now}");
+            options = run.2;
+        }
+        for last in [1_500, 2_000] {
+            assert_eq!(next(&json!({ "repeat": repeat }), last, last).1, last + 2_000);
         }
     }
 

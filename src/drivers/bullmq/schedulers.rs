@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use super::message::{Stored, text};
 use super::queue::Queue;
-use super::schedule::{Calendar, next_run};
+use super::schedule::next_run;
 use super::scripts;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -12,28 +12,7 @@ use crate::error::{Error, ErrorKind, Result};
 const ADVICE: &str =
     "replace it with `upsertJobScheduler` and a cron pattern, or leave this queue to workers for Node";
 
-const OLD_FORMAT: &str = "it is a repeatable job in a format that BullMQ 6 no longer has";
-
-/// The id, the pattern, the time zone, the interval and the number of runs.
-type Scheduler = (String, Option<String>, Option<String>, Option<String>, Option<String>);
-
-/// Returns an error if taking a job of this queue would end a schedule.
-pub(super) async fn check(queue: &Queue) -> Result<()> {
-    let schedulers: Vec<Scheduler> = queue.run("open", &queue.script(&scripts::SCHEDULERS)).await?;
-    for (id, pattern, zone, interval, runs) in schedulers {
-        let problem = match (pattern, interval) {
-            // Only a scheduler counts its runs.
-            _ if runs.is_none() && id.split(':').count() >= 5 => Some(OLD_FORMAT.into()),
-            (_, Some(_)) => None,
-            (Some(pattern), None) => Calendar::read(&pattern, zone.as_deref()).err(),
-            (None, None) => Some(OLD_FORMAT.into()),
-        };
-        if let Some(problem) = problem {
-            return Err(unsupported("open", queue, &id, &problem));
-        }
-    }
-    Ok(())
-}
+pub(super) const OLD_FORMAT: &str = "it is a repeatable job in a format that BullMQ 6 no longer has";
 
 /// Adds the run after `job`, which was due at `last`. Returns `Unsupported` if only a worker for Node can do that.
 pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
@@ -60,7 +39,11 @@ pub(super) async fn plan(queue: &Queue, job: &Stored, last: i64) -> Result<()> {
     }
 }
 
-fn unsupported(operation: &'static str, queue: &Queue, scheduler: &str, problem: &str) -> Error {
-    let text = format!("cannot continue the scheduler {scheduler:?}, because {problem}; {ADVICE}");
+pub(super) fn cannot_continue(scheduler: &str, problem: &str) -> String {
+    format!("cannot continue the scheduler {scheduler:?}, because {problem}; {ADVICE}")
+}
+
+pub(super) fn unsupported(operation: &'static str, queue: &Queue, scheduler: &str, problem: &str) -> Error {
+    let text = cannot_continue(scheduler, problem);
     queue.explain(Error::new(ErrorKind::Unsupported, operation).with_message(text))
 }

@@ -1,18 +1,21 @@
 -- Settles active jobs. `ARGV` has the lease, the default for `removeOnComplete`, and a step for each job. A step has the id, the token
 -- or an empty text for that of the previous step, the action, and the `FIELDS` of the action.
 --
--- Returns `done`, `stale`, `blocked` or an error for each. A job keeps its lock until it is in its next state.
+-- Returns `done`, `stale` or an error for each. A job keeps its lock until it is in its next state. A parent that cannot
+-- complete stays active, and gets `unfinished child` or `failed child`.
 local lease, kept_completed = ARGV[1], tonumber(ARGV[2])
 local queue, active, has_finished = open(prefix), prefix .. 'active', false
 ignore_memory_limit()
+
+-- `move` needs this command to undo a failure. If the user has lost it, the script must end before a job is in no list.
+call('RPUSH', prefix .. 'windlass:nothing', '')
+call('DEL', prefix .. 'windlass:nothing')
 
 local actions = {}
 
 function actions.fail(step, job)
   report_failure(job.key, step.text)
-  if step.cause ~= '' then
-    call('HSET', job.key, 'stacktrace', step.stack, 'windlass:cause', step.cause, 'windlass:failedOn', now)
-  end
+  call('HSET', job.key, 'stacktrace', step.stack, 'windlass:cause', step.cause, 'windlass:failedOn', now)
   call('HDEL', job.key, 'defa')
   local outcome = { state = 'failed', field = 'failedReason', value = step.text, attempts = step.attempts }
   outcome.rule = job.options.removeOnFail
@@ -24,11 +27,6 @@ function actions.fail(step, job)
 end
 
 function actions.complete(step, job)
-  if is_blocked(job.key) then
-    step.text = 'job ' .. step.id .. ' cannot complete, because a child is unfinished or has failed'
-    actions.fail(step, job)
-    return 'blocked'
-  end
   report_result(job.key, step.text)
   local outcome = { state = 'completed', field = 'returnvalue', value = step.text, attempts = step.attempts }
   outcome.rule = job.options.removeOnComplete
@@ -49,6 +47,16 @@ function actions.requeue(step)
   enqueue(queue, step.id, true, 'active')
 end
 
+-- Moves a job from the active list to its next state. Returns false if it was not in that list: a program for Node can
+-- move a job without its token, as with `moveToDelayed`, and that leaves the lock behind.
+local function move(step, job)
+  if call('LREM', active, -1, step.id) == 0 then return false end
+  local is_moved, problem = pcall(actions[step.action], step, job)
+  if is_moved then return true end
+  call('RPUSH', active, step.id)
+  error(problem, 0)
+end
+
 local function settle(step)
   local key = prefix .. step.id
   if call('GET', key .. ':lock') ~= step.token then return 'stale' end
@@ -57,11 +65,14 @@ local function settle(step)
     return 'done'
   end
   local fields, result = call('HMGET', key, 'opts', 'deid', 'windlass:id', 'name'), 'stale'
-  if fields[1] or fields[4] then
+  if not (fields[1] or fields[4]) then
+    call('LREM', active, -1, step.id)
+  elseif step.action == 'complete' and is_blocked(key) then
+    return exists(key .. ':dependencies') and 'unfinished child' or 'failed child'
+  else
     local job = { key = key, options = decode(fields[1]), deduplication = fields[2], is_ours = fields[3] ~= false }
-    result = actions[step.action](step, job) or 'done'
+    if move(step, job) then result = 'done' end
   end
-  call('LREM', active, -1, step.id)
   call('DEL', key .. ':lock')
   return result
 end
@@ -77,7 +88,7 @@ local FIELDS = {
 local steps, results, at, token = {}, {}, 3, nil
 while ARGV[at] do
   if ARGV[at + 1] ~= '' then token = ARGV[at + 1] end
-  local step = { id = ARGV[at], token = token, action = ARGV[at + 2], cause = '' }
+  local step = { id = ARGV[at], token = token, action = ARGV[at + 2] }
   for index, name in ipairs(FIELDS[step.action]) do step[name] = ARGV[at + 2 + index] end
   steps[#steps + 1], at = step, at + 3 + #FIELDS[step.action]
 end

@@ -68,12 +68,11 @@ return_stalled()
 enqueue_due()
 if queue.is_paused then count = 0 end
 if queue.concurrency then count = math.min(count, queue.concurrency - call('LLEN', active)) end
-if queue.rate then
-  -- The key `limiter` counts the jobs of a period, and expires at its end.
-  local left = queue.rate - (tonumber(call('GET', limiter)) or 0)
-  if left <= 0 then return { {}, {}, end_of_period(), false, 0 } end
-  count = math.min(count, left)
-end
+-- The key `limiter` counts the jobs of a period, and expires at its end. `queue.rateLimit` sets it to the largest safe
+-- integer of JavaScript, which stops a queue without a global rate limit, too.
+local allowed = (queue.rate or 2 ^ 53 - 1) - (tonumber(call('GET', limiter)) or 0)
+if allowed <= 0 then return { {}, {}, end_of_period(), false, 0 } end
+count = math.min(count, allowed)
 
 local jobs, runs = {}, {}
 while #jobs < count and bytes > 0 do

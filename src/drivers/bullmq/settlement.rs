@@ -1,0 +1,155 @@
+//! Settles active jobs with `settle.lua`.
+
+use std::mem::replace;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use redis::Cmd;
+use serde_json::json;
+
+use super::failure::reason;
+use super::job::{Job, Lease};
+use super::queue::Queue;
+use super::retries::next_delay;
+use super::{BATCH, LOG, scripts};
+use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::redis::lua::milliseconds;
+use crate::engine::Action;
+use crate::error::Result;
+use crate::source::{Cause, DeadLetter};
+
+/// An action of the script. `attempts` is the new value of `attemptsMade`.
+enum Step {
+    Complete,
+    Extend,
+    Requeue,
+    Retry { attempts: u32, delay: Duration, cause: Option<Cause> },
+    Fail { attempts: u32, cause: Cause },
+}
+
+impl Step {
+    fn of(job: &Job, action: &Action) -> Self {
+        // After a failed dead-lettering, the engine asks for a retry with the dead letter. Both take the same step.
+        let letter = match action {
+            Action::DeadLetter(letter) => DeadLetter::of(letter),
+            Action::Retry { message, .. } => DeadLetter::pending(message).as_ref().and_then(DeadLetter::of),
+            _ => None,
+        };
+        match (action, letter) {
+            (_, Some(DeadLetter { cause, attempts, .. })) => Self::Fail { attempts, cause },
+            (Action::Retry { message, delay }, _) => Self::Retry {
+                attempts: message.attempt() - 1,
+                delay: *delay,
+                cause: job.notes().failure.clone(),
+            },
+            (Action::Remove, _) => Self::Complete,
+            (Action::Extend, _) => Self::Extend,
+            (Action::Requeue | Action::DeadLetter(_), _) => Self::Requeue,
+        }
+    }
+
+    /// Returns the step for a parent that could not complete. `None` for any other reply.
+    ///
+    /// As in Node, the attempt has failed. Only an unfinished child is worth another one.
+    fn for_blocked_parent(job: &Job, reply: &str) -> Option<Self> {
+        let (id, attempts) = (job.id(), job.0.attempt);
+        let delay = match reply {
+            "unfinished child" => job.0.rule.and_then(|rule| next_delay(rule, attempts, id)),
+            "failed child" => None,
+            _ => return None,
+        };
+        let text = format!("job {id} cannot complete, because a child is unfinished or has failed");
+        let cause = Cause::new("failed").with_detail(text);
+        Some(match delay {
+            Some(delay) => Self::Retry { attempts, delay, cause: Some(cause) },
+            None => Self::Fail { attempts, cause },
+        })
+    }
+
+    /// Adds the name and the fields of the action.
+    fn write(&self, script: &mut Cmd, job: &Job) {
+        let Lease { attempt, stack, .. } = &*job.0;
+        match self {
+            Self::Complete => {
+                script.arg("complete").arg(attempt).arg(job.notes().result.as_deref().unwrap_or("null"))
+            }
+            Self::Extend => script.arg("extend"),
+            Self::Requeue => script.arg("requeue"),
+            Self::Retry { attempts, delay, cause } => {
+                let (reason, stack) =
+                    cause.as_ref().map(|cause| (reason(cause), stack.with(cause))).unwrap_or_default();
+                script
+                    .arg("retry")
+                    .arg(attempts)
+                    .arg(milliseconds(LONGEST_WAIT.min(*delay)))
+                    .arg(reason)
+                    .arg(stack)
+            }
+            Self::Fail { attempts, cause } => {
+                let record = json!({ "code": cause.code(), "detail": cause.detail() }).to_string();
+                script.arg("fail").arg(attempts).arg(reason(cause)).arg(stack.with(cause)).arg(record)
+            }
+        };
+    }
+}
+
+/// Returns a result for each job. `keep_completed` is the default for `removeOnComplete`.
+pub(super) async fn settle(
+    queue: &Queue,
+    keep_completed: Option<u32>,
+    batch: &[(Job, Action)],
+) -> Result<Vec<Result<()>>> {
+    // Requeued jobs go to the front, so they keep their order if the last ones start.
+    let parts = batch.chunks(BATCH).rev().map(|part| settle_part(queue, keep_completed, part));
+    Ok(try_join_all(parts).await?.into_iter().rev().flatten().collect())
+}
+
+async fn settle_part(
+    queue: &Queue,
+    keep_completed: Option<u32>,
+    part: &[(Job, Action)],
+) -> Result<Vec<Result<()>>> {
+    let steps: Vec<_> = part.iter().map(|(job, action)| (job, Step::of(job, action))).collect();
+    let replies = run(queue, keep_completed, &steps).await?;
+    let (mut results, mut blocked, mut places) = (Vec::with_capacity(part.len()), Vec::new(), Vec::new());
+    for ((job, _), reply) in part.iter().zip(&replies) {
+        if let Some(step) = Step::for_blocked_parent(job, reply) {
+            blocked.push((job, step));
+            places.push(results.len());
+            results.push(Ok(()));
+        } else {
+            results.push(queue.outcome("settle", reply));
+        }
+    }
+    if blocked.is_empty() {
+        return Ok(results);
+    }
+    // The other jobs are settled, so an error concerns only these.
+    match run(queue, keep_completed, &blocked).await {
+        Ok(replies) => {
+            for ((at, (job, _)), reply) in places.into_iter().zip(&blocked).zip(replies) {
+                results[at] = queue.outcome("settle", &reply).inspect(|()| report_blocked(queue, job));
+            }
+        }
+        Err(error) => places.into_iter().for_each(|at| results[at] = Err(error.clone())),
+    }
+    Ok(results)
+}
+
+fn report_blocked(queue: &Queue, job: &Job) {
+    let (queue, id) = (&queue.name, job.id());
+    tracing::warn!(target: LOG, queue, id, "an acked job has failed, because a child is unfinished or has failed");
+}
+
+async fn run(queue: &Queue, keep_completed: Option<u32>, steps: &[(&Job, Step)]) -> Result<Vec<String>> {
+    let (mut script, mut last_token) = (queue.script(&scripts::SETTLE), "");
+    script.arg(milliseconds(queue.lease));
+    script.arg(keep_completed.map(|count| count.to_string()).unwrap_or_default());
+    for (job, step) in steps {
+        // The jobs of one fetch share their token, which is as long as all other arguments of an ack.
+        let token = &*job.0.token;
+        script.arg(&job.0.id[..]).arg(if replace(&mut last_token, token) == token { "" } else { token });
+        step.write(&mut script, job);
+    }
+    queue.run("settle", &script).await
+}
