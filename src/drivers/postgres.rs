@@ -9,6 +9,7 @@ mod checks;
 mod connection;
 mod driver;
 mod errors;
+mod head;
 mod member;
 mod message;
 mod notifier;
@@ -20,6 +21,7 @@ mod queues;
 mod schema;
 mod server;
 mod session;
+mod statements;
 mod waiters;
 mod watcher;
 

@@ -281,3 +281,15 @@ async fn a_slow_commit_is_cancelled_over_tls_and_over_a_socket() {
         until("no session sleeps", async || server.client.query(sleeps, &[]).await.unwrap().is_empty()).await;
     }
 }
+
+#[tokio::test]
+async fn settings_in_the_form_of_sqlx_reach_the_server() {
+    let url = crate::new_database("brackets").await.1;
+    let check = r"ALTER TABLE windlass.messages ADD CHECK (
+        concat_ws('|', current_setting('search_path'), current_setting('a.b'), current_setting('a.c')) = 'x, y|1|\'
+    )";
+    crate::migrate(&url).await.batch_execute(check).await.unwrap();
+    let settings = "options[search_path]=x,%20y&options=-c%20a.b%3D1&options%5Ba.c%5D=%5C";
+    let broker = windlass::open(&format!("{url}?{settings}")).await.unwrap();
+    broker.publish("orders", "a").await.unwrap();
+}

@@ -12,11 +12,11 @@ use windlass::{Broker, ErrorKind, MessageSource};
 use crate::support::{Server, receive, until};
 use crate::{assert_fails, migrate, new_database, url};
 
-const POLLS: &str = "%AS watched%";
-const FETCHES: &str = "%bytes_before%";
+pub(crate) const POLLS: &str = "%AS watched%";
+pub(crate) const FETCHES: &str = "%bytes_before%";
 
 /// Starts a server that counts statements.
-async fn counting_server() -> (Server, Client, Broker) {
+pub(crate) async fn counting_server() -> (Server, Client, Broker) {
     let options = ["-c", "fsync=off", "-c", "shared_preload_libraries=pg_stat_statements"];
     let server = Server::start("POSTGRES_SERVER", &options).await;
     let owner = migrate(&url(&server)).await;
@@ -25,9 +25,9 @@ async fn counting_server() -> (Server, Client, Broker) {
     (server, owner, broker)
 }
 
-async fn calls(owner: &Client, pattern: &str) -> i64 {
+pub(crate) async fn calls(owner: &Client, pattern: &str) -> i64 {
     let sum = "SELECT coalesce(sum(calls), 0)::int8 FROM pg_stat_statements
-        WHERE query LIKE $1 AND query NOT LIKE '%pg_stat%'";
+        WHERE query LIKE $1 AND query NOT LIKE '%pg_stat_statements%'";
     owner.query_one(sum, &[&pattern]).await.unwrap().get(0)
 }
 
@@ -46,7 +46,7 @@ async fn sources(broker: &Broker, count: usize) -> Vec<Arc<dyn MessageSource>> {
 }
 
 /// Runs `work` while each source waits for a message.
-async fn while_idle(sources: &[Arc<dyn MessageSource>], work: impl Future<Output = ()>) {
+pub(crate) async fn while_idle(sources: &[Arc<dyn MessageSource>], work: impl Future<Output = ()>) {
     tokio::select! {
         (received, ..) = select_all(sources.iter().map(|source| source.receive())) => panic!("{received:?}"),
         () = work => {}
@@ -63,10 +63,10 @@ async fn fifty_idle_sources_share_their_connections_and_one_statement() {
             calls(&owner, FETCHES).await >= 50 && calls(&owner, POLLS).await > 2
         })
         .await;
-        let (start, before) = (SystemClock.now(), calls(&owner, "%").await);
+        let (start, before) = (SystemClock.now(), calls(&owner, "%windlass%").await);
         let polls = calls(&owner, POLLS).await;
         until("20 more polls", async || calls(&owner, POLLS).await >= polls + 20).await;
-        let statements = (calls(&owner, "%").await - before) as f64;
+        let statements = (calls(&owner, "%windlass%").await - before) as f64;
         assert!(statements <= 15.0 * (SystemClock.now() - start).as_secs_f64(), "{statements}");
         assert!(connections(&owner).await <= 6);
     };

@@ -23,6 +23,7 @@ mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 mod transactions;
+mod work;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

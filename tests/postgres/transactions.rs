@@ -206,3 +206,33 @@ async fn sql_publishes_a_message_with_a_delay() {
     let stats = broker.stats(&queue).await.unwrap();
     assert_eq!((stats.ready, stats.delayed), (0, Some(1)));
 }
+
+#[tokio::test]
+async fn a_handler_that_locks_its_message_for_longer_than_the_lease_is_retried_with_the_next_attempt() {
+    let handling = Handling::start("long", 1).await;
+    handling.broker.publish(&handling.queue, "a").await.unwrap();
+    let (Delivery { receipt, .. }, claim) = handling.receive().await;
+    let mut handler = connect(&url(shared_server().await)).await;
+    let transaction = handler.transaction().await.unwrap();
+    transaction.execute(ACK, &[&claim]).await.unwrap();
+    let has_lease = async |comparison| {
+        let query =
+            format!("SELECT FROM windlass.messages WHERE queue = $1 AND leased_until {comparison} now()");
+        handling.client.query_opt(&query, &[&handling.queue]).await.unwrap()
+    };
+    until_some("the lease ends", async || {
+        handling.source.extend(&receipt).await.unwrap();
+        has_lease("<").await
+    })
+    .await;
+    transaction.rollback().await.unwrap();
+
+    // Another consumer fetches between the rollback and the retry.
+    let other = handling.broker.source(&handling.queue).await.unwrap();
+    let (again, ()) = tokio::join!(receive(&other), async {
+        until_some("the other consumer has fetched", || has_lease(">")).await;
+        handling.source.nack(receipt, Nack::retry("test")).await.unwrap();
+        handling.source.close().await.unwrap();
+    });
+    assert_eq!((again.message.attempt(), again.message.unsettled_deliveries()), (2, 0));
+}

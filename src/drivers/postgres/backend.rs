@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
 use super::driver::PostgresDriver;
+use super::head::Surveyor;
 use super::member::Watchers;
 use super::notifier::Notifier;
 use super::options::Options;
@@ -13,7 +14,7 @@ use super::publisher::{NewRow, Publisher};
 use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, checks, queues};
+use super::{browse, queues};
 use crate::broker::{Broker, ListedQueue, Migration, QueueStats, Visitor};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
@@ -75,16 +76,18 @@ impl BuiltinBackend for PostgresBackend {
     const FACTS: BrokerFacts = BrokerFacts { has_delays: true, ..BrokerFacts::new("postgresql") };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        checks::check_source(&self.connection, queue, options).await?;
-        self.schema.run(&self.connection).await;
         let driver = PostgresDriver {
             member: self.watchers.join(queue),
             queue: queue.to_owned(),
             options: options.clone(),
             lease: self.lease,
             bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
+            surveyor: Surveyor::default(),
+            opener: Arc::downgrade(&self.connection),
         };
-        driver.open().await
+        let source = driver.open().await?;
+        self.schema.run(&self.connection).await;
+        Ok(source)
     }
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {

@@ -2,103 +2,30 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
+use std::sync::Weak;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::bookmark::{self, Bookmark, Position};
+use super::bookmark::{self, Bookmark};
+use super::checks::Checks;
+use super::connection::Connection;
+use super::head::{Head, Surveyor};
 use super::member::Member;
 use super::message::{Token, properties, read};
-use super::pool::{FETCHING, SETTLING};
+use super::pool::{FETCHING, SETTLING, closed};
 use super::queues;
+use super::statements::{ACK, FETCH, FETCH_AFTER, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
 use crate::source::{Capabilities, SourceOptions};
-
-/// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
-/// without a number if it is empty.
-///
-/// Without `MATERIALIZED`, the planner may run a subquery several times, and lease more messages than its limit.
-///
-/// Deliveries are counted from a random number. If the tables were created again, the numbers of the messages start
-/// again, too, and a late settlement must not find another message.
-macro_rules! fetch {
-    ($condition:literal, $column:literal) => {
-        concat!("
-WITH ready AS MATERIALIZED (
-    SELECT number, sum(size) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
-        SELECT number, due_at, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size
-        FROM windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
-        ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
-    ) AS due
-), leased AS (
-    UPDATE windlass.messages AS message SET
-        leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,
-        delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
-    FROM ready WHERE message.number = ready.number AND bytes_before < $4 RETURNING message.*
-)
-SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
-FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number")
-    };
-}
-
-const FETCH: &str = fetch!("", "");
-
-/// Starts behind the position `$5`, `$6`.
-const FETCH_AFTER: &str =
-    fetch!(" AND (due_at, number) > ($5::timestamptz, $6)", ", to_json(due_at) #>> '{}' AS position");
-
-/// Deletes the deliveries that are neither stale nor locked, and returns their numbers. Much cheaper than [`SETTLE`].
-const ACK: &str = "
-DELETE FROM windlass.messages WHERE number = ANY(ARRAY(
-    SELECT free.number FROM unnest($1, $2) AS acked (number, delivery), LATERAL (
-        SELECT number FROM windlass.messages WHERE number = acked.number AND delivery = acked.delivery
-        FOR UPDATE SKIP LOCKED
-    ) AS free
-)) RETURNING number, delivery";
-
-/// Settles deliveries. Returns those that it could not settle.
-///
-/// `remove` deletes the message, `lease` extends its lease, and `delay` updates it for a retry or a dead letter.
-/// Without any of them, the message is requeued, which must not count as an unsettled delivery.
-///
-/// `locked` is true if another transaction has locked the message, false if the delivery is stale, and null if the
-/// message is deleted.
-const SETTLE: &str = "
-WITH settled AS MATERIALIZED (
-    SELECT * FROM json_to_recordset($1::json) AS settled (
-        number bigint, delivery int, remove bool, lease float8, delay float8, attempt int, queue text, properties text
-    )
-), free AS MATERIALIZED (
-    SELECT settled.* FROM windlass.messages AS message JOIN settled USING (number, delivery)
-    FOR UPDATE OF message SKIP LOCKED
-), removed AS (
-    DELETE FROM windlass.messages AS message USING free WHERE message.number = free.number AND remove
-), changed AS (
-    UPDATE windlass.messages AS message SET
-        leased_until = coalesce(now() + make_interval(secs => lease), '-infinity'),
-        due_at = coalesce(now() + make_interval(secs => delay), due_at),
-        attempt = coalesce(free.attempt, message.attempt),
-        queue = coalesce(free.queue, message.queue),
-        properties = coalesce(free.properties::json, message.properties),
-        delivery = message.delivery + (lease IS NULL)::int,
-        unsettled = CASE
-            WHEN lease IS NOT NULL THEN unsettled
-            WHEN delay IS NOT NULL THEN 0
-            ELSE unsettled - (leased_until > now())::int
-        END
-    FROM free WHERE message.number = free.number AND remove IS NULL
-)
-SELECT number, settled.delivery, message.delivery = settled.delivery AS locked
-FROM settled LEFT JOIN windlass.messages AS message USING (number)
-WHERE (number, settled.delivery) NOT IN (SELECT number, delivery FROM free)";
 
 /// The pauses before a locked message is tried again, in milliseconds. A dropped transaction needs a moment to roll
 /// back.
@@ -115,6 +42,9 @@ pub(super) struct PostgresDriver {
     pub(super) lease: Duration,
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
+    pub(super) surveyor: Surveyor,
+    /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
+    pub(super) opener: Weak<Connection>,
 }
 
 /// The state of a delivery after a settlement.
@@ -130,7 +60,7 @@ enum State {
 }
 
 impl PostgresDriver {
-    async fn lease(&self, max: usize, bytes: usize, start: Option<&Position>) -> Result<Vec<Row>> {
+    async fn lease(&self, max: usize, bytes: usize, start: Option<&Head>) -> Result<Vec<Row>> {
         let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         let lease = self.lease.as_secs_f64();
         let mut values = vec![
@@ -139,18 +69,25 @@ impl PostgresDriver {
             (&lease as _, Type::FLOAT8),
             (&bytes as _, Type::INT8),
         ];
-        if let Some((due_at, number)) = start {
-            values.extend([(due_at as _, Type::TEXT), (number as _, Type::INT8)]);
+        if let Some(Head { position: (due_at, number), leased }) = start {
+            values.extend([
+                (due_at as _, Type::TEXT),
+                (number as _, Type::INT8),
+                (leased as _, Type::INT8_ARRAY),
+            ]);
         }
         let statement = if start.is_some() { FETCH_AFTER } else { FETCH };
         self.member.connection()?.query_frequent("receive", &FETCHING, statement, &values).await
     }
 
-    /// Starts again at the beginning if no message follows the bookmark.
-    async fn lease_behind(&self, bookmark: &Bookmark, max: usize, bytes: usize) -> Result<Vec<Row>> {
+    /// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
+    async fn lease_next(&self, max: usize, bytes: usize) -> Result<Vec<Row>> {
+        let head = self.surveyor.refresh(&*self.member.connection()?, &self.queue).await?;
+        let Some(bookmark) = &self.bookmark else { return self.lease(max, bytes, head.as_deref()).await };
+        let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
         let mut rows = Vec::new();
-        for start in bookmark.get(SystemClock.now()).into_iter().chain([bookmark::start()]) {
-            rows = self.lease(max, bytes, Some(&start)).await?;
+        for start in marked.iter().chain([head.as_deref().unwrap_or(&first)]) {
+            rows = self.lease(max, bytes, Some(start)).await?;
             if let Some(last) = rows.last().and_then(bookmark::position_of) {
                 bookmark.advance(last, SystemClock.now());
                 break;
@@ -160,9 +97,9 @@ impl PostgresDriver {
         Ok(rows)
     }
 
-    /// Returns the arguments of [`SETTLE`] for one action.
+    /// Returns the argument of [`SETTLE`] for one action.
     fn change(&self, token: &Token, action: &Action, claimed: bool) -> Result<Value> {
-        let mut change = match action {
+        Ok(match action {
             // Retries the message, unless the transaction of the handler has deleted it.
             Action::Remove if claimed => {
                 json!({ "delay": UNCOMMITTED.delay(token.attempt, 0).as_secs_f64(), "attempt": token.attempt + 1 })
@@ -182,9 +119,7 @@ impl PostgresDriver {
                 "queue": self.options.dead_letters_of(&self.queue),
                 "properties": properties(message)?,
             }),
-        };
-        (change["number"], change["delivery"]) = (token.number.into(), token.delivery.into());
-        Ok(change)
+        })
     }
 
     /// Deletes the messages of plain acks. Returns `None` if the batch has other actions.
@@ -208,21 +143,28 @@ impl PostgresDriver {
         let mut changes = HashMap::new();
         for (token, action, claimed) in batch {
             let change = self.change(token, action, *claimed)?;
-            match (action, changes.entry((token.number, token.delivery))) {
+            match (action, changes.entry(format!("{}.{}", token.number, token.delivery))) {
                 // Another action of this batch settles the message, so its lease needs no extension.
                 (Action::Extend, Entry::Occupied(_)) => {}
                 (_, entry) => drop(entry.insert_entry(change)),
             }
         }
-        let changes = Value::from_iter(changes.into_values()).to_string();
-        let left = self.member.connection()?.query("settle", SETTLE, &[(&changes, Type::TEXT)]).await?;
-        let left = left.iter().map(|row| ((row.get("number"), row.get("delivery")), row.get("locked")));
-        let left: HashMap<(i64, i32), Option<bool>> = left.collect();
-        let state = |token: &Token| match left.get(&(token.number, token.delivery)) {
-            None => State::Settled,
-            Some(None) => State::Gone,
-            Some(Some(false)) => State::Stale,
-            Some(Some(true)) => State::Locked,
+        let changes = Value::from_iter(changes).to_string();
+        let numbers: Vec<_> = batch.iter().map(|(token, ..)| token.number).collect();
+        let values = [(&numbers as _, Type::INT8_ARRAY), (&changes as _, Type::TEXT)];
+        let (mut found, mut settled) = (HashMap::new(), HashSet::new());
+        for row in self.member.connection()?.query("settle", SETTLE, &values).await? {
+            let number: i64 = row.get("number");
+            match row.get::<_, Option<i32>>("delivery") {
+                Some(delivery) => _ = found.insert(number, delivery),
+                None => _ = settled.insert(number),
+            }
+        }
+        let state = |token: &Token| match found.get(&token.number) {
+            None => State::Gone,
+            Some(delivery) if *delivery != token.delivery => State::Stale,
+            Some(_) if settled.contains(&token.number) => State::Settled,
+            Some(_) => State::Locked,
         };
         Ok(batch.iter().map(|(token, ..)| state(token)).collect())
     }
@@ -305,19 +247,18 @@ impl BuiltinDriver for PostgresDriver {
             is_worth_repeating,
             // One statement polls for all sources.
             poll_interval: LONGEST_WAIT,
+            looks: true,
+            lost_connections: self.member.lost_connections(),
             ..SourceFacts::new("postgresql", Capabilities::new().with_lease(Some(self.lease)))
         }
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         self.member.begin_fetch();
-        let rows = match &self.bookmark {
-            Some(bookmark) => self.lease_behind(bookmark, max, bytes).await,
-            None => self.lease(max, bytes, None).await,
-        };
         // All errors are transient here. The source had its permissions when it opened, so they may return.
-        let rows = rows.map_err(|error| error.with_transient(true))?;
+        let rows = self.lease_next(max, bytes).await.map_err(|error| error.with_transient(true))?;
         let messages = read("receive", &rows, &self.queue)?;
+        self.surveyor.note_fetched(messages.len());
         Ok(messages
             .into_iter()
             .map(|(message, token)| (message.with_metadata(token.clone()), token))
@@ -338,7 +279,27 @@ impl BuiltinDriver for PostgresDriver {
     }
 
     async fn wait(&self) {
-        self.member.wait().await;
+        match self.surveyor.head() {
+            None => self.member.wait(None).await,
+            Some((head, end)) => tokio::select! {
+                () = self.member.wait(Some(head)) => {}
+                () = SystemClock.sleep_until(end) => {}
+            },
+        }
+    }
+
+    async fn look(&self, look: Look) -> Result<Findings> {
+        let connection = match look.is_first {
+            true => self.opener.upgrade().ok_or_else(closed)?,
+            false => self.member.connection()?,
+        };
+        let checks = Checks { connection: &connection, look, queue: &self.queue };
+        let mut findings = Findings::default();
+        checks.check_access(&self.options, &mut findings).await?;
+        if self.surveyor.note_dead_rows(checks.check_dead_rows(&mut findings).await?) {
+            self.member.wake();
+        }
+        Ok(findings)
     }
 
     async fn close(&self) -> Result<()> {

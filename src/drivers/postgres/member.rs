@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::runtime::{self, Handle};
 
 use super::connection::Connection;
+use super::head::Head;
 use super::pool::closed;
 use super::server::Server;
 use super::waiters::Waiter;
@@ -87,13 +88,22 @@ impl Member {
         self.waiter.reset();
     }
 
-    /// Waits until the queue may have a message. Cancel safe.
-    pub(super) async fn wait(&self) {
+    pub(super) fn lost_connections(&self) -> u64 {
+        self.watchers.server.dialer.lost_connections()
+    }
+
+    /// Ends the current wait, or the next one.
+    pub(super) fn wake(&self) {
+        self.waiter.wake();
+    }
+
+    /// Waits until the queue may have a message. Polls start at `head`. Cancel safe.
+    pub(super) async fn wait(&self, head: Option<Arc<Head>>) {
         // The next fetch reports the error.
         let Ok(watcher) = self.watcher() else { return };
         tokio::select! {
             biased;
-            () = self.waiter.wait() => {}
+            () = self.waiter.wait(head) => {}
             never = Box::pin(watcher.watch()) => match never {},
         }
     }

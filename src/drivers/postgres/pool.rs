@@ -14,6 +14,8 @@ pub(super) static SETTLING: LazyLock<Profile> =
 pub(super) static FETCHING: LazyLock<Profile> =
     LazyLock::new(|| Profile::new(LIMIT).with_indexes().without_disk());
 
+pub(super) static POLLING: LazyLock<Profile> = LazyLock::new(|| Profile::new(LIMIT).with_indexes());
+
 /// Has one connection for each source, up to a limit. Each one opens when it is needed.
 ///
 /// Calls are pipelined, so none waits for a free connection. Each running call holds one clone of its `Arc`.

@@ -15,9 +15,12 @@ WHERE NOT EXISTS (SELECT FROM windlass.queues WHERE name = wanted)";
 /// Deletes up to 10,000 messages, so that no statement takes long.
 const PURGE: &str = "
 WITH batch AS MATERIALIZED (
-    SELECT number FROM windlass.messages WHERE queue = $1 LIMIT 10000 FOR UPDATE SKIP LOCKED
+    SELECT ctid AS place FROM windlass.messages WHERE queue = $1
+    ORDER BY due_at, number LIMIT 10000 FOR UPDATE SKIP LOCKED
+), deleted AS (
+    DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch))
 )
-DELETE FROM windlass.messages AS message USING batch WHERE message.number = batch.number RETURNING 1";
+SELECT FROM batch";
 
 /// Waits for open transactions that have published or locked messages, and fails after 5 s.
 const DELETE: &str = "DELETE FROM windlass.queues WHERE name = $1";

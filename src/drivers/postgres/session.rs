@@ -58,11 +58,12 @@ impl Profile {
         Self { begin: String::new(), limit }
     }
 
-    /// Makes the planner use the indexes. Without statistics, it would sort the whole queue instead. Each call gets a
-    /// new plan, which suits the current size of the queue.
+    /// Makes the planner use the index that has the order of a query, whatever the statistics say. A sort that cannot be
+    /// avoided then seems so expensive that the server would compile the statement, so that is turned off, too.
     pub(super) fn with_indexes(mut self) -> Self {
         self.begin += "; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; \
-                       SET LOCAL plan_cache_mode = force_custom_plan";
+                       SET LOCAL enable_sort = off; SET LOCAL jit = off; \
+                       SET LOCAL max_parallel_workers_per_gather = 0; SET LOCAL plan_cache_mode = force_custom_plan";
         self
     }
 

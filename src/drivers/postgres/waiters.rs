@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::FutureExt;
 use tokio::sync::Notify;
 
+use super::head::Head;
+
 /// The open sources, by their queue.
 #[derive(Default)]
 pub(super) struct Waiters(Mutex<HashMap<String, Vec<Arc<Waiter>>>>);
@@ -16,6 +18,8 @@ pub(super) struct Waiters(Mutex<HashMap<String, Vec<Arc<Waiter>>>>);
 pub(super) struct Waiter {
     signal: Notify,
     waits: AtomicUsize,
+    /// The head of the latest wait.
+    head: Mutex<Option<Arc<Head>>>,
 }
 
 impl Waiters {
@@ -39,29 +43,37 @@ impl Waiters {
     }
 
     pub(super) fn wake(&self, queue: &str) {
-        self.lock().get(queue).into_iter().flatten().for_each(|waiter| waiter.signal.notify_one());
+        self.lock().get(queue).into_iter().flatten().for_each(|waiter| waiter.wake());
     }
 
-    /// Returns the queues for whose messages a source waits now.
-    pub(super) fn awaited(&self) -> Vec<String> {
-        let waits = |waiter: &Arc<Waiter>| waiter.waits.load(Ordering::Relaxed) > 0;
+    /// Returns the queues for whose messages a source waits now, each with the head of such a source.
+    pub(super) fn awaited(&self) -> Vec<(String, Option<Arc<Head>>)> {
+        let waits = |waiter: &&Arc<Waiter>| waiter.waits.load(Ordering::Relaxed) > 0;
         let queues = self.lock();
         queues
             .iter()
-            .filter(|(_, waiters)| waiters.iter().any(waits))
-            .map(|(queue, _)| queue.clone())
+            .filter_map(|(queue, waiters)| Some((queue.clone(), waiters.iter().find(waits)?.head().clone())))
             .collect()
     }
 }
 
 impl Waiter {
+    fn head(&self) -> MutexGuard<'_, Option<Arc<Head>>> {
+        self.head.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn wake(&self) {
+        self.signal.notify_one();
+    }
+
     /// Forgets the signal, because a fetch starts.
     pub(super) fn reset(&self) {
         self.signal.notified().now_or_never();
     }
 
     /// Waits for the signal. Cancel safe.
-    pub(super) async fn wait(&self) {
+    pub(super) async fn wait(&self, head: Option<Arc<Head>>) {
+        *self.head() = head;
         self.waits.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(self);
         self.signal.notified().await;

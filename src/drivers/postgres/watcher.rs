@@ -1,6 +1,7 @@
 //! Watches the queues of all waiting sources, with one statement and with `LISTEN`.
 
 use std::convert::Infallible;
+use std::mem::replace;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -8,31 +9,34 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, LIMIT};
-use super::pool::Pool;
+use super::head::Head;
+use super::pool::{POLLING, Pool};
 use super::server::Server;
 use super::session::{Profile, Session};
-use super::waiters::Waiters;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped, Result};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the queues that have a message for a consumer, or do not exist.
+/// Returns the queues among `$1` that have a message for a consumer, or do not exist.
 ///
-/// The order makes the planner use the index. `greatest` hides the statistics of the leases from it. If they say that
-/// all messages are leased, it would read the whole table for each queue.
+/// `$2` and `$3` have the position of each head, and `$4` the leased messages before any of them.
 const POLL: &str = "
-SELECT watched FROM unnest($1) AS watched
+SELECT name FROM unnest($1, $2, $3) AS watched (name, head_due_at, head_number)
 WHERE (
     SELECT true FROM windlass.messages
-    WHERE queue = watched AND due_at <= now() AND greatest(due_at, leased_until) <= now()
+    WHERE queue = name AND (due_at, number) > (head_due_at::timestamptz, head_number)
+        AND due_at <= now() AND leased_until <= now()
     ORDER BY due_at, number LIMIT 1
-) OR watched NOT IN (SELECT name FROM windlass.queues WHERE name = ANY($1))";
+) OR name <> ALL(ARRAY(SELECT name FROM windlass.queues WHERE name = ANY($1))) OR name = ANY(ARRAY(
+    SELECT queue FROM windlass.messages WHERE number = ANY($4) AND greatest(due_at, leased_until) <= now()
+    ORDER BY number
+))";
 
 /// The connections and the polling that several sources share.
 pub(super) struct Watcher {
     pub(super) pool: Pool,
-    waiters: Arc<Waiters>,
+    server: Arc<Server>,
     /// The waiting source that holds this lock watches for all.
     duty: Mutex<Duty>,
 }
@@ -40,14 +44,17 @@ pub(super) struct Watcher {
 struct Duty {
     next_poll: Instant,
     polls: usize,
+    /// The number of connections that the broker had lost at the last poll.
+    lost_connections: u64,
     /// The last session that was asked to listen.
     listener: Weak<Session>,
 }
 
 impl Watcher {
     pub(super) fn new(server: &Arc<Server>, connections: usize) -> Arc<Self> {
-        let duty = Mutex::new(Duty { next_poll: SystemClock.now(), polls: 0, listener: Weak::new() });
-        Arc::new(Self { pool: Pool::new(server, connections), waiters: Arc::clone(&server.waiters), duty })
+        let (next_poll, lost_connections) = (SystemClock.now(), server.dialer.lost_connections());
+        let duty = Mutex::new(Duty { next_poll, polls: 0, lost_connections, listener: Weak::new() });
+        Arc::new(Self { pool: Pool::new(server, connections), server: Arc::clone(server), duty })
     }
 
     /// Watches until the future is dropped. Then the next waiting source takes over.
@@ -56,18 +63,24 @@ impl Watcher {
         loop {
             let listening = self.listen(&mut duty).await;
             SystemClock.sleep_until(duty.next_poll).await;
-            let (awaited, started) = (self.waiters.awaited(), SystemClock.now());
+            let (awaited, started) = (self.server.waiters.awaited(), SystemClock.now());
             let ready = match listening {
                 Ok(()) => self.poll(&awaited, duty.polls).await,
                 Err(error) => Err(error),
             };
             (duty.next_poll, duty.polls) = (after(started, INTERVAL), duty.polls.wrapping_add(1));
-            let ready = ready.unwrap_or_else(|error| {
+            let all = || awaited.iter().map(|(queue, _)| queue.clone()).collect();
+            let mut ready = ready.unwrap_or_else(|error| {
                 // Each source fetches, and reports the error if it lasts.
                 tracing::debug!(target: "windlass::postgres", error = %Escaped(Chain(&error)), "could not poll the queues");
-                awaited
+                all()
             });
-            ready.iter().for_each(|queue| self.waiters.wake(queue));
+            let lost_connections = self.server.dialer.lost_connections();
+            if replace(&mut duty.lost_connections, lost_connections) != lost_connections {
+                // A source notices the loss at its next fetch, and then repeats its checks.
+                ready = all();
+            }
+            ready.iter().for_each(|queue| self.server.waiters.wake(queue));
         }
     }
 
@@ -92,9 +105,19 @@ impl Watcher {
     }
 
     /// Uses the open connections in turn, so that no firewall drops an idle one.
-    async fn poll(&self, queues: &[String], number: usize) -> Result<Vec<String>> {
-        let (connection, values) = (self.pool.in_turn(number)?, [(&queues as _, Type::TEXT_ARRAY)]);
-        let rows = connection.query_with("receive", &Profile::bare(LIMIT), POLL, &values).await?;
+    async fn poll(&self, awaited: &[(String, Option<Arc<Head>>)], number: usize) -> Result<Vec<String>> {
+        let (start, queues) = (Head::start(), Vec::from_iter(awaited.iter().map(|(queue, _)| queue)));
+        let heads = Vec::from_iter(awaited.iter().map(|(_, head)| head.as_deref().unwrap_or(&start)));
+        let (times, numbers): (Vec<_>, Vec<_>) =
+            heads.iter().map(|head| (&head.position.0, head.position.1)).unzip();
+        let leased = Vec::from_iter(heads.iter().flat_map(|head| &head.leased));
+        let values = [
+            (&queues as _, Type::TEXT_ARRAY),
+            (&times as _, Type::TEXT_ARRAY),
+            (&numbers as _, Type::INT8_ARRAY),
+            (&leased as _, Type::INT8_ARRAY),
+        ];
+        let rows = self.pool.in_turn(number)?.query_with("receive", &POLLING, POLL, &values).await?;
         Ok(rows.iter().filter_map(|row| row.get(0)).collect())
     }
 }

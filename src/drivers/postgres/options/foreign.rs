@@ -43,6 +43,20 @@ pub(super) fn is_ignored(name: &str, value: &str) -> bool {
     }
 }
 
+/// Converts `options[name]=value`, as sqlx writes it, to a part of `options`.
+pub(super) fn server_option(name: &str, value: &str) -> Option<String> {
+    let name = name.strip_prefix("options[")?.strip_suffix(']').filter(|name| !name.is_empty())?;
+    let mut option = "-c ".to_owned();
+    for c in format!("{name}={value}").chars() {
+        // The server splits the options at white space.
+        if c == '\\' || c.is_whitespace() {
+            option.push('\\');
+        }
+        option.push(c);
+    }
+    Some(option)
+}
+
 /// Returns the usual name and value of a parameter that has another form.
 pub(super) fn translate<'a>(name: &str, value: &'a str) -> Option<(&'static str, &'a str)> {
     Some(match (&*plain(name), &*plain(value)) {

@@ -116,8 +116,11 @@ impl Parameters {
     }
 
     fn add_query(&mut self, url: &mut Url) -> Result<()> {
+        let mut options = Vec::new();
         for (name, value) in take(&mut url.parameters) {
-            if let Some((name, value)) = foreign::translate(&name, &value) {
+            if let Some(option) = foreign::server_option(&name, &value) {
+                options.push(option);
+            } else if let Some((name, value)) = foreign::translate(&name, &value) {
                 self.add(name, value.to_owned());
             } else if let Some(name) = known(&name) {
                 // Several clients repeat these parameters for a list.
@@ -127,6 +130,10 @@ impl Parameters {
             } else if !foreign::is_ignored(&name, &value) {
                 url.parameters.push((name, value));
             }
+        }
+        if !options.is_empty() {
+            let all: Vec<_> = self.get("options").map(String::from).into_iter().chain(options).collect();
+            self.values.insert("options", (all.join(" "), None));
         }
         url.refuse_unknown("windlass::postgres")
     }

@@ -1,0 +1,175 @@
+//! Lets fetches and polls skip the dead rows that an old snapshot keeps in the index.
+//!
+//! While any transaction may still see a deleted message, each scan from the start of its queue reads the row again. So
+//! a source surveys its queue from time to time. If it finds many dead rows, it remembers a [`Head`] behind them.
+//!
+//! A message can become ready before the head in two ways. If it was leased during the survey, the head has its number,
+//! so the next fetch or poll finds it. If it was not committed yet, and is older than a second, only the next full
+//! survey finds it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio_postgres::types::Type;
+
+use super::bookmark::{self, Position};
+use super::connection::Connection;
+use super::errors::classify;
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::Result;
+
+/// The number of dead rows that are worth skipping. A source also surveys after it has fetched so many messages.
+const MANY: u32 = 2000;
+
+/// The time between two surveys.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause between two full surveys, for each dead row. Reading the row takes a few percent of that.
+const PAUSE_PER_ROW: Duration = Duration::from_micros(10);
+
+/// Scans from the position `$2`, `$3` to the first ready message, but not into the last second, where publishers are
+/// still committing. Returns the position before that, and the leased messages on the way and among `$4`.
+///
+/// The server computes the columns from left to right, and reads `live` only as far as they need it.
+const SURVEY: &str = "
+WITH live AS MATERIALIZED (
+    SELECT number, due_at, leased_until <= now() AS is_ready, row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place
+    FROM (
+        SELECT number, due_at, leased_until FROM windlass.messages
+        WHERE queue = $1 AND (due_at, number) > ($2::timestamptz, $3) AND due_at < now() - interval '1 s'
+        ORDER BY due_at, number
+    ) AS message
+), head AS MATERIALIZED (
+    SELECT * FROM live WHERE is_ready OR place = 1000 LIMIT 1
+)
+SELECT
+    pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_due')) AS read_before,
+    to_json(coalesce((SELECT due_at FROM head), now() - interval '1 s')) #>> '{}' AS position,
+    coalesce((SELECT number - 1 FROM head), 0) AS number,
+    ARRAY(SELECT number FROM live LIMIT (SELECT place - 1 FROM head)) AS passed,
+    pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_due')) AS read_after,
+    ARRAY(SELECT number FROM windlass.messages WHERE number = ANY($4) ORDER BY number) AS remaining";
+
+/// The place where the scans of a queue start.
+pub(super) struct Head {
+    pub(super) position: Position,
+    /// The numbers of the messages before the position. They were leased during the survey.
+    pub(super) leased: Vec<i64>,
+}
+
+impl Head {
+    /// Returns the head before all rows.
+    pub(super) fn start() -> Self {
+        Self::at(bookmark::start())
+    }
+
+    pub(super) fn at(position: Position) -> Self {
+        Self { position, leased: Vec::new() }
+    }
+
+    /// Returns the next head, and the number of dead rows between the two.
+    pub(super) async fn survey(
+        &self,
+        connection: &Connection,
+        operation: &'static str,
+        queue: &str,
+    ) -> Result<(Self, u32)> {
+        let values = [
+            (&queue as _, Type::TEXT),
+            (&self.position.0 as _, Type::TEXT),
+            (&self.position.1 as _, Type::INT8),
+            (&self.leased as _, Type::INT8_ARRAY),
+        ];
+        let rows = connection.query(operation, SURVEY, &values).await?;
+        let Some(row) = rows.first() else { return Ok((Self::start(), 0)) };
+        let read = || {
+            let count = |column| row.try_get::<_, Option<i64>>(column).map(Option::unwrap_or_default);
+            let entries = u32::try_from(count("read_after")? - count("read_before")?).unwrap_or_default();
+            let mut leased: Vec<i64> = row.try_get("passed")?;
+            let dead = entries.saturating_sub(leased.len() as u32);
+            leased.extend(row.try_get::<_, Vec<i64>>("remaining")?);
+            Ok((Self { position: (row.try_get("position")?, row.try_get("number")?), leased }, dead))
+        };
+        read().map_err(|error| classify(operation, error))
+    }
+}
+
+/// Keeps the head of one source up to date.
+#[derive(Default)]
+pub(super) struct Surveyor(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// `None` while the queue has few dead rows. Fetches then find each message in its order.
+    head: Option<Arc<Head>>,
+    /// The number of messages that were fetched since the last survey.
+    fetched: usize,
+    /// The earliest time of the next survey, unless many messages are fetched.
+    next: Option<Instant>,
+    /// The earliest time of the next survey from the start of the queue, while there is a head.
+    next_full: Option<Instant>,
+    /// True if a survey may be useful: the last fetch has found a message, or a look has found dead rows.
+    is_wanted: bool,
+}
+
+impl State {
+    /// Returns the start of the survey that is due, and true if that is the start of the queue.
+    fn begin(&mut self, now: Instant) -> Option<(Arc<Head>, bool)> {
+        let has_come = |time: Option<Instant>| time.is_none_or(|time| time <= now);
+        let is_full_due = self.head.is_some() && has_come(self.next_full);
+        if !(is_full_due || self.fetched >= MANY as usize || self.is_wanted && has_come(self.next)) {
+            return None;
+        }
+        (self.fetched, self.next) = (0, Some(after(now, INTERVAL)));
+        match self.head.clone().filter(|_| !is_full_due) {
+            Some(head) => Some((head, false)),
+            None => {
+                // If the survey exceeds its time limit, fetches go on behind the old head meanwhile.
+                self.next_full = Some(after(now, INTERVAL * 30));
+                Some((Arc::new(Head::start()), true))
+            }
+        }
+    }
+}
+
+impl Surveyor {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Surveys the queue if that is due. Returns the head for a fetch.
+    pub(super) async fn refresh(&self, connection: &Connection, queue: &str) -> Result<Option<Arc<Head>>> {
+        let due = self.lock().begin(SystemClock.now());
+        if let Some((start, is_full)) = due {
+            let (head, dead) = Box::pin(start.survey(connection, "receive", queue)).await?;
+            let mut state = self.lock();
+            state.head = (!is_full || dead >= MANY).then(|| Arc::new(head));
+            if is_full {
+                state.next_full = Some(after(SystemClock.now(), INTERVAL.max(PAUSE_PER_ROW * dead)));
+            }
+        }
+        Ok(self.lock().head.clone())
+    }
+
+    pub(super) fn note_fetched(&self, count: usize) {
+        let mut state = self.lock();
+        state.fetched += count;
+        state.is_wanted = count > 0;
+    }
+
+    /// Notes the dead rows that a look has counted. Returns true if a fetch should start, to survey the queue.
+    pub(super) fn note_dead_rows(&self, count: u32) -> bool {
+        let mut state = self.lock();
+        let is_news = count >= MANY && state.head.is_none();
+        if is_news {
+            (state.is_wanted, state.next) = (true, None);
+        }
+        is_news
+    }
+
+    /// Returns the head for polls, and the time at which a fetch must check it.
+    pub(super) fn head(&self) -> Option<(Arc<Head>, Instant)> {
+        let state = self.lock();
+        state.head.clone().zip(state.next_full)
+    }
+}

@@ -1,0 +1,105 @@
+//! The statements that lease and settle messages.
+//!
+//! A queue grows and shrinks faster than its statistics change, so each statement leaves the planner one choice:
+//!
+//! - Each scan has an `ORDER BY` that only one index provides, and [`with_indexes`] rules out sorting. Without the
+//!   order, the planner may look for a `number` in all of `messages_due`, where it is the third column.
+//! - `UPDATE` and `DELETE` have no order, so they get the `ctid` of rows that a subquery has locked. They miss a row that
+//!   another transaction has updated since the statement began. So only `RETURNING` shows what they have done.
+//! - Nothing is joined to the messages.
+//!
+//! [`with_indexes`]: super::session::Profile::with_indexes
+
+/// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
+/// without a number if it is empty.
+///
+/// Without `MATERIALIZED`, the planner may run a subquery several times, and lease more messages than its limit.
+///
+/// A lease cannot be renewed while the transaction of a handler has locked the message. After a rollback, `xmax` still
+/// names that transaction. Such a lease gets one more second, so that its consumer can settle the failed attempt.
+///
+/// Deliveries are counted from a random number. If the tables were created again, the numbers of the messages start
+/// again, too, and a late settlement must not find another message.
+macro_rules! fetch {
+    ($start:literal, $condition:literal, $column:literal) => {
+        concat!("
+WITH ", $start, "ready AS MATERIALIZED (
+    SELECT place, was_locked, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
+        SELECT ctid AS place, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size,
+            leased_until > '-infinity' AND NOT (xmax = '0' OR xmax = xmin) AS was_locked
+        FROM windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
+        ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
+    ) AS due
+), extended AS (
+    UPDATE windlass.messages SET leased_until = now() + interval '1 s'
+    WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE was_locked))
+), leased AS (
+    UPDATE windlass.messages SET
+        leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,
+        delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
+    WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked)) RETURNING *
+)
+SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
+FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number")
+    };
+}
+
+pub(super) const FETCH: &str = fetch!("", "", "");
+
+/// Starts behind the position `$5`, `$6`, or at the first of the messages `$7` that is ready.
+pub(super) const FETCH_AFTER: &str = fetch!(
+    "start AS MATERIALIZED (
+    SELECT least(min(due_at), $5::timestamptz) AS due_at, least(min(number) - 1, $6) AS number FROM (
+        SELECT queue, due_at, number, leased_until FROM windlass.messages WHERE number = ANY($7)
+        ORDER BY number OFFSET 0
+    ) AS earlier WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
+), ",
+    " AND (due_at, number) > ((SELECT due_at FROM start), (SELECT number FROM start))",
+    ", to_json(due_at) #>> '{}' AS position"
+);
+
+/// Deletes the deliveries that are neither stale nor locked, and returns their numbers. Much cheaper than [`SETTLE`].
+///
+/// `$1` has the numbers of the messages, and `$2` their deliveries.
+pub(super) const ACK: &str = "
+DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(
+    SELECT ctid FROM windlass.messages WHERE number = ANY($1) AND delivery = ($2)[array_position($1, number)]
+    ORDER BY number FOR UPDATE SKIP LOCKED
+)) RETURNING number, delivery";
+
+/// Settles deliveries of the messages `$1`. `$2` is an object with a change for each `<number>.<delivery>`.
+///
+/// `remove` deletes the message, `lease` extends its lease, and `delay` updates it for a retry or a dead letter.
+/// Without any of them, the message is requeued, which must not count as an unsettled delivery.
+///
+/// Returns each message that exists with its former delivery, and each settled one again without a delivery.
+pub(super) const SETTLE: &str = "
+WITH changes AS MATERIALIZED (
+    SELECT $2::jsonb AS changes
+), free AS MATERIALIZED (
+    SELECT ctid AS place, (SELECT changes FROM changes) -> (number || '.' || delivery) ? 'remove' AS remove
+    FROM windlass.messages WHERE number = ANY($1) AND (SELECT changes FROM changes) ? (number || '.' || delivery)
+    ORDER BY number FOR UPDATE SKIP LOCKED
+), removed AS (
+    DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM free WHERE remove)) RETURNING number
+), changed AS (
+    UPDATE windlass.messages AS message SET (leased_until, due_at, attempt, queue, properties, delivery, unsettled) = (
+        SELECT
+            coalesce(now() + make_interval(secs => lease), '-infinity'),
+            coalesce(now() + make_interval(secs => delay), due_at),
+            coalesce(change.attempt, message.attempt),
+            coalesce(change.queue, message.queue),
+            coalesce(change.properties::json, message.properties),
+            delivery + (lease IS NULL)::int,
+            CASE
+                WHEN lease IS NOT NULL THEN unsettled
+                WHEN delay IS NOT NULL THEN 0
+                ELSE unsettled - (leased_until > now())::int
+            END
+        FROM jsonb_to_record((SELECT changes FROM changes) -> (number || '.' || delivery))
+            AS change (lease float8, delay float8, attempt int, queue text, properties text)
+    ) WHERE ctid = ANY(ARRAY(SELECT place FROM free WHERE NOT remove)) RETURNING number
+)
+(SELECT number, delivery FROM windlass.messages WHERE number = ANY($1) ORDER BY number)
+UNION ALL SELECT number, NULL FROM removed
+UNION ALL SELECT number, NULL FROM changed";
