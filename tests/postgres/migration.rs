@@ -11,7 +11,7 @@ use windlass::postgres::SCHEMA;
 use windlass::{Broker, ErrorKind};
 
 use crate::support::{Logs, log_to, receive, until, until_some};
-use crate::{assert_fails, connect, migrate, new_database, pgbouncer, released};
+use crate::{assert_fails, connect, end_sessions, migrate, new_database, pgbouncer, released};
 
 const WARNING: &str = "`windlass migrate`";
 
@@ -196,6 +196,25 @@ async fn functions_that_the_released_script_has_replaced_are_noticed_and_restore
     assert_fails(broker.publish("missing", "a").await, ErrorKind::Unroutable, "missing");
     client.batch_execute("BEGIN; SELECT windlass.publish_value('orders', 'a')").await.unwrap();
     assert_eq!([versions(&broker).await, versions(&broker).await], [(1, 2), (2, 2)]);
+}
+
+#[tokio::test]
+async fn an_open_source_notices_replaced_functions_at_its_next_look() {
+    let (_, url) = new_database("looked").await;
+    let client = migrate(&url).await;
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let broker = windlass::open(&format!("{url}?application_name=looked")).await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    client.batch_execute("SELECT windlass.publish('orders', 'a')").await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    client.batch_execute(released::SCHEMA).await.unwrap();
+    // A lost connection brings the look forward.
+    assert!(end_sessions(&client, "application_name", "looked").await);
+    tokio::select! {
+        () = until("the source warns", async || logs.count("has replaced") == 1) => {}
+        () = async { loop { source.receive().await.unwrap_err(); } } => {}
+    }
 }
 
 /// Restoring an old dump has the same effect.

@@ -82,11 +82,11 @@ impl BuiltinBackend for PostgresBackend {
             options: options.clone(),
             lease: self.lease,
             bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
+            schema: Arc::clone(&self.schema),
             surveyor: Surveyor::default(),
             opener: Arc::downgrade(&self.connection),
         };
         let source = driver.open().await?;
-        self.schema.run(&self.connection).await;
         Ok(source)
     }
 

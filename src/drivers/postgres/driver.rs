@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -17,6 +17,7 @@ use super::member::Member;
 use super::message::{Token, properties, read};
 use super::pool::{FETCHING, SETTLING, closed};
 use super::queues;
+use super::schema::SchemaCheck;
 use super::statements::{ACK, FETCH, FETCH_AFTER, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
@@ -40,6 +41,7 @@ pub(super) struct PostgresDriver {
     pub(super) queue: String,
     pub(super) options: SourceOptions,
     pub(super) lease: Duration,
+    pub(super) schema: Arc<SchemaCheck>,
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
     pub(super) surveyor: Surveyor,
@@ -296,6 +298,9 @@ impl BuiltinDriver for PostgresDriver {
         let checks = Checks { connection: &connection, look, queue: &self.queue };
         let mut findings = Findings::default();
         checks.check_access(&self.options, &mut findings).await?;
+        if look.is_first || self.schema.take_turn() {
+            self.schema.run(&connection).await;
+        }
         if self.surveyor.note_dead_rows(checks.check_dead_rows(&mut findings).await?) {
             self.member.wake();
         }
