@@ -11,6 +11,7 @@
 //! | [`brokers`] | choosing a broker, and what differs |
 //! | [`connecting`] | settings, certificates and changing passwords |
 //! | [`existing_queues`] | queues that other programs have set up, and few permissions |
+//! | [`drills`] | restarts, failovers and edits of the broker |
 //! | [`on_call`] | the program `windlass` and its dashboard |
 //! | [`shutdown`] | stopping without loss, and Kubernetes |
 //! | [`prefetch`] | `max_concurrent`, and how much a consumer holds |
@@ -28,6 +29,8 @@ pub mod batches {}
 pub mod brokers {}
 #[doc = include_str!("guide/connecting.md")]
 pub mod connecting {}
+#[doc = include_str!("guide/drills.md")]
+pub mod drills {}
 #[doc = include_str!("guide/existing_queues.md")]
 pub mod existing_queues {}
 #[doc = include_str!("guide/failures.md")]

@@ -1,0 +1,106 @@
+//! The events of PostgreSQL, alone and with a standby.
+
+use std::process::Command;
+
+use tokio_postgres::NoTls;
+
+use crate::drill::{Drill, LEASE, Load, QUEUE};
+use crate::server;
+use crate::support::{Logs, Server, until, until_some};
+use crate::table::drills;
+
+drills! {
+    "PostgreSQL", logs;
+    long late_start "the service starts before its broker" => alone(async |node, url| server::late_start(node, url, logs).await);
+    short restart "the server crashes and restarts" => alone(async |node, url| server::restart(node, url, logs, Load::Busy).await);
+    long idle_restart "the same, while idle" => alone(async |node, url| server::restart(node, url, logs, Load::Idle).await);
+    long freeze "the server freezes" => alone(async |node, url| server::freeze(node, url, logs).await);
+    long killed_primary "the primary dies, and a replica takes over" => kill_primary(logs);
+    short switchover "a planned switchover" => switch_over(logs, Load::Busy);
+    long idle_switchover "a planned switchover, while idle" => switch_over(logs, Load::Idle);
+    long permission "a permission goes and returns" => revoke(logs);
+    long emptied "an operator empties the queue" => empty(logs);
+    short recreated "the queue is deleted and created again" => recreate(logs);
+}
+
+fn url(user: &str, servers: &[&Server]) -> String {
+    let hosts: Vec<_> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
+    format!("postgres://{user}@{}/postgres?{LEASE}", hosts.join(","))
+}
+
+/// Runs SQL as the owner, as soon as the server is ready.
+async fn run(server: &Server, sql: &str) {
+    let url = format!("postgres://postgres@127.0.0.1:{}/postgres", server.port());
+    let (client, connection) =
+        until_some("the server is ready", async || tokio_postgres::connect(&url, NoTls).await.ok()).await;
+    tokio::spawn(connection);
+    client.batch_execute(sql).await.unwrap();
+}
+
+async fn start(first_options: &[&str]) -> Server {
+    let server = Server::start("POSTGRES_SERVER", &[first_options, &["-c", "fsync=off"]].concat()).await;
+    run(&server, "").await;
+    server
+}
+
+async fn alone(event: impl AsyncFnOnce(&Server, &str) -> String) -> String {
+    let server = start(&[]).await;
+    event(&server, &url("postgres", &[&server])).await
+}
+
+async fn with_standby(logs: &Logs, load: Load) -> (Server, Server, Drill) {
+    let primary = start(&[]).await;
+    let standby = start(&["--standby-of", &primary.port().to_string()]).await;
+    let drill = Drill::start(&url("postgres", &[&primary, &standby]), logs, load).await;
+    (primary, standby, drill)
+}
+
+async fn kill_primary(logs: &Logs) -> String {
+    let (primary, standby, mut drill) = with_standby(logs, Load::Busy).await;
+    drill.stops(async { primary.kill() }).await;
+    drill.may_have_lost();
+    run(&standby, "SELECT pg_promote()").await;
+    drill.finish().await
+}
+
+/// A fast shutdown sends all changes to the standby.
+async fn switch_over(logs: &Logs, load: Load) -> String {
+    let (primary, standby, mut drill) = with_standby(logs, load).await;
+    let file = primary.data().join("postmaster.pid");
+    let pid = std::fs::read_to_string(&file).unwrap().lines().next().unwrap().to_owned();
+    let signal = || Command::new("sh").args(["-c", r#"kill -s INT "$0""#, &pid]).status().unwrap();
+    drill.stops(async { assert!(signal().success()) }).await;
+    until("the primary has stopped", async || !file.exists()).await;
+    run(&standby, "SELECT pg_promote()").await;
+    drill.finish().await
+}
+
+async fn revoke(logs: &Logs) -> String {
+    let server = start(&[]).await;
+    windlass::open(&url("postgres", &[&server])).await.unwrap().create_queue(QUEUE).await.unwrap();
+    let grant = "GRANT USAGE ON SCHEMA windlass TO worker; GRANT SELECT ON windlass.queues TO worker;
+        GRANT SELECT, INSERT, UPDATE, DELETE ON windlass.messages TO worker";
+    run(&server, &format!("CREATE ROLE worker LOGIN; {grant}")).await;
+    let mut drill = Drill::start(&url("worker", &[&server]), logs, Load::Busy).await;
+    drill.stops(run(&server, "REVOKE DELETE ON windlass.messages FROM worker")).await;
+    run(&server, grant).await;
+    drill.finish().await
+}
+
+async fn empty(logs: &Logs) -> String {
+    let server = start(&[]).await;
+    let mut drill = Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await;
+    run(&server, "TRUNCATE windlass.messages RESTART IDENTITY").await;
+    drill.may_have_lost();
+    drill.finish().await
+}
+
+async fn recreate(logs: &Logs) -> String {
+    let server = start(&[]).await;
+    let mut drill = Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await;
+    let broker = drill.broker.clone();
+    drill.stops(async { broker.delete_queue(QUEUE).await.unwrap() }).await;
+    drill.may_have_lost();
+    broker.create_queue(QUEUE).await.unwrap();
+    drill.finish().await
+}

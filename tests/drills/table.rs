@@ -1,0 +1,46 @@
+//! Connects the drills with the table in the guide.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Creates a test for each event of a broker. An expression gets the logs, and returns the text of its cell.
+///
+/// `short` drills are a part of `tests/run`, and `long` ones of `tests/run drills`.
+macro_rules! drills {
+    ($broker:literal, $logs:ident; $($length:ident $name:ident $event:literal => $drill:expr;)+) => {
+        pub(crate) const CELLS: &[(&str, &str)] = &[$(($event, $broker)),+];
+        $($crate::table::drills! {
+            @$length
+            async fn $name() {
+                let $logs = &$crate::support::Logs::default();
+                let _guard = $crate::support::log_to($logs.clone());
+                let seen: String = $drill.await;
+                assert_eq!($crate::table::cells().get(&($event, $broker)), Some(&&*seen), "the guide differs");
+            }
+        })+
+    };
+    (@short $test:item) => { #[tokio::test] $test };
+    (@long $test:item) => { #[tokio::test] #[ignore = "slow; see `tests/run drills`"] $test };
+}
+pub(crate) use drills;
+
+/// Returns the text for each event and broker that has one.
+pub(crate) fn cells() -> BTreeMap<(&'static str, &'static str), &'static str> {
+    let lines =
+        include_str!("../../src/guide/drills.md").lines().skip_while(|line| !line.starts_with("| event"));
+    let mut rows = lines
+        .take_while(|line| line.starts_with('|'))
+        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect::<Vec<_>>());
+    let (brokers, mut cells) = (rows.next().unwrap(), BTreeMap::new());
+    for row in rows.skip(1) {
+        let filled = brokers.iter().zip(&row).skip(1).filter(|(_, cell)| !cell.is_empty());
+        cells.extend(filled.map(|(broker, cell)| ((row[0], *broker), *cell)));
+    }
+    cells
+}
+
+#[test]
+fn each_cell_of_the_guide_comes_from_a_drill() {
+    let drilled =
+        [crate::postgres::CELLS, crate::redis::streams::CELLS, crate::redis::bullmq::CELLS].concat();
+    assert_eq!(BTreeSet::from_iter(cells().into_keys()), BTreeSet::from_iter(drilled));
+}
