@@ -210,3 +210,10 @@ async fn an_ack_is_repeated_after_a_deadlock_and_after_a_failover() {
     bounded("the ack", source.ack(receive(&source).await.receipt)).await.unwrap();
     assert!(owner.query("SELECT FROM windlass.messages", &[]).await.unwrap().is_empty());
 }
+
+#[tokio::test]
+async fn a_table_with_children_is_refused() {
+    let (broker, owner) = restricted("children", "consumer").await;
+    owner.batch_execute("CREATE TABLE windlass.older () INHERITS (windlass.messages)").await.unwrap();
+    assert_fails(broker.source("orders").await, ErrorKind::Unsupported, "use the plain table");
+}

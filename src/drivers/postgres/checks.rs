@@ -25,6 +25,7 @@ SELECT
         CASE WHEN NOT has_any_column_privilege('windlass.messages', 'UPDATE') THEN 'UPDATE' END,
         CASE WHEN NOT has_table_privilege('windlass.messages', 'DELETE') THEN 'DELETE' END
     ) AS missing_grants,
+    EXISTS (SELECT FROM pg_inherits WHERE inhparent = 'windlass.messages'::regclass) AS is_partitioned,
     current_setting('transaction_read_only')::bool AS is_read_only,
     EXISTS (SELECT FROM windlass.queues WHERE name = $2) AS has_dead_letters,
     has_any_column_privilege('windlass.queues', 'INSERT') AS may_create
@@ -61,6 +62,13 @@ impl Checks<'_> {
         let rows = connection.query(operation, INSPECT, &values).await.map_err(name_missing(queue))?;
         let found = rows.first().ok_or_else(|| missing(operation, queue))?;
         let is = |column| found.get::<_, bool>(column);
+        // The statements find a row by its `ctid`, which each partition counts by itself.
+        if is("is_partitioned") {
+            let text = "`windlass.messages` has partitions or child tables; use the plain table from `postgres::SCHEMA`";
+            return Err(Error::new(ErrorKind::Unsupported, operation)
+                .with_message(text)
+                .with_context("queue", queue));
+        }
         let text = match found.get::<_, &str>("missing_grants") {
             "" if is("is_read_only") => {
                 "the server allows no writes; connect to the primary, without `target_session_attrs`"
