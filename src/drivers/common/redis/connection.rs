@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redis::cluster_routing::Slot;
 use redis::{Cmd, FromRedisValue};
@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::Reply;
+use super::order::Turn;
 use super::servers::Servers;
 use super::session::{Request, Session};
 use crate::backoff::Backoff;
@@ -25,6 +26,9 @@ use crate::error::{Error, ErrorKind, Result};
 /// The limit for the redirections and repetitions of a command, and the pauses between them. They add up to about 3 s.
 const MAX_DETOURS: u32 = 20;
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(250));
+
+/// The shortest time between two changes of the server while a cluster is down.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A session whose events are reported.
 pub(crate) struct Link {
@@ -87,11 +91,13 @@ type Node = Arc<Reconnecting<Link>>;
 struct Routes {
     by_host: HashMap<String, Node>,
     by_slot: HashMap<Slot, Node>,
+    /// The last time at which a server was left because it reported that the cluster is down.
+    left_at: Option<Instant>,
 }
 
 /// A connection to a server, or to each needed server of a cluster. It opens at its first use.
 pub(crate) struct Connection {
-    servers: Arc<Servers>,
+    pub(super) servers: Arc<Servers>,
     purpose: &'static str,
     /// Receives the commands that have no working route.
     pub(crate) first: Node,
@@ -106,6 +112,12 @@ impl Connection {
 
     fn routes(&self) -> MutexGuard<'_, Routes> {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of connections that the broker has lost so far.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    pub(crate) fn lost_connections(&self) -> u64 {
+        self.servers.dialer.lost_connections()
     }
 
     /// Returns the link on which to try a key. Connects if necessary.
@@ -143,14 +155,28 @@ impl Connection {
     /// Sends a command, and follows the redirections of a cluster.
     pub(crate) async fn send<T: FromRedisValue>(
         &self,
-        mut link: Arc<Link>,
+        link: Arc<Link>,
         key: &str,
         request: Request<'_>,
     ) -> Result<T> {
+        self.follow(link, key, request, None).await.map(|(reply, _)| reply)
+    }
+
+    /// Like [`send`](Self::send), and also returns the link on which the command has run.
+    pub(super) async fn follow<T: FromRedisValue>(
+        &self,
+        mut link: Arc<Link>,
+        key: &str,
+        request: Request<'_>,
+        turn: Option<&Turn<'_>>,
+    ) -> Result<(T, Arc<Link>)> {
         let mut request = Request { digest: self.digest(request.command), ..request };
         for detour in 0..MAX_DETOURS {
+            if let Some(turn) = turn {
+                turn.wait(&link).await;
+            }
             let error = match link.send(request).await {
-                Ok(reply) => return Ok(reply),
+                Ok(reply) => return Ok((reply, link)),
                 Err(error) => error,
             };
             let words: Vec<_> = Reply::of(&error).map_or("", Reply::text).split(' ').collect();
@@ -161,9 +187,9 @@ impl Connection {
                     link = self.redirect(host, key, request.asking).get().await?;
                 }
                 // The slot is being moved.
-                ["TRYAGAIN", ..] => {}
+                ["TRYAGAIN", ..] if request.waits_for_move => {}
                 // A server that is cut off from its cluster cannot name the right one.
-                ["CLUSTERDOWN", ..] => {
+                ["CLUSTERDOWN", ..] if self.may_leave() => {
                     self.servers.pass_over(&link.session.host);
                     link.watch.lose(error.clone());
                     return Err(error);
@@ -174,7 +200,17 @@ impl Connection {
                 SystemClock.sleep(PAUSES.delay(detour, 0)).await;
             }
         }
-        link.send(request).await
+        Ok((link.send(request).await?, link))
+    }
+
+    /// Returns true once in each [`CHANGE_INTERVAL`]. If the whole cluster is down, no other server is better.
+    fn may_leave(&self) -> bool {
+        let (mut routes, now) = (self.routes(), SystemClock.now());
+        let is_due = routes.left_at.is_none_or(|time| now - time >= CHANGE_INTERVAL);
+        if is_due {
+            routes.left_at = Some(now);
+        }
+        is_due
     }
 
     fn redirect(&self, host: Address, key: &str, only_once: bool) -> Node {

@@ -40,6 +40,8 @@ pub(crate) struct Options {
     pub(crate) sentinel: Option<Sentinel>,
     pub(crate) database: u32,
     pub(crate) lease: Duration,
+    /// The number of replicas that must have a message before its publish is confirmed.
+    pub(crate) replicas: u16,
 }
 
 pub(crate) struct Sentinel {
@@ -75,6 +77,7 @@ impl Options {
             return Err(invalid("a Unix socket cannot be encrypted; remove the settings for TLS"));
         }
         let database = take_database(url, forms)?;
+        let replicas = url.take_as("wait_for_replicas", "a number of replicas")?.unwrap_or(0);
         take_rest(url, forms);
         if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
             return Err(invalid(format!(
@@ -82,7 +85,7 @@ impl Options {
                 forms.encrypted
             )));
         }
-        Ok(Self { endpoint, trust, forms, hosts, sentinel, database, lease })
+        Ok(Self { endpoint, trust, forms, hosts, sentinel, database, lease, replicas })
     }
 }
 

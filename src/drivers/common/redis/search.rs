@@ -16,6 +16,7 @@ impl Connection {
             return search(&first.session, kind, pattern).await;
         }
         let nodes: String = first.session.send(Request::new(OPERATION, cmd("CLUSTER").arg("NODES"))).await?;
+        self.servers.learn(&nodes, &first.session.host);
         let mut keys = Vec::new();
         for host in primaries(&nodes).filter_map(|host| address(host, &first.session.host)) {
             keys.extend(search(&self.node_at(host).get().await?.session, kind, pattern).await?);

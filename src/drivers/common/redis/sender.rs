@@ -1,5 +1,6 @@
 //! Sends the commands that add messages, and decides when their outcome is unknown.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use redis::{Arg, Cmd};
 
 use super::connection::{Connection, Link};
 use super::errors::Reply;
+use super::order::Order;
 use super::session::{LIMIT, Request};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::window::Window;
@@ -49,20 +51,33 @@ impl Addition<'_> {
 
 pub(crate) struct Sender {
     window: Window,
+    order: Order,
     limit: Duration,
 }
 
 impl Sender {
     pub(crate) fn new(limit: Option<Duration>) -> Self {
-        Self { window: Window::new(WINDOW), limit: limit.unwrap_or(LIMIT) }
+        Self { window: Window::new(WINDOW), order: Order::default(), limit: limit.unwrap_or(LIMIT) }
     }
 
     pub(crate) async fn send(&self, connection: &Connection, addition: Addition<'_>) -> Result<()> {
+        self.send_with(connection, addition, true).await
+    }
+
+    /// Like [`send`](Self::send). Without `waits_for_move`, it returns `TRYAGAIN` at once while the slot is being moved.
+    pub(crate) async fn send_with(
+        &self,
+        connection: &Connection,
+        addition: Addition<'_>,
+        waits_for_move: bool,
+    ) -> Result<()> {
+        let request =
+            Request { limit: self.limit, waits_for_move, ..Request::new("publish", addition.command) };
         let places = addition.places(connection);
         let (used, refusal) = (&OnceLock::new(), &OnceLock::new());
         let send = |link: Arc<Link>, _| async move {
             used.get_or_init(|| link.watch.clone());
-            let sent = self.send_on(link, connection, addition).await;
+            let sent = self.send_on(link, connection, addition, request).await;
             sent.inspect_err(|error| {
                 if !is_unanswered(error) {
                     refusal.get_or_init(|| error.clone());
@@ -76,8 +91,10 @@ impl Sender {
         };
         let published = self.window.publish(self.limit, places, prepare, send).await;
         published.map_err(|error| {
-            // The refusal of a replica ends the connection, too, but its outcome is known.
-            let error = refusal.get().cloned().unwrap_or(error);
+            // The refusal of a replica ends the connection, too, but its outcome is known. Slow replicas do not end it.
+            if let Some(refusal) = refusal.get() {
+                return refusal.clone();
+            }
             if let (ErrorKind::Unconfirmed, Some(watch)) = (error.kind(), used.get()) {
                 watch.lose(error.clone());
             }
@@ -85,23 +102,38 @@ impl Sender {
         })
     }
 
-    async fn send_on(&self, link: Arc<Link>, connection: &Connection, addition: Addition<'_>) -> Result<()> {
-        let (Addition { key, command, may_repeat }, started) = (addition, SystemClock.now());
-        let request = Request { limit: self.limit, ..Request::new("publish", command) };
-        let mut entry: Result<Option<String>> = connection.send(link, key, request).await;
+    async fn send_on(
+        &self,
+        link: Arc<Link>,
+        connection: &Connection,
+        addition: Addition<'_>,
+        request: Request<'_>,
+    ) -> Result<()> {
+        let (Addition { key, may_repeat, .. }, started) = (addition, SystemClock.now());
+        let turn = connection.servers.in_cluster.load(Ordering::Relaxed).then(|| self.order.join(key));
+        let mut entry = connection.follow::<Option<String>>(link, key, request, turn.as_ref()).await;
         let left = || LIMIT.saturating_sub(SystemClock.now() - started);
         if may_repeat && entry.as_ref().is_err_and(is_unanswered) && !left().is_zero() {
-            let again = Box::pin(connection.run("publish", key, command));
+            let again = Box::pin(async {
+                connection.follow(connection.link(key).await?, key, request, turn.as_ref()).await
+            });
             // If this fails, the outcome of the first call is still unknown.
             if let Some(Ok(added)) = within(&SystemClock, left(), again).await {
                 entry = Ok(added);
             }
         }
-        entry?.map(drop).ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))
+        drop(turn);
+        let (entry, link) = entry?;
+        entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
+        match connection.servers.options.replicas {
+            0 => Ok(()),
+            // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
+            wanted => link.session.replicas.confirm(wanted, (self.limit / 4).min(LIMIT / 2)).await,
+        }
     }
 }
 
-/// Returns false if a server has refused the command, or the next server could not be reached.
+/// Returns false if a server has refused the command or added the message, or the next server could not be reached.
 fn is_unanswered(error: &Error) -> bool {
-    error.operation() == "publish" && Reply::of(error).is_none()
+    error.operation() == "publish" && error.kind() != ErrorKind::Unconfirmed && Reply::of(error).is_none()
 }

@@ -1,26 +1,23 @@
 //! Finds a server that accepts writes, directly or through Sentinels, and logs in.
 
-use std::future::pending;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
 
 use redis::{Value, cmd};
 
-use super::LOG;
 use super::argument_limit::ArgumentLimit;
+use super::connection::address;
 use super::digest::Digests;
 use super::errors::optional;
-use super::options::{Options, Sentinel};
+use super::options::Options;
 use super::session::{LIMIT, Session};
-use crate::clock::{Clock, SystemClock, within};
+use crate::clock::{SystemClock, within};
 use crate::connection::Credentials;
 use crate::drivers::common::dialer::{Dialer, Log};
 use crate::drivers::common::tls::Encryption;
 use crate::drivers::common::url::Address;
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-
-/// The time between two questions to a Sentinel.
-const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::error::{Error, ErrorKind, Result};
 
 /// The servers of one broker.
 pub(crate) struct Servers {
@@ -28,15 +25,20 @@ pub(crate) struct Servers {
     pub(crate) dialer: Arc<Dialer>,
     /// Set by the first connection.
     pub(super) digests: OnceLock<Digests>,
+    pub(super) in_cluster: AtomicBool,
     pub(super) argument_limit: ArgumentLimit,
     /// The hosts of the URL, and the other known servers of a cluster.
     hosts: Mutex<Vec<Address>>,
+    /// The host names that the servers of a cluster announce, by their addresses.
+    names: Mutex<HashMap<String, String>>,
+    /// The index of the Sentinel to ask first.
+    pub(super) first_sentinel: AtomicUsize,
 }
 
 /// The login and the certificates for one attempt to connect.
-struct Access {
-    login: Credentials,
-    encryption: Option<Encryption>,
+pub(super) struct Access {
+    pub(super) login: Credentials,
+    pub(super) encryption: Option<Encryption>,
 }
 
 impl Servers {
@@ -44,9 +46,12 @@ impl Servers {
         let dialer = Dialer::new(&options.endpoint, log);
         Arc::new(Self {
             hosts: Mutex::new(options.hosts.clone()),
+            names: Mutex::default(),
+            first_sentinel: AtomicUsize::new(0),
             options,
             dialer,
             digests: OnceLock::new(),
+            in_cluster: AtomicBool::new(false),
             argument_limit: ArgumentLimit::unknown(),
         })
     }
@@ -63,12 +68,28 @@ impl Servers {
         }
     }
 
+    fn names(&self) -> MutexGuard<'_, HashMap<String, String>> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Remembers the servers in a reply to `CLUSTER NODES`.
+    pub(super) fn learn(&self, nodes: &str, sender: &Address) {
+        // The second field is `10.0.0.1:6379@16379`, and continues with `,name` if the server announces one.
+        for field in nodes.lines().filter_map(|line| line.split(' ').nth(1)) {
+            let Some(host) = field.split('@').next().and_then(|text| address(text, sender)) else { continue };
+            if let Some(name) = field.split(',').nth(1).filter(|name| !name.is_empty()) {
+                self.names().insert(host.to_string(), name.to_owned());
+            }
+            self.add(host);
+        }
+    }
+
     /// Starts the next attempt to connect with another server than this one.
     pub(crate) fn pass_over(&self, host: &Address) {
         self.dialer.pass_over(&self.hosts(), host);
     }
 
-    async fn access(&self) -> Result<Access> {
+    pub(super) async fn access(&self) -> Result<Access> {
         let Options { endpoint, trust, .. } = &self.options;
         let encryption = endpoint.tls.as_ref().map(|tls| Encryption::load(tls, *trust)).transpose()?;
         Ok(Access { login: endpoint.login().await?, encryption })
@@ -81,6 +102,9 @@ impl Servers {
             let opened = within(&SystemClock, LIMIT, self.open(host.clone(), &access)).await;
             let opened = opened.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect")));
             return opened.map_err(|error| error.with_context("host", host.to_string()));
+        }
+        if self.options.sentinel.is_some() {
+            return self.race_sentinels(|host| self.reach(host, &access)).await;
         }
         let hosts = self.hosts().clone();
         Ok(self.dialer.any(&hosts, LIMIT, |host| self.reach(host, &access)).await?.0)
@@ -99,61 +123,30 @@ impl Servers {
         })
     }
 
+    /// Opens a socket. A certificate usually has only the name that a server announces, so encryption tries that first.
+    async fn dial(&self, host: Address, encryption: Option<&Encryption>) -> Result<Session> {
+        let name = self.names().get(&host.to_string()).cloned();
+        let Some(name) = name else { return Session::open(host, encryption).await };
+        let (named, plain) = (Address { name, port: host.port }, host.clone());
+        let (first, second) = if encryption.is_some() { (named, plain) } else { (plain, named) };
+        let mut session =
+            match within(&SystemClock, LIMIT / 2, Box::pin(Session::open(first, encryption))).await {
+                Some(Ok(session)) => session,
+                Some(Err(error)) => Session::open(second, encryption).await.map_err(|_| error)?,
+                None => Session::open(second, encryption).await?,
+            };
+        // The cluster knows the server by this address.
+        session.host = host;
+        Ok(session)
+    }
+
     async fn open(&self, host: Address, access: &Access) -> Result<Session> {
-        let session = Session::open(host, access.encryption.as_ref()).await?;
+        let session = self.dial(host, access.encryption.as_ref()).await?;
         session.log_in(&access.login).await?;
         if self.options.database != 0 {
             session.ask::<()>(cmd("SELECT").arg(self.options.database)).await?;
         }
         Ok(session)
-    }
-
-    /// Returns when a Sentinel names another primary. The old one can accept writes for several seconds, and loses them.
-    pub(crate) async fn failover(&self, primary: &Address) {
-        let Some(sentinel) = &self.options.sentinel else { return pending().await };
-        while let Err(error) = self.follow(sentinel, primary).await {
-            tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "cannot ask a Sentinel; trying again");
-            SystemClock.sleep(2 * SENTINEL_INTERVAL).await;
-        }
-    }
-
-    async fn follow(&self, sentinel: &Sentinel, primary: &Address) -> Result<()> {
-        let access = self.access().await?;
-        let found = self.dialer.any(&self.options.hosts, LIMIT, |host| sentinel.consult(host, &access));
-        let ((session, mut named), _) = found.await?;
-        while named == *primary {
-            SystemClock.sleep(SENTINEL_INTERVAL).await;
-            named = sentinel.primary(&session).await?;
-        }
-        Ok(())
-    }
-}
-
-impl Sentinel {
-    /// Connects to a Sentinel, and asks for the primary.
-    async fn consult(&self, host: Address, access: &Access) -> Result<(Session, Address)> {
-        let session = Session::open(host, access.encryption.as_ref()).await?;
-        let is_refused = |error: &Error| error.kind() == ErrorKind::Unauthorized;
-        let mut login = session.log_in(&self.login).await;
-        if self.login.password.is_none() && login.as_ref().is_err_and(is_refused) {
-            login = session.log_in(&access.login).await;
-        }
-        login.map_err(|error| match is_refused(&error) {
-            true => error.with_message("set the login of the Sentinels with `sentinel_password`"),
-            false => error,
-        })?;
-        let primary = self.primary(&session).await?;
-        Ok((session, primary))
-    }
-
-    async fn primary(&self, session: &Session) -> Result<Address> {
-        let found: Option<(String, u16)> =
-            session.ask(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&self.service)).await?;
-        found.map(|(name, port)| Address { name, port }).ok_or_else(|| {
-            let text =
-                format!("the service {:?} is unknown; `SENTINEL MASTERS` lists the names", self.service);
-            Error::new(ErrorKind::NotFound, "connect").with_message(text)
-        })
     }
 }
 

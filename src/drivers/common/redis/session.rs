@@ -9,6 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::digest::SentScripts;
 use super::errors::{Reply, classify, classify_first, optional};
+use super::replicas::Replicas;
 use crate::clock::{SystemClock, within};
 use crate::connection::Credentials;
 use crate::drivers::common::socket::{self, Socket};
@@ -31,13 +32,15 @@ pub(crate) struct Request<'a> {
     pub(crate) limit: Duration,
     /// True if the command goes to the server of a cluster that is importing its key.
     pub(crate) asking: bool,
+    /// True if the command is repeated for a while if its keys are on two servers of a cluster.
+    pub(crate) waits_for_move: bool,
     /// The digest of the script, if the command is an `EVAL` and the user has `+evalsha`.
     pub(crate) digest: Option<&'a str>,
 }
 
 impl<'a> Request<'a> {
     pub(crate) fn new(operation: &'static str, command: &'a Cmd) -> Self {
-        Self { operation, command, limit: LIMIT, asking: false, digest: None }
+        Self { operation, command, limit: LIMIT, asking: false, waits_for_move: true, digest: None }
     }
 }
 
@@ -46,6 +49,7 @@ pub(crate) struct Session {
     redis: MultiplexedConnection,
     pub(crate) host: Address,
     pub(crate) ended: CancellationToken,
+    pub(super) replicas: Replicas,
     scripts: SentScripts,
     _task: AbortOnDropHandle<()>,
 }
@@ -66,7 +70,15 @@ impl Session {
             traffic.await;
             drop(guard);
         });
-        Ok(Self { redis, host, ended, scripts: SentScripts::default(), _task: AbortOnDropHandle::new(task) })
+        let replicas = Replicas::new(redis.clone());
+        Ok(Self {
+            redis,
+            host,
+            ended,
+            replicas,
+            scripts: SentScripts::default(),
+            _task: AbortOnDropHandle::new(task),
+        })
     }
 
     /// Logs in. Without a password, checks that the server needs none.

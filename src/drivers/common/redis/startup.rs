@@ -1,11 +1,15 @@
 //! Opens the first connection, and finds out what the server reveals about itself.
 
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, PoisonError};
+
 use redis::{InfoDict, cmd};
 
 use super::LOG;
-use super::connection::{Connection, address};
+use super::connection::Connection;
 use super::digest::Digests;
 use super::errors::optional;
+use super::replicas::check_wait;
 use super::servers::{Servers, greeting};
 use crate::drivers::common::url::invalid;
 use crate::error::Result;
@@ -36,21 +40,67 @@ impl Profile {
         self.info.as_ref().and_then(|info| info.get(name)).unwrap_or_default()
     }
 
+    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     pub(crate) fn evicts_any_key(&self) -> bool {
-        self.setting("maxmemory_policy").starts_with("allkeys")
+        self.info.as_ref().is_some_and(evicts_any_key)
+    }
+
+    /// Returns a watch for the risky settings that appear from now on.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    pub(crate) fn watch(&self) -> RiskWatch {
+        RiskWatch(self.info.as_ref().map(|info| Mutex::new(risks(info))))
     }
 
     fn warn_of_risks(&self) {
-        if self.setting("aof_enabled") == "0" {
-            tracing::warn!(target: LOG, "Redis can lose messages when it restarts; set `appendonly yes`");
-        }
-        if self.evicts_any_key() {
-            tracing::warn!(target: LOG, "Redis may delete queues to free memory; set `maxmemory-policy noeviction`");
+        for (_, text) in self.info.iter().flat_map(risks) {
+            tracing::warn!(target: LOG, "{text}");
         }
         let version = self.setting("redis_version");
         if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
             tracing::warn!(target: LOG, version, "this server lacks commands for streams; use Redis 6.2 or later");
         }
+    }
+}
+
+/// The subject and the text of a warning about a setting.
+type Risk = (&'static str, &'static str);
+
+fn evicts_any_key(info: &InfoDict) -> bool {
+    info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys"))
+}
+
+fn risks(info: &InfoDict) -> Vec<Risk> {
+    let mut risks = Vec::new();
+    if info.get::<String>("aof_enabled").as_deref() == Some("0") {
+        risks.push(("persistence", "Redis can lose messages when it restarts; set `appendonly yes`"));
+    }
+    if evicts_any_key(info) {
+        risks.push(("eviction", "Redis may delete queues to free memory; set `maxmemory-policy noeviction`"));
+    }
+    risks
+}
+
+/// The risks that were logged at the startup, and have lasted since. `None` if the user lacks `+info`, because each
+/// further question would be an entry in the `ACL LOG` of the server.
+#[cfg_attr(not(feature = "redis"), allow(dead_code))]
+pub(crate) struct RiskWatch(Option<Mutex<Vec<Risk>>>);
+
+#[cfg_attr(not(feature = "redis"), allow(dead_code))]
+impl RiskWatch {
+    /// Returns the other risks of the server that has `key`.
+    pub(crate) async fn look(
+        &self,
+        operation: &'static str,
+        connection: &Connection,
+        key: &str,
+    ) -> Result<Vec<Risk>> {
+        let Some(logged) = &self.0 else { return Ok(Vec::new()) };
+        let info = optional(connection.run::<InfoDict>(operation, key, &cmd("INFO")).await)?;
+        let mut found = info.as_ref().map(risks).unwrap_or_default();
+        let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|risk| found.contains(risk));
+        found.retain(|risk| !logged.contains(risk));
+        Ok(found)
     }
 }
 
@@ -70,9 +120,11 @@ async fn inspect(servers: &Servers, connection: &Connection, scripts: &[&'static
     }
     if mode == "cluster" {
         let nodes: String = optional(session.ask(cmd("CLUSTER").arg("NODES")).await)?.unwrap_or_default();
-        // A line starts with an id and an address, such as `10.0.0.1:6379@16379`.
-        let hosts = nodes.lines().filter_map(|line| address(line.split([' ', '@']).nth(1)?, &session.host));
-        hosts.for_each(|host| servers.add(host));
+        servers.in_cluster.store(true, Ordering::Relaxed);
+        servers.learn(&nodes, &session.host);
+    }
+    if servers.options.replicas > 0 {
+        check_wait(session).await?;
     }
     let digests = Digests::ask(session, scripts).await.inspect_err(|error| link.watch.lose(error.clone()))?;
     servers.argument_limit.read("connect", &link).await?;
