@@ -2,13 +2,17 @@
 
 mod backend;
 mod browse;
+mod checks;
 mod driver;
+mod group;
 mod idle;
 mod message;
 mod names;
 mod publisher;
 mod queue;
+mod records;
 mod scripts;
+mod token;
 
 use std::fmt;
 use std::path::PathBuf;

@@ -5,13 +5,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use redis::aio::MultiplexedConnection;
 use windlass::codec::Raw;
 use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::permissions::rules;
 use crate::support::redis::{add_slots, cluster, meet};
-use crate::support::{Direction, Ports, Proxy, Server, bounded, until};
+use crate::support::{Direction, Logs, Ports, Proxy, Server, bounded, log_to, until};
+use crate::traffic::assert_ordered;
 use crate::{ack_next, fail_in_each_way, group, plain, run, start, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,14 +163,10 @@ async fn a_queue_is_followed_to_another_server() {
 
     let (old, new) = (plain(&servers[0]).await, plain(&servers[1]).await);
     let end = start_moving(&servers).await;
-    let finish = async {
-        let has_arrived = async || run::<String>(&new, "INFO errorstats").await.contains("TRYAGAIN");
-        until("the new server is asked", has_arrived).await;
-        for redis in [&new, &old] {
-            run::<()>(redis, &end).await;
-        }
-    };
-    tokio::join!(broker.publish("orders", "during"), finish).0.unwrap();
+    broker.publish("orders", "during").await.unwrap();
+    for redis in [&new, &old] {
+        run::<()>(redis, &end).await;
+    }
     for body in ["before", "during"] {
         assert_eq!(ack_next(&source).await.body(), body);
     }
@@ -238,4 +236,94 @@ async fn a_server_that_is_cut_off_from_its_cluster_is_left() {
     }
     run::<()>(&plain(&servers[2]).await, "CLUSTER RESET HARD").await;
     until("another server is asked", async || broker.create_queue("orders").await.is_ok()).await;
+}
+
+/// Connects without windlass, for commands that wait behind thousands of publishes.
+async fn patient(server: &Server) -> MultiplexedConnection {
+    let mut redis = plain(server).await;
+    redis.set_response_timeout(Duration::from_secs(180));
+    redis
+}
+
+#[tokio::test]
+async fn publishing_works_in_order_while_a_slot_moves_and_leaves_few_keys() {
+    let (_ports, servers) = cluster().await;
+    let broker = windlass::open(&format!("{}?publish_timeout_ms=180000", url(&servers[0]))).await.unwrap();
+    let (old, new) = (patient(&servers[0]).await, patient(&servers[1]).await);
+    broker.create_queue("orders").await.unwrap();
+    for _ in 0..200 {
+        broker.publish("orders", "before").await.unwrap();
+    }
+    assert!(run::<u32>(&old, "DBSIZE").await < 10);
+    run::<()>(&old, "XTRIM orders MAXLEN 0").await;
+
+    let slot: u16 = run(&old, "CLUSTER KEYSLOT orders").await;
+    let (old_id, new_id): (String, String) =
+        (run(&old, "CLUSTER MYID").await, run(&new, "CLUSTER MYID").await);
+    let move_key = async |key: &str| {
+        run::<()>(&old, &format!("MIGRATE 127.0.0.1 {} {key} 0 60000", servers[1].port())).await;
+    };
+    run::<()>(&new, &format!("CLUSTER SETSLOT {slot} IMPORTING {old_id}")).await;
+    run::<()>(&old, &format!("CLUSTER SETSLOT {slot} MIGRATING {new_id}")).await;
+    broker.publish("orders", "to the old server").await.unwrap();
+    let hour = Duration::from_secs(3_600);
+    broker.publish_after("orders", "later", hour).await.unwrap();
+    move_key("orders").await;
+    broker.publish_after("orders", "later", hour).await.unwrap();
+    broker.publish("orders", "to the new server").await.unwrap();
+    // This fails for a key that both servers have.
+    for key in run::<Vec<String>>(&old, "KEYS *").await {
+        move_key(&key).await;
+    }
+    for redis in [&new, &old] {
+        run::<()>(redis, &format!("CLUSTER SETSLOT {slot} NODE {new_id}")).await;
+    }
+    assert_eq!(run::<u32>(&new, "XTRIM orders MAXLEN 0").await, 2);
+    assert_eq!(broker.stats("orders").await.unwrap().delayed, Some(2));
+
+    let open_and_close = async {
+        until("publishing starts", async || run::<u32>(&new, "XLEN orders").await > 0).await;
+        run::<()>(&new, &format!("CLUSTER SETSLOT {slot} MIGRATING {old_id}")).await;
+        until("publishing goes on", async || run::<u32>(&new, "XLEN orders").await >= 5_000).await;
+        run::<()>(&new, &format!("CLUSTER SETSLOT {slot} STABLE")).await;
+    };
+    tokio::join!(assert_ordered(&broker), open_and_close);
+}
+
+#[tokio::test]
+async fn publishes_to_a_cluster_that_is_down_share_a_few_connections() {
+    let (ports, logs) = (Ports::claim().unwrap(), Logs::default());
+    let server = start(&["--cluster-enabled", "yes", "--cluster-port", &ports.plain.to_string()]).await;
+    let proxy = Proxy::start(server.port());
+    let broker = windlass::open(&format!("redis://127.0.0.1:{}", proxy.port())).await.unwrap();
+    let _guard = log_to(logs.clone());
+    for _ in 0..500 {
+        let error = broker.publish("orders", "lamp").await.unwrap_err();
+        assert!(error.is_transient() && format!("{error:?}").contains("CLUSTERDOWN"), "{error:?}");
+    }
+    assert!(logs.count("WARN") < 20 && proxy.counts().accepted < 20, "{}", logs.count("WARN"));
+}
+
+#[tokio::test]
+async fn publishes_keep_their_order_when_their_queue_changes_its_server() {
+    let (_ports, servers) = cluster().await;
+    let broker = windlass::open(&format!("{}?publish_timeout_ms=180000", url(&servers[0]))).await.unwrap();
+    let (old, new) = (patient(&servers[0]).await, patient(&servers[1]).await);
+    broker.create_queue("orders").await.unwrap();
+    let slot: u16 = run(&old, "CLUSTER KEYSLOT orders").await;
+    let (old_id, new_id): (String, String) =
+        (run(&old, "CLUSTER MYID").await, run(&new, "CLUSTER MYID").await);
+    let move_slot = async {
+        until("publishing starts", async || run::<u32>(&old, "XLEN orders").await > 0).await;
+        run::<()>(&new, &format!("CLUSTER SETSLOT {slot} IMPORTING {old_id}")).await;
+        run::<()>(&old, &format!("CLUSTER SETSLOT {slot} MIGRATING {new_id}")).await;
+        let keys = run::<Vec<String>>(&old, "KEYS *").await;
+        let mut migrate = redis::cmd("MIGRATE");
+        migrate.arg("127.0.0.1").arg(servers[1].port()).arg(&["", "0", "60000", "KEYS"]).arg(keys);
+        migrate.exec_async(&mut old.clone()).await.unwrap();
+        for redis in [&new, &old] {
+            run::<()>(redis, &format!("CLUSTER SETSLOT {slot} NODE {new_id}")).await;
+        }
+    };
+    tokio::join!(assert_ordered(&broker), move_slot);
 }

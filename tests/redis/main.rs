@@ -12,6 +12,7 @@ mod idle;
 mod ledger;
 mod messages;
 mod mixed;
+mod operators;
 mod permissions;
 mod publishing;
 mod sentinel;

@@ -1,8 +1,10 @@
 //! Servers that a Sentinel watches.
 
+use std::time::Duration;
+
 use windlass::ErrorKind;
 
-use crate::support::{Ports, Server, receive, until, until_some};
+use crate::support::{Direction, Ports, Proxy, Server, receive, until, until_at_most, until_some};
 use crate::traffic::start_waiting;
 use crate::{assert_works, plain, run, start, url};
 
@@ -97,4 +99,32 @@ async fn an_idle_source_leaves_a_primary_that_still_runs() {
     both.cmd("SENTINEL").arg(&["MONITOR", "shop", "127.0.0.1"]).arg(new.port()).arg(1);
     both.exec_async(&mut plain(&sentinel).await).await.unwrap();
     assert_eq!(receiving.await.unwrap().message.body(), "lamp");
+}
+
+/// The time limit for one Sentinel is 5 s.
+#[tokio::test]
+async fn a_frozen_sentinel_delays_neither_connecting_nor_a_failover() {
+    let (old, new) = (start(&[]).await, start(&[]).await);
+    let (frozen, healthy) = (watch(&old, "").await, watch(&old, "").await);
+    let url = format!("redis+sentinel://127.0.0.1:{},127.0.0.1:{}/shop", frozen.port(), healthy.port());
+    let early = windlass::open(&url).await.unwrap();
+    run::<()>(&plain(&new).await, "XADD orders * body lamp").await;
+    frozen.freeze();
+    let redis = plain(&healthy).await;
+    run::<()>(&redis, "SENTINEL REMOVE shop").await;
+    run::<()>(&redis, &format!("SENTINEL MONITOR shop 127.0.0.1 {} 1", new.port())).await;
+    let follows = until_at_most(Duration::from_millis(4_500), async || early.stats("orders").await.ok());
+    assert!(follows.await.is_some());
+    windlass::open(&format!("{url}?startup_timeout_ms=4500")).await.unwrap();
+    frozen.thaw();
+}
+
+#[tokio::test]
+async fn a_slow_sentinel_is_used_if_no_other_answers() {
+    let (primary, stopped) = (start(&[]).await, Ports::claim().unwrap());
+    let sentinel = watch(&primary, "").await;
+    let proxy = Proxy::start(sentinel.port());
+    proxy.delay(Direction::ToClient, Duration::from_millis(500));
+    let url = format!("redis+sentinel://127.0.0.1:{},127.0.0.1:{}/shop", proxy.port(), stopped.plain);
+    assert_works(&windlass::open(&url).await.unwrap(), "orders").await;
 }

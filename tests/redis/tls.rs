@@ -77,3 +77,34 @@ async fn each_server_of_a_cluster_gets_the_same_certificates() {
     let broker = windlass::open(&format!("rediss://localhost:{}?{files}", named.ports.tls)).await.unwrap();
     assert_works(&broker, "orders").await;
 }
+
+/// The certificate has only the name. Redis 6 cannot announce one.
+#[tokio::test]
+async fn the_servers_of_a_cluster_are_reached_under_their_announced_names() {
+    let (authority, ports) = (Authority::new("windlass"), Ports::claim().unwrap());
+    let identity = authority.server(&["localhost"]);
+    let start = async |bus: u16| {
+        let options =
+            ["--cluster-enabled", "yes", "--tls-auth-clients", "no", "--cluster-port", &bus.to_string()];
+        encrypted(&authority.certificate(), &identity, &options).await
+    };
+    let (named, other) = (start(ports.plain).await, start(ports.tls).await);
+    let (first, second) = (plain(&named.server).await, plain(&other.server).await);
+    if run::<String>(&second, "INFO server").await.contains("redis_version:6.") {
+        return;
+    }
+    run::<()>(&second, "CONFIG SET cluster-announce-hostname localhost").await;
+    add_slots(&second, 0..=16383).await;
+    meet(&second, &named.server, named.server.port()).await;
+    for redis in [&first, &second] {
+        let has = async |command, text| run::<String>(redis, command).await.contains(text);
+        until("the cluster is ready", async || has("CLUSTER INFO", "cluster_state:ok").await).await;
+        until("the name is known", async || has("CLUSTER NODES", ",localhost").await).await;
+    }
+    let url = format!("rediss://localhost:{}?tls_ca_file={}", named.ports.tls, named.ca_file);
+    let (redirected, deserted) = (windlass::open(&url).await.unwrap(), windlass::open(&url).await.unwrap());
+    assert_works(&redirected, "orders").await;
+    assert_eq!(redirected.list_queues().await.unwrap().len(), 2);
+    named.server.kill();
+    until("the other server is used", async || deserted.publish("orders", "lamp").await.is_ok()).await;
+}

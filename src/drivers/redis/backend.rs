@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use redis::cmd;
 
+use super::checks::Checks;
 use super::driver::RedisDriver;
 use super::message::GROUP_HEADER;
 use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
@@ -27,16 +28,16 @@ use crate::source::{Body, MessageSource, SourceOptions};
 pub(super) async fn connect(options: Options) -> Result<Broker> {
     let servers = Servers::new(options, log_events!(LOG, "Redis"));
     let connection = Connection::new(&servers, "publish");
-    let in_cluster = Profile::read(&servers, &connection, &scripts::frequent()).await?.in_cluster;
-    let publisher = Publisher::new(servers.options.endpoint.publish_timeout, in_cluster);
-    Ok(RedisBackend { servers, connection, publisher, in_cluster }.into_broker())
+    let profile = Profile::read(&servers, &connection, &scripts::frequent()).await?;
+    let publisher = Publisher::new(servers.options.endpoint.publish_timeout, profile.in_cluster);
+    Ok(RedisBackend { servers, connection, publisher, profile }.into_broker())
 }
 
 struct RedisBackend {
     servers: Arc<Servers>,
     connection: Arc<Connection>,
     publisher: Publisher,
-    in_cluster: bool,
+    profile: Profile,
 }
 
 impl RedisBackend {
@@ -55,14 +56,14 @@ impl RedisBackend {
 
     /// Returns a queue at the place where windlass creates it.
     fn own(&self, name: &str) -> Queue {
-        self.queue(name, Stream::of(name, self.in_cluster), &SourceOptions::default())
+        self.queue(name, Stream::of(name, self.profile.in_cluster), &SourceOptions::default())
     }
 
     /// Returns a queue. If another program has created `orders.dlq`, its key has no braces.
     async fn find(&self, name: &str, options: &SourceOptions) -> Result<Queue> {
-        let own = Stream::of(name, self.in_cluster);
+        let own = Stream::of(name, self.profile.in_cluster);
         let is_plain = own.key != name && !self.sees(&own.key).await? && self.sees(name).await?;
-        Ok(self.queue(name, if is_plain { Stream::at(name, self.in_cluster) } else { own }, options))
+        Ok(self.queue(name, if is_plain { Stream::at(name, self.profile.in_cluster) } else { own }, options))
     }
 
     /// Sends to the queue that [`find`](Self::find) would return, and searches only if the usual key is missing.
@@ -72,7 +73,7 @@ impl RedisBackend {
         options: &SourceOptions,
         send: impl Fn(Queue) -> F,
     ) -> Result<()> {
-        let own = Stream::of(name, self.in_cluster);
+        let own = Stream::of(name, self.profile.in_cluster);
         let has_braces = own.key != name;
         let sent = send(self.queue(name, own, options)).await;
         let is_missing = |error: &Error| error.kind() == ErrorKind::Unroutable || is_denial(error);
@@ -112,8 +113,8 @@ impl BuiltinBackend for RedisBackend {
             None => None,
         };
         let waiting = Connection::new(&self.servers, "wait");
-        let driver = RedisDriver::new(queue, chosen, waiting, self.in_cluster).await?;
-        driver.open().await
+        let checks = Checks::new(self.profile.watch());
+        RedisDriver::new(queue, chosen, waiting, checks, self.profile.in_cluster).open().await
     }
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
@@ -152,7 +153,7 @@ impl BuiltinBackend for RedisBackend {
     }
 
     async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.connection, self.in_cluster).await
+        browse::list(&self.connection, self.profile.in_cluster).await
     }
 
     async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {

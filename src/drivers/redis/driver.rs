@@ -8,10 +8,13 @@ use futures::future::join_all;
 use redis::cluster_routing::Slot;
 use redis::{Cmd, cmd};
 
+use super::checks::Checks;
+use super::group::Group;
 use super::idle::{Outlook, POLL_INTERVAL, Reported};
 use super::message::{self, Entry, GROUP_HEADER};
 use super::names::dead_letters_of;
 use super::queue::Queue;
+use super::token::Token;
 use super::{LOG, scripts};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
@@ -19,7 +22,7 @@ use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_worth_repeating};
 use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::common::redis::lua::milliseconds;
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -28,17 +31,7 @@ use crate::source::Capabilities;
 /// The number of deliveries that one script settles. The server does nothing else meanwhile.
 const BATCH: usize = 1_000;
 
-/// One delivery. The next delivery of its message is a new entry, so a late action finds nothing pending.
-#[derive(Clone)]
-pub(super) struct Token {
-    entry: String,
-    /// True if the entry is among the retries of the group, and not in the stream of the queue.
-    is_retry: bool,
-    /// Replaces the entry if the stream is trimmed.
-    message: Message,
-}
-
-type Step = (Token, Action);
+type Step = (Arc<Token>, Action);
 
 /// The reply of `fetch.lua`.
 type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<Reported>);
@@ -50,8 +43,8 @@ pub(super) struct RedisDriver {
     outlook: Mutex<Option<Outlook>>,
     /// The dead-letter queue, if the options name one.
     chosen: Option<Queue>,
-    /// True if this was the only group of an own queue at the last fetch.
-    is_exclusive: AtomicBool,
+    group: Group,
+    checks: Checks,
     /// True if the next fetch is likely to find entries, and unlikely to need a sweep.
     is_quiet: AtomicBool,
     /// Changes with each fetch, so that neither retries nor new entries hold up the others.
@@ -60,47 +53,36 @@ pub(super) struct RedisDriver {
 }
 
 impl RedisDriver {
-    /// Checks the permissions and the dead-letter queue, and joins the group.
-    pub(super) async fn new(
+    pub(super) fn new(
         mut queue: Queue,
         chosen: Option<Queue>,
         waiting: Arc<Connection>,
+        checks: Checks,
         in_cluster: bool,
-    ) -> Result<Self> {
-        queue.check_permissions().await?;
-        if let Some(chosen) = &chosen {
-            chosen.check_writable().await?;
-            if !in_cluster || Slot::for_key(&chosen.stream.key) == Slot::for_key(&queue.stream.key) {
-                queue.dead_letters.clone_from(&chosen.stream.key);
-            }
+    ) -> Self {
+        if let Some(chosen) = &chosen
+            && (!in_cluster || Slot::for_key(&chosen.stream.key) == Slot::for_key(&queue.stream.key))
+        {
+            queue.dead_letters.clone_from(&chosen.stream.key);
         }
-        let driver = Self {
+        Self {
             listener: Listener::new(waiting),
             outlook: Mutex::default(),
+            group: Group::new(chosen.is_none()),
+            checks,
             queue,
             chosen,
-            is_exclusive: AtomicBool::new(false),
             is_quiet: AtomicBool::new(false),
             starts_with_retries: AtomicBool::new(false),
             missing_body: Once::new(),
-        };
-        driver.join("open").await?;
-        Ok(driver)
-    }
-
-    /// Creates the group and its dead-letter queue, also after the server has lost its data.
-    async fn join(&self, operation: &'static str) -> Result<()> {
-        let was_exclusive = self.is_exclusive.load(Ordering::Relaxed);
-        let is_exclusive = self.queue.join(operation, was_exclusive, self.chosen.is_none()).await?;
-        self.is_exclusive.store(is_exclusive, Ordering::Relaxed);
-        Ok(())
+        }
     }
 
     fn outlook(&self) -> MutexGuard<'_, Option<Outlook>> {
         self.outlook.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn read(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+    async fn read(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Arc<Token>)>> {
         let starts_with_retries = self.starts_with_retries.fetch_not(Ordering::Relaxed);
         let fetch =
             |script: &str| self.queue.script(script).arg(max).arg(bytes).arg(starts_with_retries).take();
@@ -112,9 +94,7 @@ impl RedisDriver {
             Some(fetched) => fetched,
             None => self.queue.run("receive", &fetch(&scripts::FETCH)).await?,
         };
-        *self.outlook() = outlook.map(|reported| Outlook::new(reported, SystemClock.now()));
         self.is_quiet.store(is_quiet, Ordering::Relaxed);
-        self.is_exclusive.store(is_exclusive, Ordering::Relaxed);
         let mut messages = Vec::new();
         for (index, part) in retries.iter().chain(&new).enumerate() {
             let entries = message::unpack(part).ok_or_else(|| {
@@ -123,10 +103,15 @@ impl RedisDriver {
             })?;
             messages.extend(entries.into_iter().map(|entry| self.deliver(entry, index < retries.len())));
         }
+        let last =
+            messages.last().filter(|(_, token)| !token.is_retry).map(|(_, token)| token.entry.as_str());
+        let outlook = outlook.map(|reported| Outlook::new(reported, SystemClock.now()));
+        self.group.advance(is_exclusive, last.or(outlook.as_ref().map(Outlook::last_delivered)));
+        *self.outlook() = outlook;
         Ok(messages)
     }
 
-    fn deliver(&self, (entry, fields): Entry, is_retry: bool) -> (Message, Token) {
+    fn deliver(&self, (entry, fields): Entry, is_retry: bool) -> (Message, Arc<Token>) {
         let Queue { name, body, .. } = &self.queue;
         if message::lacks_body(&fields, body) {
             self.missing_body.call_once(|| {
@@ -139,11 +124,12 @@ impl RedisDriver {
             });
         }
         let message = message::read(&entry, fields, body, name);
-        (message.clone(), Token { entry, is_retry, message })
+        (message.clone(), Arc::new(Token::new(entry, is_retry, message)))
     }
 
-    /// Settles in one script. Repeats the actions whose entry or dead-letter queue is gone.
+    /// Settles in one script. Repeats the actions whose entry, group or dead-letter queue is gone.
     async fn settle_together(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
+        steps.iter().for_each(|(token, action)| token.begin(action));
         let are_acks =
             steps.iter().all(|(token, action)| matches!(action, Action::Remove) && !token.is_retry);
         let mut results = if are_acks { self.ack(steps).await? } else { self.act(steps, false).await? };
@@ -156,7 +142,7 @@ impl RedisDriver {
             return Ok(results);
         }
         if results.iter().any(|result| has(result, ErrorKind::NotFound)) {
-            self.join("settle").await?;
+            self.group.join("settle", &self.queue).await?;
         }
         let again: Vec<_> = open.iter().map(|index| steps[*index]).collect();
         let repeated = self.act(&again, true).await.unwrap_or_else(|error| vec![Err(error); again.len()]);
@@ -183,8 +169,15 @@ impl RedisDriver {
             written.push(self.write(&mut script, step, with_copies).await);
         }
         let results: Vec<String> = self.queue.run("settle", &script).await?;
+        if let count @ 1.. = results.iter().filter(|result| *result == "2").count() {
+            tracing::warn!(
+                target: LOG, queue = self.queue.name, count,
+                "messages in flight were removed from their group, and were restored; run `XGROUP DELCONSUMER` only for \
+                 a consumer without pending entries"
+            );
+        }
         let mut results = results.iter().map(|result| match result.as_str() {
-            "1" => Ok(()),
+            "1" | "2" => Ok(()),
             "0" => Err(self.stale()),
             "-1" => Err(self.missing_dead_letter_queue()),
             reply => Err(self.queue.explain(Reply::new(reply).into_error("settle"))),
@@ -195,7 +188,7 @@ impl RedisDriver {
 
     /// Adds the arguments of one action for `settle.lua`. Adds none if it fails, so that the other actions can run.
     async fn write(&self, script: &mut Cmd, (token, action): &Step, with_copy: bool) -> Result<()> {
-        let Token { entry, is_retry, message: held } = token;
+        let Token { entry, is_retry, message: held, .. } = &**token;
         let copy = |lost| {
             message::pack(entry, held, held.attempt(), held.unsettled_deliveries().saturating_add(lost))
         };
@@ -213,6 +206,7 @@ impl RedisDriver {
         let copy = if with_copy { copy(1)? } else { Vec::new() };
         self.queue.check_argument("settle", changes.len().max(copy.len())).await?;
         script.arg(name).arg(is_retry).arg(entry).arg(delay).arg(changes).arg(copy);
+        script.arg(with_copy && token.is_held(action));
         Ok(())
     }
 
@@ -225,7 +219,7 @@ impl RedisDriver {
     }
 
     /// Returns the dead letter and its queue, if that is in another slot of the cluster.
-    fn distant<'a>(&'a self, (token, action): &'a Step) -> Option<(&'a Token, &'a Message, &'a Queue)> {
+    fn distant<'a>(&'a self, (token, action): &'a Step) -> Option<(&'a Arc<Token>, &'a Message, &'a Queue)> {
         let Action::DeadLetter(letter) = action else { return None };
         Some((
             token,
@@ -235,7 +229,7 @@ impl RedisDriver {
     }
 
     /// Moves a dead letter in separate steps. The first one checks that the delivery has not ended.
-    async fn move_distant(&self, token: &Token, letter: &Message, target: &Queue) -> Result<()> {
+    async fn move_distant(&self, token: &Arc<Token>, letter: &Message, target: &Queue) -> Result<()> {
         self.settle_one(token, Action::Extend).await?;
         let fields = message::copy(&self.label(letter), 1, 0)?;
         let largest = fields.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
@@ -246,8 +240,8 @@ impl RedisDriver {
         self.settle_one(token, Action::Remove).await
     }
 
-    async fn settle_one(&self, token: &Token, action: Action) -> Result<()> {
-        self.settle_together(&[&(token.clone(), action)]).await?.into_iter().collect()
+    async fn settle_one(&self, token: &Arc<Token>, action: Action) -> Result<()> {
+        self.settle_together(&[&(Arc::clone(token), action)]).await?.into_iter().collect()
     }
 
     fn stale(&self) -> Error {
@@ -261,7 +255,7 @@ impl RedisDriver {
 }
 
 impl BuiltinDriver for RedisDriver {
-    type Token = Token;
+    type Token = Arc<Token>;
 
     fn queue_name(&self) -> &str {
         &self.queue.name
@@ -272,18 +266,21 @@ impl BuiltinDriver for RedisDriver {
         SourceFacts {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
+            looks: true,
+            lost_connections: self.queue.connection.lost_connections(),
             ..SourceFacts::new("redis", capabilities)
         }
     }
 
-    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        match self.read(max, bytes).await {
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Arc<Token>)>> {
+        let fetched = match self.read(max, bytes).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 *self.outlook() = None;
-                self.join("receive").await.map(|()| Vec::new())
+                self.group.join("receive", &self.queue).await.map(|_| Vec::new())
             }
             fetched => fetched,
-        }
+        };
+        fetched.inspect_err(|error| self.checks.note(error))
     }
 
     async fn settle(&self, batch: &[Step]) -> Result<Vec<Result<()>>> {
@@ -296,11 +293,17 @@ impl BuiltinDriver for RedisDriver {
         }
         let mut settled = Vec::with_capacity(near.len());
         for part in near.chunks(BATCH) {
-            settled.extend(self.settle_together(part).await?);
+            settled.extend(self.settle_together(part).await.inspect_err(|error| self.checks.note(error))?);
         }
         let (mut settled, mut moved) = (settled.into_iter(), join_all(moves).await.into_iter());
         let result = |step| if self.distant(step).is_some() { moved.next() } else { settled.next() };
-        Ok(batch.iter().map_while(result).collect())
+        let results: Vec<_> = batch.iter().map_while(result).collect();
+        results.iter().filter_map(|result| result.as_ref().err()).for_each(|error| self.checks.note(error));
+        Ok(results)
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.group).await
     }
 
     async fn wait(&self) {

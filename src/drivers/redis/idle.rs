@@ -44,6 +44,11 @@ impl Outlook {
         Self { ids, scores, readers, due: time(due), lease_end: time(lease_end) }
     }
 
+    /// Returns the last entry of the stream that the group has received.
+    pub(super) fn last_delivered(&self) -> &str {
+        &self.ids[0]
+    }
+
     /// Waits until a fetch may find something, or has work to do. Cancel safe.
     pub(super) async fn wait(&self, queue: &Queue, listener: &Listener) {
         let has_pending = AtomicBool::new(true);

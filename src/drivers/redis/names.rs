@@ -61,6 +61,11 @@ impl Stream {
         for_group(format!("{}.expiring", self.prefix), group)
     }
 
+    /// Returns the key with the latest entries whose lease has ended, if they stay in the stream.
+    pub(super) fn expired(&self, group: &str) -> String {
+        for_group(format!("{}.expired", self.prefix), group)
+    }
+
     pub(super) fn dead_letters(&self, group: &str) -> String {
         match self.is_derived || is_dead_letter_queue(&self.key) {
             true => self.key.clone(),

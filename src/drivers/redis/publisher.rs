@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use redis::Cmd;
+use redis::{Cmd, cmd};
 use uuid::Uuid;
 
 use super::queue::Queue;
+use super::records::Records;
 use super::{message, scripts};
+use crate::drivers::common::redis::errors::Reply;
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::drivers::common::redis::sender::{Addition, Sender};
 use crate::drivers::common::size::check_size;
 use crate::engine::json;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
 /// The limit for the fields of an entry in a stream. No setting raises it.
@@ -19,12 +21,13 @@ const MAX_ENTRY_BYTES: usize = 1 << 30;
 
 pub(super) struct Publisher {
     sender: Sender,
-    in_cluster: bool,
+    /// Only a cluster has them.
+    records: Option<Records>,
 }
 
 impl Publisher {
     pub(super) fn new(limit: Option<Duration>, in_cluster: bool) -> Self {
-        Self { sender: Sender::new(limit), in_cluster }
+        Self { sender: Sender::new(limit), records: in_cluster.then(Records::new) }
     }
 
     pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
@@ -32,21 +35,44 @@ impl Publisher {
         let size = message.body().len() + message.id().len() + properties.as_ref().map_or(0, String::len);
         check_size("publish", size, MAX_ENTRY_BYTES, "send less, because a stream has no larger entries")
             .map_err(|error| queue.explain(error))?;
-        let (stream, mut add) = (&queue.stream, Cmd::new());
+        let mut fields = vec![("id", message.id().as_bytes()), ("body", &message.body()[..])];
+        fields.extend(properties.as_ref().map(|properties| ("properties", properties.as_bytes())));
         if !delay.is_zero() {
-            add.arg("EVAL").arg(&*scripts::PUBLISH_AFTER).arg(3).arg(&stream.key).arg(stream.delayed());
-            add.arg(stream.signal()).arg(Uuid::new_v4().to_string()).arg(milliseconds(delay));
-        } else if self.in_cluster {
-            let result = format!("{}.{}", stream.delayed(), Uuid::new_v4());
-            add.arg("EVAL").arg(&*scripts::PUBLISH_ONCE).arg(2).arg(&stream.key).arg(result);
-        } else {
-            add.arg("XADD").arg(&stream.key).arg("NOMKSTREAM").arg("*");
+            return self.publish_after(queue, &fields, delay).await;
         }
-        add.arg("id").arg(message.id()).arg("body").arg(&message.body()[..]);
-        if let Some(properties) = properties {
-            add.arg("properties").arg(properties);
+        let (stream, mut add) = (&queue.stream, Cmd::new());
+        let Some(records) = &self.records else {
+            add.arg("XADD").arg(&stream.key).arg("NOMKSTREAM").arg("*").arg(&fields);
+            return self.add(queue, &add, false).await;
+        };
+        let record = records.take(stream);
+        add.arg("EVAL").arg(&*scripts::PUBLISH_ONCE).arg(1).arg(&stream.key);
+        add.arg(&record.key).arg(record.is_new).arg(Uuid::new_v4().to_string()).arg(&fields);
+        self.add(queue, &add, true).await?;
+        records.free(stream, record);
+        Ok(())
+    }
+
+    async fn publish_after(&self, queue: &Queue, fields: &[(&str, &[u8])], delay: Duration) -> Result<()> {
+        let (stream, unique) = (&queue.stream, Uuid::new_v4().to_string());
+        let script = |keys: &[String]| {
+            let mut add = cmd("EVAL");
+            add.arg(&*scripts::PUBLISH_AFTER).arg(keys.len()).arg(keys);
+            add.arg(&unique).arg(milliseconds(delay)).arg(fields);
+            add
+        };
+        let command = script(&[stream.delayed(), stream.key.clone(), stream.signal()]);
+        let addition = Addition { key: &stream.key, command: &command, may_repeat: false };
+        match self.sender.send_with(&queue.connection, addition, false).await {
+            // While the slot moves, each command can have only one key.
+            Err(error) if Reply::of(&error).is_some_and(|reply| reply.has(&["TRYAGAIN"])) => {
+                if !queue.run::<bool>("find queue", cmd("EXISTS").arg(&stream.key)).await? {
+                    return Err(queue.explain(Error::new(ErrorKind::Unroutable, "publish")));
+                }
+                Box::pin(self.add(queue, &script(&[stream.delayed()]), false)).await
+            }
+            sent => sent.map_err(|error| queue.explain(error)),
         }
-        self.add(queue, &add, self.in_cluster && delay.is_zero()).await
     }
 
     /// Publishes a message for the group of `queue` only.

@@ -6,7 +6,7 @@ for index, key in ipairs(lanes()) do
   local state = groups_of(key)[group]
   if state then
     last[index] = state.last
-    for _, id in ipairs(expired(key, ARGV[4])) do
+    for _, id in ipairs(expired(key, state, ARGV[4])) do
       local message = find(key, id, 1)
       if message then returning[#returning + 1] = { id, fields_of(message) } end
     end

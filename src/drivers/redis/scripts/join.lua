@@ -1,9 +1,21 @@
 -- Creates the group on an existing stream. `ARGV[4]` is 1 if the stream was exclusive before it was lost. `ARGV[5]` is
--- 1 if the dead-letter queue may be created.
+-- 1 if the dead-letter queue may be created. A new group starts after the entry `ARGV[6]`.
 --
--- Returns `is_exclusive`, and the reasons for a warning: the stream turns out to be another program's, an unused default
--- group prevents trimming, and the dead-letter queue is missing.
+-- Returns `is_exclusive`, the start of the group if it is new, its last delivered entry and its number of pending ones,
+-- and the reasons for a warning: the stream turns out to be another program's, an unused default group prevents
+-- trimming, and the dead-letter queue is missing.
 if not exists(stream) then return NO_STREAM end
+
+-- Returns false if the stream has never reached this id, because it has replaced an earlier one.
+local function has_reached(id)
+  local info = redis.pcall('XINFO', 'STREAM', stream)
+  for i = 1, #info, 2 do
+    if info[i] == 'last-generated-id' then return sortable(info[i + 1]) >= sortable(id) end
+  end
+  return false
+end
+
+local start = false
 local was_known, is_restored = trim, not trim and not next(groups) and ARGV[4] == '1'
 if not groups[group] then
   allow_writes()
@@ -12,7 +24,8 @@ if not groups[group] then
   elseif not trim then
     record_owner()
   end
-  redis.call('XGROUP', 'CREATE', stream, group, 0)
+  start = ARGV[6] ~= '0-0' and has_reached(ARGV[6]) and ARGV[6] or '0-0'
+  redis.call('XGROUP', 'CREATE', stream, group, start)
   survey()
 elseif not trim and not is_exclusive then
   allow_writes()
@@ -28,4 +41,5 @@ if is_missing and (trim or is_restored) then
   is_missing = false
 end
 local default = group ~= DEFAULT_GROUP and groups[DEFAULT_GROUP] or false
-return { is_exclusive, not was_known and not is_own, is_own and default and default.consumers == 0, is_missing }
+local warnings = { not was_known and not is_own, is_own and default and default.consumers == 0, is_missing }
+return { is_exclusive, start, { groups[group].last, groups[group].pending }, warnings }

@@ -14,7 +14,7 @@ for _, command in ipairs({
   { 'xclaim', stream, group, '', 'invalid', '0-0' },
   { 'xdel', retries, '0-0' },
   { 'xgroup', 'create', retries, group, 'invalid' },
-  { 'xinfo', 'consumers', stream, group },
+  { 'xinfo', 'consumers', stream, '' },
   { 'xinfo', 'groups', stream },
   { 'xpending', stream, group, '+', '-', 1 },
   { 'xrange', stream, '+', '-' },

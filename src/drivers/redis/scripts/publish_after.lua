@@ -1,8 +1,9 @@
 -- Publishes a message after a delay. `ARGV` has a unique text, the delay in milliseconds, and the fields of the
--- message. Returns nil if the queue does not exist.
-if redis.call('EXISTS', KEYS[1]) == 0 then return end
+-- message. Returns nil if the queue does not exist. While the slot of a cluster moves, `KEYS` has only the sorted set.
+local delayed, stream, signal = unpack(KEYS)
+if stream and redis.call('EXISTS', stream) == 0 then return end
 local message = {}
 for i = 3, #ARGV, 2 do message[ARGV[i]] = ARGV[i + 1] end
-local added = redis.call('ZADD', KEYS[2], now + ARGV[2], cmsgpack.pack({ ARGV[1], message }))
-announce(KEYS[3], KEYS[2], now + ARGV[2])
+local added = redis.call('ZADD', delayed, now + ARGV[2], cmsgpack.pack({ ARGV[1], message }))
+if signal then announce(signal, delayed, now + ARGV[2]) end
 return added

@@ -1,7 +1,7 @@
 -- Shared by the scripts that move messages. They see a message as a table of its fields. They add a copy before they
 -- remove the original, because an error does not undo the earlier commands.
 local retries, delayed, own_delayed, default_delayed, expiring, dead_letters, default_dead_letters = unpack(KEYS, 3)
-local signal = KEYS[10]
+local signal, expired_key = KEYS[10], KEYS[11]
 local lease, has_standard_body = ARGV[2], ARGV[3] == '1'
 
 -- The name of a consumer has its lease, so that all consumers know the lease of each delivery. In other groups than the
@@ -31,6 +31,11 @@ local function create(key, name)
   if not exists(key) then redis.call('XGROUP', 'CREATE', key, name, 0, 'MKSTREAM') end
 end
 
+-- Returns a text with the order of the ids. Their parts are too large for the numbers of Lua.
+local function sortable(id)
+  return (string.gsub(id, '%d+', function(part) return string.rep('0', 20 - #part) .. part end))
+end
+
 -- Returns the streams from which the group receives.
 local function lanes() return { stream, exists(retries) and retries or nil } end
 
@@ -50,8 +55,25 @@ end
 -- Returns the lease of a consumer's deliveries.
 local function lease_of(name) return #name < 25 and string.match(name, '^' .. prefix .. '([1-9]%d*)$') or lease end
 
--- Returns up to `count` pending entries of each consumer, whose lease is over.
-local function expired(key, count)
+-- Returns up to `count` entries whose lease is over, from all that have been pending for the shortest lease.
+local function walk_pending(key, count)
+  local ids, start = {}, '-'
+  repeat
+    local page = redis.call('XPENDING', key, group, 'IDLE', 1000, start, '+', 500)
+    for _, entry in ipairs(page) do
+      if entry[3] >= tonumber(lease_of(entry[2])) then ids[#ids + 1] = entry[1] end
+      if #ids >= count then return ids end
+    end
+    start = #page == 500 and '(' .. page[500][1]
+  until not start
+  return ids
+end
+
+-- Returns up to `count` pending entries of each consumer, whose lease is over. `state` describes the group.
+local function expired(key, state, count)
+  if state and state.pending == 0 then return {} end
+  -- Other clients can leave a name for each process that has ever run, and XINFO lists them all.
+  if state and state.consumers > 100 then return walk_pending(key, tonumber(count)) end
   local ids = {}
   for _, info in ipairs(redis.call('XINFO', 'CONSUMERS', key, group)) do
     local name, pending = info[2], info[4]

@@ -27,11 +27,6 @@ end
 -- Without `+pexpire`, its sender could not let the signal expire.
 if had_due and redis.call('EXISTS', delayed, own_delayed, default_delayed) == 0 then redis.pcall('DEL', signal) end
 
--- Returns a text with the order of the ids. Their parts are too large for the numbers of Lua.
-local function sortable(id)
-  return (string.gsub(id, '%d+', function(part) return string.rep('0', 20 - #part) .. part end))
-end
-
 -- Deletes the entries before the first one that a group has not acked.
 local function trim_acked()
   local first
@@ -49,19 +44,24 @@ end
 local sweeps = redis.call('SET', expiring, 1, 'NX', 'PX', 1000)
 if sweeps then
   for _, key in ipairs(lanes()) do
-    local ids = expired(key, 100)
+    local ids = expired(key, (key == stream and groups or groups_of(key))[group], 100)
     for _, id in ipairs(ids) do
       local message = find(key, id, 1)
       if message then requeue(message) end
       remove(key, id)
+    end
+    if #ids > 0 and key == stream and not is_exclusive then
+      -- These entries stay in the stream, so only this record shows `settle.lua` that they have a copy.
+      local record = ' ' .. table.concat(ids, ' ') .. (redis.call('GET', expired_key) or ' ')
+      redis.call('SET', expired_key, string.sub(record, 1, 16384), 'PX', lease)
     end
     -- There may be more, so the next fetch searches again.
     if #ids >= 100 then redis.call('DEL', expiring) end
   end
 end
 
--- Trims at each sweep, and before the source becomes idle. A missing permission must not stop the receiving. The source has
--- logged it when it was opened.
+-- Trims at each sweep, and before the source becomes idle. A missing permission must not stop the receiving. The checks of
+-- the source report it.
 local function tidy()
   if trim == 'yes' then pcall(trim_acked) end
 end

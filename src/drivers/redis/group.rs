@@ -1,0 +1,90 @@
+//! Joins a consumer group, and remembers enough of it to create it again.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::queue::Queue;
+use super::{LOG, scripts};
+use crate::error::{ErrorKind, Result};
+
+/// The reply of `join.lua`.
+type Joining = (bool, Option<String>, (String, u64), [bool; 3]);
+
+/// The reasons for a lasting warning.
+pub(super) struct Joined {
+    /// True if an unused default group prevents trimming.
+    pub(super) is_held_back: bool,
+    pub(super) lacks_dead_letters: bool,
+}
+
+/// The group of a source, as its last fetch or join has seen it.
+pub(super) struct Group {
+    creates_dead_letters: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    has_joined: bool,
+    /// True if this was the only group of an own queue.
+    is_exclusive: bool,
+    /// The last entry that the group has received.
+    delivered: Option<String>,
+    /// An entry up to which the group has acked or skipped all.
+    settled: Option<String>,
+}
+
+impl Group {
+    pub(super) fn new(creates_dead_letters: bool) -> Self {
+        Self { creates_dead_letters, state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the result of a fetch.
+    pub(super) fn advance(&self, is_exclusive: bool, delivered: Option<&str>) {
+        let mut state = self.state();
+        state.is_exclusive = is_exclusive;
+        if let Some(entry) = delivered {
+            state.delivered = Some(entry.to_owned());
+        }
+    }
+
+    /// Creates the group and its dead-letter queue if they are missing, also after the server has lost its data.
+    pub(super) async fn join(&self, operation: &'static str, queue: &Queue) -> Result<Joined> {
+        let mut join = queue.script(&scripts::JOIN);
+        {
+            let state = self.state();
+            // Acks delete the entries of an exclusive queue, so an earlier start repeats only those that were in flight.
+            let start = if state.is_exclusive { &state.settled } else { &state.delivered };
+            join.arg(state.is_exclusive)
+                .arg(self.creates_dead_letters)
+                .arg(start.as_deref().unwrap_or("0-0"));
+        }
+        let joining = queue.run::<Joining>(operation, &join).await;
+        let mut state = self.state();
+        if joining.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            // A stream that appears later has only new entries.
+            (state.delivered, state.settled) = (None, None);
+        }
+        let (is_exclusive, created_at, (last, pending), [is_foreign, is_held_back, lacks_dead_letters]) =
+            joining?;
+        let is_lost = state.has_joined && created_at.is_some();
+        if pending == 0 {
+            state.settled = Some(last.clone());
+        }
+        (state.has_joined, state.is_exclusive, state.delivered) = (true, is_exclusive, Some(last));
+        drop(state);
+        if is_lost {
+            tracing::warn!(
+                target: LOG, queue = queue.name, group = queue.group, after = created_at,
+                "the group was missing, and was created again; stop its consumers before you remove it"
+            );
+        }
+        if is_foreign {
+            queue.warn_of_growth();
+        }
+        Ok(Joined { is_held_back, lacks_dead_letters })
+    }
+}

@@ -1,0 +1,37 @@
+//! Identifies a delivery, and knows if its source can have ended it.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::engine::Action;
+use crate::message::Message;
+
+/// One delivery. The next delivery of its message is a new entry, so a late action finds nothing pending.
+pub(super) struct Token {
+    pub(super) entry: String,
+    /// True if the entry is among the retries of the group, and not in the stream of the queue.
+    pub(super) is_retry: bool,
+    /// Replaces the entry if the stream is trimmed.
+    pub(super) message: Message,
+    /// The number of calls that were meant to end the delivery. One without a reply may have done so.
+    settlements: AtomicU32,
+}
+
+impl Token {
+    pub(super) fn new(entry: String, is_retry: bool, message: Message) -> Self {
+        Self { entry, is_retry, message, settlements: AtomicU32::new(0) }
+    }
+
+    /// Notes that an action is about to be sent.
+    pub(super) fn begin(&self, action: &Action) {
+        self.settlements.fetch_add(ends_delivery(action).into(), Ordering::Relaxed);
+    }
+
+    /// Returns true if no earlier action can have ended the delivery. The engine starts none after the lease.
+    pub(super) fn is_held(&self, action: &Action) -> bool {
+        self.settlements.load(Ordering::Relaxed) <= u32::from(ends_delivery(action))
+    }
+}
+
+fn ends_delivery(action: &Action) -> bool {
+    !matches!(action, Action::Extend)
+}
