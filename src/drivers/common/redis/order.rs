@@ -5,15 +5,10 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::watch;
 
 use super::connection::Link;
-use crate::clock::{SystemClock, within};
-
-/// The longest wait for an earlier publish, whose caller may have stopped polling it.
-const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The address in memory of the link on which a publish was sent last. The channel closes when the publish ends.
 type Position = watch::Receiver<Option<usize>>;
@@ -44,11 +39,13 @@ pub(super) struct Turn<'a> {
 
 impl Turn<'_> {
     /// Waits until the publish may be sent on this link. The caller must then send it at once.
+    ///
+    /// The time limit of the publish bounds this wait. A shorter limit would give up the order without an error.
     pub(super) async fn wait(&self, link: &Arc<Link>) {
         let position = Some(Arc::as_ptr(link).addr());
         if let Some(mut previous) = self.previous.clone() {
-            let arrives = async { previous.wait_for(|other| *other == position).await.is_ok() };
-            within(&SystemClock, PATIENCE, arrives).await;
+            // An error means that the previous publish has ended.
+            let _ = previous.wait_for(|other| *other == position).await;
         }
         self.own.send_replace(position);
     }
