@@ -40,11 +40,6 @@ impl Profile {
         self.info.as_ref().and_then(|info| info.get(name)).unwrap_or_default()
     }
 
-    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
-    pub(crate) fn evicts_any_key(&self) -> bool {
-        self.info.as_ref().is_some_and(evicts_any_key)
-    }
-
     /// Returns a watch for the risky settings that appear from now on.
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     pub(crate) fn watch(&self) -> RiskWatch {
