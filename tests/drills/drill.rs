@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use tokio_util::task::AbortOnDropHandle;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw;
@@ -112,6 +113,21 @@ impl Drill {
         event.await;
         self.within(REPORT_LIMIT, "a publish fails", || self.traffic().failed_publishes > before).await;
         self.seen.push("refuses");
+    }
+
+    /// Publishes 2,500 messages at once, and waits until all are handled.
+    pub(crate) async fn burst(&self) {
+        let numbers = {
+            let mut traffic = self.traffic();
+            traffic.next += 2_500;
+            traffic.next - 2_500..traffic.next
+        };
+        let published = self.broker.publish_all(QUEUE, numbers.clone().map(|number| number.to_string()));
+        published.try_collect::<()>().await.unwrap();
+        self.within(REPORT_LIMIT, "the burst is handled", || {
+            self.traffic().handled.range(numbers.clone()).count() == 2_500
+        })
+        .await;
     }
 
     /// Notes that the broker may have lost any message so far.

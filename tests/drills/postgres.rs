@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use tokio_postgres::NoTls;
+use tokio_postgres::{Client, NoTls};
 
 use crate::drill::{Drill, LEASE, Load, QUEUE};
 use crate::server;
@@ -21,6 +21,9 @@ drills! {
     long permission "a permission goes and returns" => revoke(logs);
     long emptied "an operator empties the queue" => empty(logs);
     short recreated "the queue is deleted and created again" => recreate(logs);
+    long edited "an operator ends all leases" => go_on(logs, "UPDATE windlass.messages SET leased_until = now()");
+    long stale_statistics "the statistics are stale" => go_on(logs, "VACUUM ANALYZE windlass.messages");
+    long old_snapshot "a transaction stays open" => go_on(logs, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current()");
 }
 
 fn url(user: &str, servers: &[&Server]) -> String {
@@ -28,13 +31,17 @@ fn url(user: &str, servers: &[&Server]) -> String {
     format!("postgres://{user}@{}/postgres?{LEASE}", hosts.join(","))
 }
 
-/// Runs SQL as the owner, as soon as the server is ready.
-async fn run(server: &Server, sql: &str) {
+/// Connects as the owner, as soon as the server is ready.
+async fn connect(server: &Server) -> Client {
     let url = format!("postgres://postgres@127.0.0.1:{}/postgres", server.port());
     let (client, connection) =
         until_some("the server is ready", async || tokio_postgres::connect(&url, NoTls).await.ok()).await;
     tokio::spawn(connection);
-    client.batch_execute(sql).await.unwrap();
+    client
+}
+
+async fn run(server: &Server, sql: &str) {
+    connect(server).await.batch_execute(sql).await.unwrap();
 }
 
 async fn start(first_options: &[&str]) -> Server {
@@ -84,6 +91,16 @@ async fn revoke(logs: &Logs) -> String {
     let mut drill = Drill::start(&url("worker", &[&server]), logs, Load::Busy).await;
     drill.stops(run(&server, "REVOKE DELETE ON windlass.messages FROM worker")).await;
     run(&server, grant).await;
+    drill.finish().await
+}
+
+/// Runs SQL in a session that stays open, and then sends many messages through the queue.
+async fn go_on(logs: &Logs, sql: &str) -> String {
+    let server = start(&[]).await;
+    let (drill, session) =
+        (Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await, connect(&server).await);
+    session.batch_execute(sql).await.unwrap();
+    drill.burst().await;
     drill.finish().await
 }
 

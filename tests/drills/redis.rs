@@ -14,7 +14,7 @@ struct Driver {
 }
 
 macro_rules! on_redis {
-    ($module:ident, $broker:literal, $driver:expr) => {
+    ($module:ident, $broker:literal, $driver:expr, $logs:ident; $($own:tt)*) => {
         pub(crate) mod $module {
             use super::Driver;
             use crate::drill::Load::{Busy, Idle};
@@ -23,32 +23,41 @@ macro_rules! on_redis {
             const DRIVER: Driver = $driver;
 
             crate::table::drills! {
-                $broker, logs;
-                long late_start "the service starts before its broker" => DRIVER.alone(async |node, url| server::late_start(node, url, logs).await);
-                short restart "the server crashes and restarts" => DRIVER.alone(async |node, url| server::restart(node, url, logs, Busy).await);
-                long idle_restart "the same, while idle" => DRIVER.alone(async |node, url| server::restart(node, url, logs, Idle).await);
-                long freeze "the server freezes" => DRIVER.alone(async |node, url| server::freeze(node, url, logs).await);
-                long killed_primary "the primary dies, and a replica takes over" => DRIVER.kill_watched_primary(logs);
-                long killed_primary_of_cluster "the same, in a cluster" => DRIVER.kill_primary_of_cluster(logs);
-                long switchover "a planned switchover" => DRIVER.switch_over_with_sentinel(logs, Busy);
-                long idle_switchover "a planned switchover, while idle" => DRIVER.switch_over_with_sentinel(logs, Idle);
-                long switchover_in_cluster "a planned switchover in a cluster" => DRIVER.switch_over_in_cluster(logs, Busy);
-                long idle_switchover_in_cluster "a planned switchover in a cluster, while idle" => DRIVER.switch_over_in_cluster(logs, Idle);
-                short memory_limit "the memory is full" => DRIVER.fill_memory(logs);
-                long permission "a permission goes and returns" => DRIVER.revoke(logs);
-                long emptied "an operator empties the queue" => DRIVER.empty(logs);
-                long recreated "the queue is deleted and created again" => DRIVER.recreate(logs);
+                $broker, $logs;
+                long late_start "the service starts before its broker" => DRIVER.alone(async |node, url| server::late_start(node, url, $logs).await);
+                short restart "the server crashes and restarts" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Busy).await);
+                long idle_restart "the same, while idle" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Idle).await);
+                long freeze "the server freezes" => DRIVER.alone(async |node, url| server::freeze(node, url, $logs).await);
+                long killed_primary "the primary dies, and a replica takes over" => DRIVER.kill_watched_primary($logs);
+                long killed_primary_of_cluster "the same, in a cluster" => DRIVER.kill_primary_of_cluster($logs);
+                long switchover "a planned switchover" => DRIVER.switch_over_with_sentinel($logs, Busy);
+                long idle_switchover "a planned switchover, while idle" => DRIVER.switch_over_with_sentinel($logs, Idle);
+                long switchover_in_cluster "a planned switchover in a cluster" => DRIVER.switch_over_in_cluster($logs, Busy);
+                long idle_switchover_in_cluster "a planned switchover in a cluster, while idle" => DRIVER.switch_over_in_cluster($logs, Idle);
+                short memory_limit "the memory is full" => DRIVER.fill_memory($logs);
+                long permission "a permission goes and returns" => DRIVER.revoke($logs);
+                long emptied "an operator empties the queue" => DRIVER.empty($logs);
+                long recreated "the queue is deleted and created again" => DRIVER.recreate($logs);
+                $($own)*
             }
         }
     };
 }
 
-on_redis!(streams, "Redis", Driver { scheme: "redis", parameters: "", empty: "XTRIM orders MAXLEN 0" });
-on_redis!(
-    bullmq,
-    "BullMQ",
-    Driver { scheme: "bullmq", parameters: "&prefix=%7Bbull%7D", empty: "DEL {bull}:orders:wait" }
-);
+on_redis! {
+    streams, "Redis", Driver { scheme: "redis", parameters: "", empty: "XTRIM orders MAXLEN 0" }, logs;
+    long edited "an operator destroys the group" =>
+        DRIVER.go_on(logs, redis::cmd("XGROUP").arg(&["DESTROY", "orders", "windlass"]));
+    long leftovers "earlier clients have left their names" =>
+        DRIVER.go_on(logs, redis::cmd("EVAL").arg(super::ADD_NAMES).arg(1).arg("orders"));
+}
+
+on_redis! {
+    bullmq, "BullMQ", Driver { scheme: "bullmq", parameters: "&prefix=%7Bbull%7D", empty: "DEL {bull}:orders:wait" }, logs;
+}
+
+const ADD_NAMES: &str =
+    "for name = 1, 20000 do redis.call('XGROUP', 'CREATECONSUMER', KEYS[1], 'windlass', name) end";
 
 async fn command(server: &Server, command: &str) {
     run::<()>(&plain(server).await, command).await;
@@ -171,6 +180,15 @@ impl Driver {
         let mut drill = Drill::start(&self.url("worker:secret@", &server), logs, Load::Busy).await;
         drill.stops(command(&server, "ACL SETUSER worker -@write")).await;
         command(&server, "ACL SETUSER worker +@all").await;
+        drill.finish().await
+    }
+
+    /// Runs a command, and then sends many messages through the queue.
+    async fn go_on(self, logs: &Logs, event: &redis::Cmd) -> String {
+        let server = start(&[]).await;
+        let drill = Drill::start(&self.url("", &server), logs, Load::Busy).await;
+        event.exec_async(&mut plain(&server).await).await.unwrap();
+        drill.burst().await;
         drill.finish().await
     }
 
