@@ -62,12 +62,6 @@ pub(crate) struct View<'a> {
     pub(crate) options: &'a SourceOptions,
 }
 
-impl<'a> View<'a> {
-    pub(crate) fn standard(queue: &'a str) -> Self {
-        Self { queue, options: &DEFAULT_OPTIONS }
-    }
-}
-
 /// A new message for a queue.
 pub(crate) struct Publish<'a> {
     pub(crate) queue: &'a str,

@@ -117,7 +117,7 @@ impl Kafka {
 
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
         if is_dead_letter_queue(queue) {
-            return self.republish(View::standard(queue), message).await;
+            return self.republish(View { queue, options: &SourceOptions::default() }, message).await;
         }
         check_topic(queue)?;
         self.publisher.send(queue, Role::Main, &Outgoing::original(&message)?, |_| None).await

@@ -12,7 +12,7 @@ use super::errors::optional;
 use super::replicas::check_wait;
 use super::servers::{Servers, greeting};
 use crate::drivers::common::url::invalid;
-use crate::error::Result;
+use crate::error::{Escaped, Result};
 
 /// The facts about a server.
 pub(crate) struct Profile {
@@ -48,7 +48,7 @@ impl Profile {
 
     fn warn_of_risks(&self) {
         for (_, text) in self.info.iter().flat_map(risks) {
-            tracing::warn!(target: LOG, "{text}");
+            tracing::warn!(target: LOG, "{}", Escaped(&text));
         }
         let version = self.setting("redis_version");
         if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
