@@ -1,5 +1,7 @@
 //! Queues that a migration has created: few permissions, other dead-letter queues, and the errors of the server.
 
+use std::time::Duration;
+
 use tokio_postgres::Client;
 use windlass::dead_letters::DeadLetters;
 use windlass::source::{Nack, SourceOptions};
@@ -211,9 +213,79 @@ async fn an_ack_is_repeated_after_a_deadlock_and_after_a_failover() {
     assert!(owner.query("SELECT FROM windlass.messages", &[]).await.unwrap().is_empty());
 }
 
+/// Acks, retries and dead-letters one message each.
+async fn settle_in_each_way(broker: &Broker, queue: &str) {
+    for body in ["acked", "retried", "dead"] {
+        broker.publish(queue, body).await.unwrap();
+    }
+    let source = broker.source(queue).await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    for nack in [Nack::retry_after(Duration::from_secs(600), "test"), Nack::dead_letter("test")] {
+        source.nack(receive(&source).await.receipt, nack).await.unwrap();
+    }
+    source.close().await.unwrap();
+}
+
+/// Returns the queue and the body of each message.
+async fn stored(owner: &Client) -> Vec<String> {
+    let all = "SELECT queue || ' ' || encode(body, 'escape') FROM windlass.messages ORDER BY number";
+    owner.query(all, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
+}
+
 #[tokio::test]
-async fn a_table_with_children_is_refused() {
-    let (broker, owner) = restricted("children", "consumer").await;
-    owner.batch_execute("CREATE TABLE windlass.older () INHERITS (windlass.messages)").await.unwrap();
-    assert_fails(broker.source("orders").await, ErrorKind::Unsupported, "use the plain table");
+async fn a_table_with_partitions_works_and_other_partitions_keep_their_messages() {
+    let (_, url) = new_database("partitions").await;
+    let owner = migrate(&url).await;
+    let partition = "ALTER TABLE windlass.messages RENAME TO plain;
+        CREATE TABLE windlass.messages (LIKE windlass.plain INCLUDING DEFAULTS INCLUDING IDENTITY)
+            PARTITION BY LIST (queue);
+        DROP TABLE windlass.plain;
+        CREATE TABLE windlass.orders PARTITION OF windlass.messages FOR VALUES IN ('orders');
+        CREATE TABLE windlass.others PARTITION OF windlass.messages DEFAULT;
+        INSERT INTO windlass.queues VALUES ('mails');
+        SELECT windlass.publish('mails', 'kept') FROM generate_series(1, 20)";
+    owner.batch_execute(partition).await.unwrap();
+    let broker = windlass::open(&url).await.unwrap();
+    broker.migrate().await.unwrap();
+    settle_in_each_way(&broker, "orders").await;
+    let kept = vec!["mails kept"; 20];
+    assert_eq!(stored(&owner).await, [&kept[..], &["orders retried", "orders.dlq dead"]].concat());
+
+    let ack = "SELECT windlass.ack(number || '.' || delivery) FROM windlass.messages WHERE body = 'dead'";
+    owner.batch_execute(ack).await.unwrap();
+    broker.delete_queue("orders").await.unwrap();
+    assert_eq!(stored(&owner).await, kept);
+}
+
+#[tokio::test]
+async fn a_child_table_that_appears_under_a_source_keeps_its_messages() {
+    let (_, url) = new_database("children").await;
+    let (owner, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());
+    let source = broker.source("orders").await.unwrap();
+    let child = "CREATE TABLE windlass.older () INHERITS (windlass.messages);
+        INSERT INTO windlass.older (number, queue, body) SELECT generate_series(-5, -1), 'mails', 'kept'";
+    owner.batch_execute(child).await.unwrap();
+    broker.publish("orders", "a").await.unwrap();
+    let delivery = receive(&source).await;
+    assert_eq!(delivery.message.body(), "a");
+    source.ack(delivery.receipt).await.unwrap();
+    assert_eq!(stored(&owner).await, ["mails kept"; 5]);
+}
+
+#[tokio::test]
+async fn grants_on_single_columns_are_enough_and_a_warning_names_the_better_one() {
+    let (broker, owner) = restricted("columns", "support").await;
+    let narrow = "REVOKE SELECT ON windlass.messages FROM columns;
+        GRANT SELECT (number, queue, body, id, properties, due_at, attempt, leased_until, delivery, unsettled)
+        ON windlass.messages TO columns";
+    owner.batch_execute(narrow).await.unwrap();
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    settle_in_each_way(&broker, "orders").await;
+    assert_eq!(stored(&owner).await, ["orders retried", "orders.dlq dead"]);
+    assert_eq!(logs.count("GRANT SELECT ON windlass.messages"), 1, "{}", logs.text());
+
+    let ack = "SET ROLE columns; SELECT windlass.ack(number || '.' || delivery) FROM windlass.messages";
+    owner.batch_execute(ack).await.unwrap();
+    assert!(stored(&owner).await.is_empty());
 }

@@ -10,13 +10,13 @@ use windlass::{Broker, MessageSource};
 
 use crate::idle::{FETCHES, POLLS, calls, counting_server, while_idle};
 use crate::support::{Logs, Server, log_to, receive, until};
-use crate::{connect, url};
+use crate::{connect, migrate, url};
 
 /// Adds messages that have been due for a while.
 async fn fill(owner: &Client, count: usize) {
     let insert = format!(
         "INSERT INTO windlass.messages (queue, body, due_at)
-        SELECT 'orders', 'a', now() - interval '1 min' FROM generate_series(1, {count})"
+        SELECT 'orders', 'a', clock_timestamp() - interval '1 min' FROM generate_series(1, {count})"
     );
     owner.batch_execute(&insert).await.unwrap();
 }
@@ -44,7 +44,7 @@ async fn pages(owner: &Client, pattern: &str) -> i64 {
 /// Returns the pages for each kind of call, on a queue of 20,000 messages.
 async fn measure(owner: &Client, broker: &Broker) -> Vec<(&'static str, i64)> {
     let mut work = Vec::new();
-    let mut note = async |name| work.push((name, pages(owner, "%windlass.messages%").await));
+    let mut note = async |name| work.push((name, pages(owner, "%windlass.%").await));
     pages(owner, "").await;
     broker.browse("orders", 100).await.unwrap();
     note("browse").await;
@@ -54,12 +54,20 @@ async fn measure(owner: &Client, broker: &Broker) -> Vec<(&'static str, i64)> {
     drain(&source, 1000, Some(&Nack::retry_after(Duration::from_secs(600), "test"))).await;
     source.close().await.unwrap();
     note("retry").await;
+    let claims = "SELECT number || '.' || delivery FROM windlass.messages ORDER BY number DESC LIMIT 100";
+    let claims = owner.query(claims, &[]).await.unwrap();
+    pages(owner, "").await;
+    for claim in &claims {
+        owner.execute("SELECT windlass.ack($1)", &[&claim.get::<_, &str>(0)]).await.unwrap();
+    }
+    note("ack in a transaction").await;
     broker.delete_queue("orders").await.unwrap();
     note("delete").await;
     work
 }
 
-async fn assert_little_work(owner: &Client, broker: &Broker) {
+/// `for_claims` is the limit for 100 calls of `windlass.ack`.
+async fn assert_little_work(owner: &Client, broker: &Broker, for_claims: i64) {
     owner.batch_execute("ALTER TABLE windlass.messages SET (autovacuum_enabled = false)").await.unwrap();
     for (before, analyzed) in [(20, 0), (300, 2), (0, 0), (0, 30_000)] {
         broker.create_queue("orders").await.unwrap();
@@ -69,7 +77,7 @@ async fn assert_little_work(owner: &Client, broker: &Broker) {
         fill(owner, analyzed).await;
         owner.batch_execute("ANALYZE windlass.messages").await.unwrap();
         fill(owner, 20_000_usize.saturating_sub(analyzed)).await;
-        let limits = [50, 40_000, 50_000, 250_000];
+        let limits = [50, 40_000, 50_000, for_claims, 250_000];
         let work = measure(owner, broker).await;
         let is_little = work.iter().zip(limits).all(|((_, pages), limit)| *pages < limit);
         assert!(is_little, "{analyzed} rows were analyzed: {work:?}");
@@ -83,7 +91,8 @@ async fn no_call_reads_the_whole_queue_with_any_statistics_on_the_released_schem
         .batch_execute(concat!("DROP SCHEMA windlass CASCADE;", include_str!("format-2.sql")))
         .await
         .unwrap();
-    assert_little_work(&owner, &broker).await;
+    // Only the migration can change that function.
+    assert_little_work(&owner, &broker, i64::MAX).await;
 }
 
 #[tokio::test]
@@ -92,7 +101,7 @@ async fn no_call_reads_the_whole_queue_behind_a_pooler_with_generic_plans() {
     owner.batch_execute("ALTER DATABASE postgres SET plan_cache_mode = force_generic_plan").await.unwrap();
     let pooler = Server::start("PGBOUNCER_SERVER", &[&server.port().to_string(), ""]).await;
     let url = format!("postgres://postgres:secret@127.0.0.1:{}/postgres", pooler.port());
-    assert_little_work(&owner, &windlass::open(&url).await.unwrap()).await;
+    assert_little_work(&owner, &windlass::open(&url).await.unwrap(), 2_000).await;
 }
 
 /// Returns a client that holds a snapshot until it is dropped.
@@ -175,6 +184,43 @@ async fn a_warning_names_the_transaction_that_keeps_many_dead_rows() {
     report.batch_execute("COMMIT").await.unwrap();
     broker.source("orders").await.unwrap();
     assert_eq!(logs.count("WARN"), 1, "{}", logs.text());
+}
+
+/// Returns the warnings of a source that opens behind many dead rows.
+async fn warnings_behind_dead_rows(server: &Server) -> String {
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    windlass::open(&url(server)).await.unwrap().source("orders").await.unwrap();
+    logs.text()
+}
+
+#[tokio::test]
+async fn a_warning_names_the_prepared_transaction_that_keeps_many_dead_rows() {
+    let server =
+        Server::start("POSTGRES_SERVER", &["-c", "fsync=off", "-c", "max_prepared_transactions=1"]).await;
+    let owner = migrate(&url(&server)).await;
+    owner.batch_execute("BEGIN; PREPARE TRANSACTION 'forgotten'").await.unwrap();
+    leave_dead_rows(&owner).await;
+    let is_old = "SELECT FROM pg_prepared_xacts WHERE now() - prepared > '5 s'";
+    until("it is old", async || owner.query_opt(is_old, &[]).await.unwrap().is_some()).await;
+    let warnings = warnings_behind_dead_rows(&server).await;
+    assert!(warnings.contains(r#"the prepared transaction "forgotten""#), "{warnings}");
+}
+
+#[tokio::test]
+async fn a_warning_names_the_replication_slot_that_keeps_many_dead_rows() {
+    let (server, owner, _) = counting_server().await;
+    owner.batch_execute("SELECT pg_create_physical_replication_slot('reports')").await.unwrap();
+    let primary = server.port().to_string();
+    let options =
+        ["--standby-of", &primary, "-c", "primary_slot_name=reports", "-c", "hot_standby_feedback=on"];
+    let standby = Server::start("POSTGRES_SERVER", &options).await;
+    let is_held = "SELECT FROM pg_replication_slots WHERE xmin IS NOT NULL";
+    until("the slot has a snapshot", async || owner.query_opt(is_held, &[]).await.unwrap().is_some()).await;
+    standby.kill();
+    leave_dead_rows(&owner).await;
+    let warnings = warnings_behind_dead_rows(&server).await;
+    assert!(warnings.contains(r#"the replication slot "reports""#), "{warnings}");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The methods of a broker on PostgreSQL.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::bookmark::Bookmark;
@@ -84,6 +84,7 @@ impl BuiltinBackend for PostgresBackend {
             bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
             schema: Arc::clone(&self.schema),
             surveyor: Surveyor::default(),
+            row_key: Mutex::default(),
             opener: Arc::downgrade(&self.connection),
         };
         let source = driver.open().await?;

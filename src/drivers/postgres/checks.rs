@@ -6,6 +6,7 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::head::Head;
 use super::queues::name_missing;
+use super::statements::{RowKey, row_key_columns};
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
@@ -18,18 +19,20 @@ const TOO_MANY: u32 = 10_000;
 const OLD: i64 = 5;
 
 /// Describes what a source of the queue `$1` with the dead-letter queue `$2` would find.
-const INSPECT: &str = "
-SELECT
+const INSPECT: &str = concat!(
+    "SELECT ",
+    row_key_columns!(),
+    ",
     concat_ws(', ',
-        CASE WHEN NOT has_table_privilege('windlass.messages', 'SELECT') THEN 'SELECT' END,
+        CASE WHEN NOT has_any_column_privilege('windlass.messages', 'SELECT') THEN 'SELECT' END,
         CASE WHEN NOT has_any_column_privilege('windlass.messages', 'UPDATE') THEN 'UPDATE' END,
         CASE WHEN NOT has_table_privilege('windlass.messages', 'DELETE') THEN 'DELETE' END
     ) AS missing_grants,
-    EXISTS (SELECT FROM pg_inherits WHERE inhparent = 'windlass.messages'::regclass) AS is_partitioned,
     current_setting('transaction_read_only')::bool AS is_read_only,
     EXISTS (SELECT FROM windlass.queues WHERE name = $2) AS has_dead_letters,
     has_any_column_privilege('windlass.queues', 'INSERT') AS may_create
-FROM windlass.queues WHERE name = $1";
+FROM windlass.queues WHERE name = $1"
+);
 
 /// Returns the oldest holder of dead rows. The server hides the age of the transactions of other users.
 ///
@@ -54,28 +57,25 @@ pub(super) struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    /// Returns an error if a source could not receive or settle messages.
-    pub(super) async fn check_access(&self, options: &SourceOptions, findings: &mut Findings) -> Result<()> {
+    /// Returns an error if a source could not receive or settle messages. Otherwise, returns the key for its statements.
+    pub(super) async fn check_access(
+        &self,
+        options: &SourceOptions,
+        findings: &mut Findings,
+    ) -> Result<RowKey> {
         let Self { connection, look: Look { operation, is_first }, queue } = *self;
         let dead_letters = options.dead_letters_of(queue);
         let values = [(&queue as _, Type::TEXT), (&dead_letters as _, Type::TEXT)];
         let rows = connection.query(operation, INSPECT, &values).await.map_err(name_missing(queue))?;
         let found = rows.first().ok_or_else(|| missing(operation, queue))?;
         let is = |column| found.get::<_, bool>(column);
-        // The statements find a row by its `ctid`, which each partition counts by itself.
-        if is("is_partitioned") {
-            let text = "`windlass.messages` has partitions or child tables; use the plain table from `postgres::SCHEMA`";
-            return Err(Error::new(ErrorKind::Unsupported, operation)
-                .with_message(text)
-                .with_context("queue", queue));
-        }
         let text = match found.get::<_, &str>("missing_grants") {
             "" if is("is_read_only") => {
                 "the server allows no writes; connect to the primary, without `target_session_attrs`"
                     .to_owned()
             }
             "" if is("has_dead_letters") || is("may_create") && options.dead_letter_queue.is_none() => {
-                return Ok(());
+                return Ok(choose_key(found, findings));
             }
             // A source that is open goes on, because only its dead letters fail.
             "" if options.dead_letter_queue.is_none() || !is_first => {
@@ -83,7 +83,7 @@ impl Checks<'_> {
                     "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`"
                 );
                 findings.warn("dead-letter queue", text);
-                return Ok(());
+                return Ok(choose_key(found, findings));
             }
             "" => return Err(missing(operation, &dead_letters)),
             grants => format!("this user may not consume; this needs `GRANT {grants} ON windlass.messages`"),
@@ -123,6 +123,19 @@ impl Checks<'_> {
         }
         Ok(dead.unwrap_or_default())
     }
+}
+
+/// Warns if the faster key does not work here.
+fn choose_key(found: &Row, findings: &mut Findings) -> RowKey {
+    let key = RowKey::of(found);
+    if key == RowKey::Number {
+        let fix = match found.get("has_children") {
+            true => "`windlass.messages` has partitions; analyze them often, or use one table",
+            false => "this user may read only single columns; run `GRANT SELECT ON windlass.messages`",
+        };
+        findings.warn("row key", format!("stale statistics can slow down receiving, because {fix}"));
+    }
+    key
 }
 
 /// Returns the name of a holder with the fix, unless it is young.

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use super::message::{Token, properties, read};
 use super::pool::{FETCHING, SETTLING, closed};
 use super::queues;
 use super::schema::SchemaCheck;
-use super::statements::{ACK, FETCH, FETCH_AFTER, SETTLE};
+use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
@@ -45,6 +45,8 @@ pub(super) struct PostgresDriver {
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
     pub(super) surveyor: Surveyor,
+    /// Chosen by the last look.
+    pub(super) row_key: Mutex<RowKey>,
     /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
     pub(super) opener: Weak<Connection>,
 }
@@ -62,6 +64,10 @@ enum State {
 }
 
 impl PostgresDriver {
+    fn row_key(&self) -> MutexGuard<'_, RowKey> {
+        self.row_key.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn lease(&self, max: usize, bytes: usize, start: Option<&Head>) -> Result<Vec<Row>> {
         let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         let lease = self.lease.as_secs_f64();
@@ -78,7 +84,7 @@ impl PostgresDriver {
                 (leased as _, Type::INT8_ARRAY),
             ]);
         }
-        let statement = if start.is_some() { FETCH_AFTER } else { FETCH };
+        let statement = if start.is_some() { &FETCH_AFTER } else { &FETCH }.by(*self.row_key());
         self.member.connection()?.query_frequent("receive", &FETCHING, statement, &values).await
     }
 
@@ -132,7 +138,8 @@ impl PostgresDriver {
         let keys = || batch.iter().map(|(token, ..)| (token.number, token.delivery));
         let (numbers, deliveries): (Vec<_>, Vec<_>) = keys().unzip();
         let values = [(&numbers as _, Type::INT8_ARRAY), (&deliveries as _, Type::INT4_ARRAY)];
-        let rows = self.member.connection()?.query_frequent("settle", &SETTLING, ACK, &values).await?;
+        let statement = ACK.by(*self.row_key());
+        let rows = self.member.connection()?.query_frequent("settle", &SETTLING, statement, &values).await?;
         let deleted: HashSet<(i64, i32)> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         // The next try finds out why a message is left.
         Ok(Some(
@@ -155,7 +162,8 @@ impl PostgresDriver {
         let numbers: Vec<_> = batch.iter().map(|(token, ..)| token.number).collect();
         let values = [(&numbers as _, Type::INT8_ARRAY), (&changes as _, Type::TEXT)];
         let (mut found, mut settled) = (HashMap::new(), HashSet::new());
-        for row in self.member.connection()?.query("settle", SETTLE, &values).await? {
+        let statement = SETTLE.by(*self.row_key());
+        for row in self.member.connection()?.query("settle", statement, &values).await? {
             let number: i64 = row.get("number");
             match row.get::<_, Option<i32>>("delivery") {
                 Some(delivery) => _ = found.insert(number, delivery),
@@ -297,7 +305,8 @@ impl BuiltinDriver for PostgresDriver {
         };
         let checks = Checks { connection: &connection, look, queue: &self.queue };
         let mut findings = Findings::default();
-        checks.check_access(&self.options, &mut findings).await?;
+        let row_key = checks.check_access(&self.options, &mut findings).await?;
+        *self.row_key() = row_key;
         if look.is_first || self.schema.take_turn() {
             self.schema.run(&connection).await;
         }

@@ -4,6 +4,7 @@ use tokio_postgres::types::Type;
 
 use super::connection::Connection;
 use super::schema;
+use super::statements::{PURGE, RowKey, row_key_columns};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 
@@ -12,15 +13,7 @@ const INSERT: &str = "INSERT INTO windlass.queues SELECT unnest($1::text[]) ON C
 const MISSING: &str = "SELECT FROM unnest($1::text[]) AS wanted
 WHERE NOT EXISTS (SELECT FROM windlass.queues WHERE name = wanted)";
 
-/// Deletes up to 10,000 messages, so that no statement takes long.
-const PURGE: &str = "
-WITH batch AS MATERIALIZED (
-    SELECT ctid AS place FROM windlass.messages WHERE queue = $1
-    ORDER BY due_at, number LIMIT 10000 FOR UPDATE SKIP LOCKED
-), deleted AS (
-    DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch))
-)
-SELECT FROM batch";
+const ROW_KEY: &str = concat!("SELECT ", row_key_columns!());
 
 /// Waits for open transactions that have published or locked messages, and fails after 5 s.
 const DELETE: &str = "DELETE FROM windlass.queues WHERE name = $1";
@@ -50,7 +43,9 @@ pub(super) async fn insert(connection: &Connection, queues: &[&str]) -> Result<(
 
 pub(super) async fn delete(connection: &Connection, queue: &str) -> Result<()> {
     let values = [(&queue as _, Type::TEXT)];
-    while connection.query("delete queue", PURGE, &values).await?.len() == 10_000 {}
+    let key =
+        connection.query("delete queue", ROW_KEY, &[]).await?.first().map_or(RowKey::Number, RowKey::of);
+    while connection.query("delete queue", PURGE.by(key), &values).await?.len() == 10_000 {}
     connection.query("delete queue", DELETE, &values).await.map(drop)
 }
 

@@ -91,10 +91,23 @@ BEGIN
     ) RETURNS void LANGUAGE sql AS 'SELECT windlass.publish_value($1, $2, NULL::text, $3::text, $4)';
 
     -- Acks a message in the transaction of its handler.
-    CREATE OR REPLACE FUNCTION windlass.ack(claim text) RETURNS void LANGUAGE plpgsql AS $$
+    CREATE OR REPLACE FUNCTION windlass.ack(claim text) RETURNS void LANGUAGE plpgsql
+    SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+    DECLARE
+        claimed_number bigint := split_part(claim, '.', 1);
+        claimed_delivery int := split_part(claim, '.', 2);
     BEGIN
-        DELETE FROM windlass.messages
-        WHERE number = split_part(claim, '.', 1)::bigint AND delivery = split_part(claim, '.', 2)::int;
+        -- With stale statistics, the planner may look for a number in all of `messages_due`. The order rules that out.
+        IF has_table_privilege('windlass.messages', 'SELECT') THEN
+            DELETE FROM ONLY windlass.messages WHERE delivery = claimed_delivery AND ctid = (
+                SELECT ctid FROM ONLY windlass.messages WHERE number BETWEEN claimed_number AND claimed_number
+                ORDER BY number
+            );
+        END IF;
+        -- The row can be in a partition, or its lease was extended just now.
+        IF NOT FOUND THEN
+            DELETE FROM windlass.messages WHERE number = claimed_number AND delivery = claimed_delivery;
+        END IF;
         IF NOT FOUND THEN
             RAISE EXCEPTION 'the claim on the message is stale' USING
                 ERRCODE = 'object_not_in_prerequisite_state',

@@ -1,14 +1,70 @@
-//! The statements that lease and settle messages.
+//! The statements that lease, settle and delete messages.
 //!
 //! A queue grows and shrinks faster than its statistics change, so each statement leaves the planner one choice:
 //!
 //! - Each scan has an `ORDER BY` that only one index provides, and [`with_indexes`] rules out sorting. Without the
-//!   order, the planner may look for a `number` in all of `messages_due`, where it is the third column.
+//!   order, the planner may look for a `number` in all of `messages_due`, whose third column it is.
 //! - `UPDATE` and `DELETE` have no order, so they get the `ctid` of rows that a subquery has locked. They miss a row that
 //!   another transaction has updated since the statement began. So only `RETURNING` shows what they have done.
+//! - Each table counts the `ctid` by itself, so `ONLY` keeps a statement away from child tables.
 //! - Nothing is joined to the messages.
 //!
 //! [`with_indexes`]: super::session::Profile::with_indexes
+
+use std::sync::OnceLock;
+
+use tokio_postgres::Row;
+
+/// Selects the columns from which [`RowKey::of`] chooses.
+macro_rules! row_key_columns {
+    () => {
+        "EXISTS (SELECT FROM pg_catalog.pg_inherits WHERE inhparent = 'windlass.messages'::regclass) AS has_children,
+        has_table_privilege('windlass.messages', 'SELECT') AS may_read_table"
+    };
+}
+pub(super) use row_key_columns;
+
+/// The column by which a statement finds the rows that it has locked.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum RowKey {
+    #[default]
+    Ctid,
+    /// Works with partitions, and with grants on single columns. But the plan depends on statistics.
+    Number,
+}
+
+impl RowKey {
+    pub(super) fn of(row: &Row) -> Self {
+        if row.get("may_read_table") && !row.get::<_, bool>("has_children") {
+            Self::Ctid
+        } else {
+            Self::Number
+        }
+    }
+}
+
+/// A statement, written for [`RowKey::Ctid`].
+pub(super) struct Statement {
+    by_ctid: &'static str,
+    by_number: OnceLock<String>,
+}
+
+impl Statement {
+    const fn new(by_ctid: &'static str) -> Self {
+        Self { by_ctid, by_number: OnceLock::new() }
+    }
+
+    pub(super) fn by(&self, key: RowKey) -> &str {
+        match key {
+            RowKey::Ctid => self.by_ctid,
+            // Grants on single columns do not cover any system column.
+            RowKey::Number => self.by_number.get_or_init(|| {
+                let text = self.by_ctid.replace("ONLY ", "").replace("ctid", "number");
+                text.replace("xmax = '0' OR xmax = xmin", "true")
+            }),
+        }
+    }
+}
 
 /// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
 /// without a number if it is empty.
@@ -22,35 +78,35 @@
 /// again, too, and a late settlement must not find another message.
 macro_rules! fetch {
     ($start:literal, $condition:literal, $column:literal) => {
-        concat!("
+        Statement::new(concat!("
 WITH ", $start, "ready AS MATERIALIZED (
     SELECT place, was_locked, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
         SELECT ctid AS place, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size,
             leased_until > '-infinity' AND NOT (xmax = '0' OR xmax = xmin) AS was_locked
-        FROM windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
+        FROM ONLY windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
         ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
     ) AS due
 ), extended AS (
-    UPDATE windlass.messages SET leased_until = now() + interval '1 s'
+    UPDATE ONLY windlass.messages SET leased_until = now() + interval '1 s'
     WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE was_locked))
 ), leased AS (
-    UPDATE windlass.messages SET
+    UPDATE ONLY windlass.messages SET
         leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,
         delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
     WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked)) RETURNING *
 )
 SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
-FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number")
+FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number"))
     };
 }
 
-pub(super) const FETCH: &str = fetch!("", "", "");
+pub(super) static FETCH: Statement = fetch!("", "", "");
 
 /// Starts behind the position `$5`, `$6`, or at the first of the messages `$7` that is ready.
-pub(super) const FETCH_AFTER: &str = fetch!(
+pub(super) static FETCH_AFTER: Statement = fetch!(
     "start AS MATERIALIZED (
     SELECT least(min(due_at), $5::timestamptz) AS due_at, least(min(number) - 1, $6) AS number FROM (
-        SELECT queue, due_at, number, leased_until FROM windlass.messages WHERE number = ANY($7)
+        SELECT queue, due_at, number, leased_until FROM ONLY windlass.messages WHERE number = ANY($7)
         ORDER BY number OFFSET 0
     ) AS earlier WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
 ), ",
@@ -61,11 +117,13 @@ pub(super) const FETCH_AFTER: &str = fetch!(
 /// Deletes the deliveries that are neither stale nor locked, and returns their numbers. Much cheaper than [`SETTLE`].
 ///
 /// `$1` has the numbers of the messages, and `$2` their deliveries.
-pub(super) const ACK: &str = "
-DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(
-    SELECT ctid FROM windlass.messages WHERE number = ANY($1) AND delivery = ($2)[array_position($1, number)]
+pub(super) static ACK: Statement = Statement::new(
+    "
+DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(
+    SELECT ctid FROM ONLY windlass.messages WHERE number = ANY($1) AND delivery = ($2)[array_position($1, number)]
     ORDER BY number FOR UPDATE SKIP LOCKED
-)) RETURNING number, delivery";
+)) RETURNING number, delivery",
+);
 
 /// Settles deliveries of the messages `$1`. `$2` is an object with a change for each `<number>.<delivery>`.
 ///
@@ -73,17 +131,18 @@ DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(
 /// Without any of them, the message is requeued, which must not count as an unsettled delivery.
 ///
 /// Returns each message that exists with its former delivery, and each settled one again without a delivery.
-pub(super) const SETTLE: &str = "
+pub(super) static SETTLE: Statement = Statement::new(
+    "
 WITH changes AS MATERIALIZED (
     SELECT $2::jsonb AS changes
 ), free AS MATERIALIZED (
     SELECT ctid AS place, (SELECT changes FROM changes) -> (number || '.' || delivery) ? 'remove' AS remove
-    FROM windlass.messages WHERE number = ANY($1) AND (SELECT changes FROM changes) ? (number || '.' || delivery)
+    FROM ONLY windlass.messages WHERE number = ANY($1) AND (SELECT changes FROM changes) ? (number || '.' || delivery)
     ORDER BY number FOR UPDATE SKIP LOCKED
 ), removed AS (
-    DELETE FROM windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM free WHERE remove)) RETURNING number
+    DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM free WHERE remove)) RETURNING number
 ), changed AS (
-    UPDATE windlass.messages AS message SET (leased_until, due_at, attempt, queue, properties, delivery, unsettled) = (
+    UPDATE ONLY windlass.messages AS message SET (leased_until, due_at, attempt, queue, properties, delivery, unsettled) = (
         SELECT
             coalesce(now() + make_interval(secs => lease), '-infinity'),
             coalesce(now() + make_interval(secs => delay), due_at),
@@ -100,6 +159,19 @@ WITH changes AS MATERIALIZED (
             AS change (lease float8, delay float8, attempt int, queue text, properties text)
     ) WHERE ctid = ANY(ARRAY(SELECT place FROM free WHERE NOT remove)) RETURNING number
 )
-(SELECT number, delivery FROM windlass.messages WHERE number = ANY($1) ORDER BY number)
+(SELECT number, delivery FROM ONLY windlass.messages WHERE number = ANY($1) ORDER BY number)
 UNION ALL SELECT number, NULL FROM removed
-UNION ALL SELECT number, NULL FROM changed";
+UNION ALL SELECT number, NULL FROM changed",
+);
+
+/// Deletes up to 10,000 messages of the queue `$1`, so that no statement takes long. Returns a row for each.
+pub(super) static PURGE: Statement = Statement::new(
+    "
+WITH batch AS MATERIALIZED (
+    SELECT ctid AS place FROM ONLY windlass.messages WHERE queue = $1
+    ORDER BY due_at, number LIMIT 10000 FOR UPDATE SKIP LOCKED
+), deleted AS (
+    DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch))
+)
+SELECT FROM batch",
+);
