@@ -1,6 +1,6 @@
 //! Many publishes at once, and the digest of their script.
 
-use crate::traffic::{assert_ordered, assert_pipelined, calls};
+use crate::traffic::{assert_ordered, assert_pipelined, assert_waits_for_replicas, calls};
 use crate::{counts, plain, run, url, with_queue};
 
 #[tokio::test]
@@ -30,4 +30,9 @@ async fn the_script_is_sent_only_if_the_server_needs_it() {
     }
     windlass::open(&url(&server)).await.unwrap().publish("orders", "{}").await.unwrap();
     assert_eq!(counts(&broker).await, (13, 0, 0));
+}
+
+#[tokio::test]
+async fn a_publish_can_wait_for_replicas() {
+    assert_waits_for_replicas("bullmq", "DEL bull:orders:wait", "LLEN bull:orders:wait").await;
 }

@@ -9,9 +9,9 @@ use redis::aio::MultiplexedConnection;
 use tokio::task::JoinHandle;
 use windlass::clock::{Clock, SystemClock};
 use windlass::source::Delivery;
-use windlass::{Broker, Message, MessageSource};
+use windlass::{Broker, ErrorKind, Message, MessageSource};
 
-use crate::support::redis::{plain, run};
+use crate::support::redis::{plain, run, start};
 use crate::support::{Direction, Proxy, Server, receive, until, until_some};
 
 /// Returns the number of calls of the commands whose names start with `prefix`, apart from those that count.
@@ -101,4 +101,31 @@ pub(crate) async fn assert_ordered(broker: &Broker) {
     let found = broker.browse("orders", ids.len()).await.unwrap();
     assert_eq!(found.len(), ids.len());
     assert_eq!(found.iter().zip(&ids).position(|(message, id)| message.id() != id), None);
+}
+
+/// Checks the option `wait_for_replicas`. The commands `empty` and `length` delete and count the messages of `orders`.
+pub(crate) async fn assert_waits_for_replicas(scheme: &str, empty: &str, length: &str) {
+    let primary = start(&["--repl-diskless-sync-delay", "0"]).await;
+    let open = async |count| {
+        windlass::open(&format!("{scheme}://127.0.0.1:{}?wait_for_replicas={count}", primary.port())).await
+    };
+    let (broker, redis) = (open("1").await.unwrap(), plain(&primary).await);
+    broker.create_queue("orders").await.unwrap();
+    let error = broker.publish("orders", "lamp").await.unwrap_err();
+    assert!(
+        error.kind() == ErrorKind::Unconfirmed && error.to_string().contains("0 of 1 replicas"),
+        "{error}"
+    );
+
+    let replica = start(&["--replicaof", "127.0.0.1", &primary.port().to_string()]).await;
+    until("the replica confirms", async || broker.publish("orders", "lamp").await.is_ok()).await;
+    run::<()>(&redis, empty).await;
+    assert_ordered(&open("1&publish_timeout_ms=180000").await.unwrap()).await;
+    assert_eq!(run::<u32>(&plain(&replica).await, length).await, 6_000);
+    assert!(calls(&redis, "wait").await < 3_000, "concurrent publishes share their waits");
+
+    assert_eq!(open("all").await.unwrap_err().kind(), ErrorKind::Invalid);
+    run::<()>(&redis, "ACL SETUSER default -wait").await;
+    let error = open("1").await.unwrap_err();
+    assert!(error.to_string().contains("+wait"), "{error}");
 }
