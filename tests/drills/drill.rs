@@ -1,6 +1,7 @@
 //! The drill, for all brokers: numbered messages flow, and some fail once, while an event happens.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use tokio_util::task::AbortOnDropHandle;
 use windlass::clock::{Clock, SystemClock};
 use windlass::codec::Raw;
 use windlass::consumer::{Progress, RetryPolicy};
+use windlass::error::Chain;
 use windlass::source::Health;
-use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer};
+use windlass::{Broker, ConsumerHandle, Context, Error, ErrorKind, HandlerError, QueueConsumer};
 
 use crate::support::{Logs, until, until_at_most};
 
@@ -36,7 +38,8 @@ struct Traffic {
     is_paused: bool,
     /// The number of the next message.
     next: u64,
-    failed_publishes: u64,
+    /// The error of the last publish that failed.
+    refusal: Option<Error>,
     /// The confirmed messages that are not handled yet, and that the broker has kept.
     owed: BTreeSet<u64>,
     handled: BTreeSet<u64>,
@@ -51,6 +54,8 @@ pub(crate) struct Drill {
     seen: Vec<&'static str>,
     /// Messages with a lower number may be lost.
     kept_from: u64,
+    /// The number of dead letters before the drill.
+    dead_letters: u64,
     publishing: AbortOnDropHandle<()>,
 }
 
@@ -59,6 +64,7 @@ impl Drill {
     pub(crate) async fn start(url: &str, logs: &Logs, load: Load) -> Self {
         let broker = windlass::open(url).await.unwrap();
         broker.create_queue(QUEUE).await.unwrap();
+        let dead_letters = count_dead_letters(&broker).await;
         let traffic = Arc::<Mutex<Traffic>>::default();
         let consumer = consume(&broker, Arc::clone(&traffic)).await;
         let publishing = AbortOnDropHandle::new(tokio::spawn(publish(broker.clone(), Arc::clone(&traffic))));
@@ -69,6 +75,7 @@ impl Drill {
             logs: logs.clone(),
             seen: Vec::new(),
             kept_from: 0,
+            dead_letters,
             publishing,
         };
         until("messages flow", async || drill.traffic().handled.len() >= 50).await;
@@ -107,16 +114,36 @@ impl Drill {
         self.seen.push("reports");
     }
 
-    /// Runs an event after which the broker takes no messages, and waits until the publisher gets an error.
-    pub(crate) async fn refuses(&mut self, event: impl Future<Output = ()>) {
-        let before = self.traffic().failed_publishes;
+    /// Waits until the handle and the log name this cause of an outage.
+    pub(crate) async fn names(&self, cause: &str) {
+        self.within(REPORT_LIMIT, cause, || {
+            let is_logged =
+                self.logs.text().lines().any(|line| line.starts_with("WARN") && line.contains(cause));
+            is_logged && format!("{:?}", self.consumer.health()).contains(cause)
+        })
+        .await;
+    }
+
+    /// Runs an event that may be over before the handle can report it, and waits for a warning.
+    pub(crate) async fn warns(&mut self, event: impl Future<Output = ()>) {
+        let before = self.logs.count("WARN");
         event.await;
-        self.within(REPORT_LIMIT, "a publish fails", || self.traffic().failed_publishes > before).await;
+        self.within(REPORT_LIMIT, "a warning is logged", || self.logs.count("WARN") > before).await;
+        self.seen.push("warns");
+    }
+
+    /// Waits until a publish fails with this cause. The error must say that nothing was added, and that it can pass.
+    pub(crate) async fn refuses(&mut self, cause: &str) {
+        let refusal =
+            || self.traffic().refusal.clone().filter(|error| Chain(error).to_string().contains(cause));
+        self.within(REPORT_LIMIT, cause, || refusal().is_some()).await;
+        let error = refusal().unwrap();
+        assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, true), "{}", Chain(&error));
         self.seen.push("refuses");
     }
 
-    /// Publishes 2,500 messages at once, and waits until all are handled.
-    pub(crate) async fn burst(&self) {
+    /// Publishes 2,500 messages at once, which are work for about 10 s. Returns their numbers.
+    pub(crate) async fn add_backlog(&self) -> Range<u64> {
         let numbers = {
             let mut traffic = self.traffic();
             traffic.next += 2_500;
@@ -124,10 +151,28 @@ impl Drill {
         };
         let published = self.broker.publish_all(QUEUE, numbers.clone().map(|number| number.to_string()));
         published.try_collect::<()>().await.unwrap();
-        self.within(REPORT_LIMIT, "the burst is handled", || {
-            self.traffic().handled.range(numbers.clone()).count() == 2_500
+        numbers
+    }
+
+    pub(crate) async fn until_handled(&self, backlog: Range<u64>) {
+        self.within(REPORT_LIMIT, "the backlog is handled", || {
+            self.traffic().handled.range(backlog.clone()).count() == backlog.clone().count()
         })
         .await;
+    }
+
+    /// Adds a backlog, and waits until it is handled.
+    pub(crate) async fn burst(&self) {
+        self.until_handled(self.add_backlog().await).await;
+    }
+
+    /// Waits until 100 new messages are confirmed, and checks that none of them is handled.
+    pub(crate) async fn holds(&mut self) {
+        let first = self.traffic().next;
+        self.within(REPORT_LIMIT, "messages wait", || self.traffic().owed.range(first..).count() >= 100)
+            .await;
+        assert!(self.traffic().handled.last() < Some(&first));
+        self.seen.push("holds");
     }
 
     /// Notes that the broker may have lost any message so far.
@@ -154,10 +199,14 @@ impl Drill {
         .await;
         assert!(matches!(self.consumer.progress(), Progress::Idle | Progress::Working));
         self.consumer.stop().await;
-        assert_eq!(self.broker.stats(&format!("{QUEUE}.dlq")).await.unwrap().ready, 0);
+        assert_eq!(count_dead_letters(&self.broker).await, self.dead_letters);
         self.seen.push("goes on");
         self.seen.join(", ")
     }
+}
+
+async fn count_dead_letters(broker: &Broker) -> u64 {
+    broker.stats(&format!("{QUEUE}.dlq")).await.unwrap().ready
 }
 
 /// Handles messages. One in ten fails at its first attempt.
@@ -198,7 +247,7 @@ async fn publish(broker: Broker, traffic: Arc<Mutex<Traffic>>) {
         match published {
             Ok(()) if traffic.handled.contains(&number) => {}
             Ok(()) => _ = traffic.owed.insert(number),
-            Err(_) => traffic.failed_publishes += 1,
+            Err(error) => traffic.refusal = Some(error),
         }
     }
 }

@@ -18,10 +18,15 @@ drills! {
     long killed_primary "the primary dies, and a replica takes over" => kill_primary(logs);
     short switchover "a planned switchover" => switch_over(logs, Load::Busy);
     long idle_switchover "a planned switchover, while idle" => switch_over(logs, Load::Idle);
+    long demoted "the first server of the URL is demoted by hand" => demote(logs, Load::Busy);
+    long idle_demoted "the first server of the URL is demoted by hand, while idle" => demote(logs, Load::Idle);
+    long read_only "the only server of the URL is read-only for a while" => forbid_writes(logs);
+    long full_disk "the disk is full" => fill_disk(logs);
     long permission "a permission goes and returns" => revoke(logs);
     long emptied "an operator empties the queue" => empty(logs);
     short recreated "the queue is deleted and created again" => recreate(logs);
     long edited "an operator ends all leases" => go_on(logs, "UPDATE windlass.messages SET leased_until = now()");
+    long rewritten "an operator runs `VACUUM FULL`" => rewrite(logs);
     long stale_statistics "the statistics are stale" => go_on(logs, "VACUUM ANALYZE windlass.messages");
     long old_snapshot "a transaction stays open" => go_on(logs, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current()");
 }
@@ -42,6 +47,10 @@ async fn connect(server: &Server) -> Client {
 
 async fn run(server: &Server, sql: &str) {
     connect(server).await.batch_execute(sql).await.unwrap();
+}
+
+async fn ask(server: &Server, value: &str) -> String {
+    connect(server).await.query_one(&format!("SELECT ({value})::text"), &[]).await.unwrap().get(0)
 }
 
 async fn start(first_options: &[&str]) -> Server {
@@ -71,14 +80,79 @@ async fn kill_primary(logs: &Logs) -> String {
 }
 
 /// A fast shutdown sends all changes to the standby.
+async fn shut_down(server: &Server) {
+    let file = server.data().join("postmaster.pid");
+    let pid = std::fs::read_to_string(&file).unwrap().lines().next().unwrap().to_owned();
+    assert!(Command::new("sh").args(["-c", r#"kill -s INT "$0""#, &pid]).status().unwrap().success());
+    until("the server has stopped", async || !file.exists()).await;
+}
+
 async fn switch_over(logs: &Logs, load: Load) -> String {
     let (primary, standby, mut drill) = with_standby(logs, load).await;
-    let file = primary.data().join("postmaster.pid");
-    let pid = std::fs::read_to_string(&file).unwrap().lines().next().unwrap().to_owned();
-    let signal = || Command::new("sh").args(["-c", r#"kill -s INT "$0""#, &pid]).status().unwrap();
-    drill.stops(async { assert!(signal().success()) }).await;
-    until("the primary has stopped", async || !file.exists()).await;
+    drill.stops(shut_down(&primary)).await;
     run(&standby, "SELECT pg_promote()").await;
+    drill.finish().await
+}
+
+/// The old primary returns before the promotion, so for a while both servers accept connections, and neither a write.
+async fn demote(logs: &Logs, load: Load) -> String {
+    let (first, second, mut drill) = with_standby(logs, load).await;
+    let source = format!("host=127.0.0.1 port={} user=postgres", second.port());
+    run(&first, &format!("ALTER SYSTEM SET primary_conninfo = '{source}'")).await;
+    drill.stops(shut_down(&first)).await;
+    std::fs::write(first.data().join("standby.signal"), "").unwrap();
+    first.restart().await;
+    assert_eq!(ask(&first, "pg_is_in_recovery()").await, "true");
+    run(&second, "SELECT pg_promote()").await;
+    let seen = drill.finish().await;
+    until("the old primary follows the new one", async || {
+        ask(&second, "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'").await == "1"
+    })
+    .await;
+    seen
+}
+
+/// Some hosts do this when the disk is nearly full. It also applies to open sessions.
+async fn forbid_writes(logs: &Logs) -> String {
+    let server = start(&[]).await;
+    let set = async |value: &str| {
+        run(&server, &format!("ALTER SYSTEM SET default_transaction_read_only = {value}")).await;
+        run(&server, "SELECT pg_reload_conf()").await;
+        until("the setting applies", async || {
+            ask(&server, "current_setting('transaction_read_only')").await == value
+        })
+        .await;
+    };
+    let mut drill = Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await;
+    drill.stops(set("on")).await;
+    drill.names("write").await;
+    set("off").await;
+    drill.finish().await
+}
+
+/// The table cannot grow. The consumer works as long as its rows fit into their pages.
+async fn fill_disk(logs: &Logs) -> String {
+    let server = start(&["--fillable-disk"]).await;
+    let mut drill = Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await;
+    // A vacuum would free space in the table.
+    run(&server, "ALTER TABLE windlass.messages SET (autovacuum_enabled = off)").await;
+    server::set_disk_full(&server, true);
+    drill.refuses(server::NO_SPACE).await;
+    server::set_disk_full(&server, false);
+    drill.finish().await
+}
+
+/// Each run locks the table, and moves all rows, including those of the messages in flight.
+async fn rewrite(logs: &Logs) -> String {
+    let server = start(&[]).await;
+    let drill = Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await;
+    let (backlog, file) = (drill.add_backlog().await, "pg_relation_filenode('windlass.messages')");
+    for _ in 0..10 {
+        let before = ask(&server, file).await;
+        run(&server, "VACUUM FULL windlass.messages").await;
+        assert_ne!(ask(&server, file).await, before);
+    }
+    drill.until_handled(backlog).await;
     drill.finish().await
 }
 

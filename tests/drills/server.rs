@@ -3,6 +3,9 @@
 use crate::drill::{Drill, Load};
 use crate::support::{Logs, Server, until};
 
+/// The text of the system for a full disk.
+pub(crate) const NO_SPACE: &str = "No space left on device";
+
 pub(crate) async fn late_start(server: &Server, url: &str, logs: &Logs) -> String {
     server.kill();
     let (drill, ()) = tokio::join!(Drill::start(url, logs, Load::Busy), async {
@@ -24,4 +27,10 @@ pub(crate) async fn freeze(server: &Server, url: &str, logs: &Logs) -> String {
     drill.stops(async { server.freeze() }).await;
     server.thaw();
     drill.finish().await
+}
+
+/// Fills or frees the disk of a server that has the option `--fillable-disk`.
+pub(crate) fn set_disk_full(server: &Server, is_full: bool) {
+    let file = server.data().join("disk-is-full");
+    if is_full { std::fs::write(file, "") } else { std::fs::remove_file(file) }.unwrap();
 }

@@ -43,14 +43,16 @@ pub(crate) async fn meet(redis: &MultiplexedConnection, other: &Server, port: u1
     run::<()>(redis, &format!("CLUSTER MEET 127.0.0.1 {port} {bus}")).await;
 }
 
+/// The slots of each server of a [`cluster`].
+pub(crate) const SLOTS: [RangeInclusive<u16>; 3] = [0..=5460, 5461..=10922, 10923..=16383];
+
 /// Starts three servers that share the slots.
 pub(crate) async fn cluster() -> (Ports, Vec<Server>) {
     let ports = Ports::claim().unwrap();
     let buses = [ports.plain, ports.tls, ports.management].map(|port| port.to_string());
     let start = |bus| async move { start(&["--cluster-enabled", "yes", "--cluster-port", bus]).await };
     let servers = join_all(buses.iter().map(|bus| start(bus))).await;
-    let slots = [0..=5460, 5461..=10922, 10923..=16383];
-    for (server, slots) in servers.iter().zip(slots) {
+    for (server, slots) in servers.iter().zip(SLOTS) {
         let redis = plain(server).await;
         add_slots(&redis, slots).await;
         meet(&redis, &servers[0], servers[0].port()).await;
