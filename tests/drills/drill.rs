@@ -142,15 +142,24 @@ impl Drill {
         self.seen.push("refuses");
     }
 
-    /// Publishes 2,500 messages at once, which are work for about 10 s. Returns their numbers.
+    /// Publishes 2,500 messages, which are work for about 10 s. Returns their numbers.
     pub(crate) async fn add_backlog(&self) -> Range<u64> {
         let numbers = {
             let mut traffic = self.traffic();
             traffic.next += 2_500;
             traffic.next - 2_500..traffic.next
         };
-        let published = self.broker.publish_all(QUEUE, numbers.clone().map(|number| number.to_string()));
-        published.try_collect::<()>().await.unwrap();
+        let bodies: Vec<_> = numbers.clone().map(|number| number.to_string()).collect();
+        for part in bodies.chunks(500) {
+            until("the backlog is published", async || {
+                let published = self.broker.publish_all(QUEUE, part.to_vec()).try_collect::<()>().await;
+                // On a busy machine, a confirmation can be late.
+                published
+                    .inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Unconfirmed, "{error}"))
+                    .is_ok()
+            })
+            .await;
+        }
         numbers
     }
 
