@@ -6,7 +6,7 @@ mod sentinel;
 
 use crate::drill::{Drill, LEASE, Load, QUEUE};
 use crate::server::{NO_SPACE, set_disk_full};
-use crate::support::redis::{plain, run, start};
+use crate::support::redis::{plain, run, start, url};
 use crate::support::{Logs, Server, until};
 
 /// A driver that keeps its queues in Redis.
@@ -36,7 +36,8 @@ macro_rules! on_redis {
                 long killed_primary "the primary dies, and a replica takes over" => DRIVER.kill_watched_primary($logs);
                 long killed_primary_of_cluster "the primary dies in a cluster" => DRIVER.kill_primary_of_cluster($logs);
                 long frozen_primary "the primary freezes, and a replica takes over" => DRIVER.freeze_watched_primary($logs);
-                long frozen_primary_of_cluster "the primary freezes in a cluster" => DRIVER.freeze_primary_of_cluster($logs);
+                long frozen_primary_of_cluster "the primary freezes in a cluster" => DRIVER.freeze_primary_of_cluster($logs, Busy);
+                long idle_frozen_primary_of_cluster "the primary freezes in a cluster, while idle" => DRIVER.freeze_primary_of_cluster($logs, Idle);
                 long switchover "a planned switchover" => DRIVER.switch_over_with_sentinel($logs, Busy);
                 long idle_switchover "a planned switchover, while idle" => DRIVER.switch_over_with_sentinel($logs, Idle);
                 long switchover_in_cluster "a planned switchover in a cluster" => DRIVER.switch_over_in_cluster($logs, Busy);
@@ -87,10 +88,11 @@ async fn command(server: &Server, command: &str) {
 async fn until_shows(server: &Server, command: &str, text: &str) {
     let mut words = command.split(' ');
     let command = redis::cmd(words.next().unwrap()).arg(words.collect::<Vec<_>>()).take();
+    let client = redis::Client::open(url(server)).unwrap();
     until(text, async || {
-        // A change of the role can close the connection.
-        let reply = command.query_async::<String>(&mut plain(server).await).await;
-        reply.is_ok_and(|reply| reply.contains(text))
+        // A change of the role can close the connection, even while it opens.
+        let Ok(mut redis) = client.get_multiplexed_async_connection().await else { return false };
+        command.query_async::<String>(&mut redis).await.is_ok_and(|reply| reply.contains(text))
     })
     .await;
 }

@@ -95,11 +95,13 @@ impl Driver {
         drill.finish().await
     }
 
-    pub(super) async fn freeze_primary_of_cluster(self, logs: &Logs) -> String {
-        let (cluster, mut drill) = Cluster::start(self, logs, Load::Busy).await;
+    pub(super) async fn freeze_primary_of_cluster(self, logs: &Logs, load: Load) -> String {
+        let (cluster, mut drill) = Cluster::start(self, logs, load).await;
         cluster.shorten_timeout().await;
         drill.warns(async { cluster.primary.freeze() }).await;
-        drill.may_have_lost();
+        if load == Load::Busy {
+            drill.may_have_lost();
+        }
         cluster.until_elected().await;
         drill.finish().await
     }

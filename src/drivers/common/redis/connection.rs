@@ -4,6 +4,7 @@
 //! here has one slot, so following the redirections of the servers is enough.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::errors::Reply;
 use super::order::Turn;
 use super::servers::Servers;
-use super::session::{Request, Session};
+use super::session::{LIMIT, Request, Session};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::dialer::Watch;
@@ -34,8 +35,11 @@ const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Link {
     pub(crate) session: Session,
     pub(crate) watch: Watch,
-    /// Cancelled when a Sentinel names another primary.
+    /// Cancelled when another server may have taken over, because a Sentinel names it, or because of `silence`.
     pub(super) replaced: CancellationToken,
+    /// Cancelled when any link to this server of a cluster has timed out.
+    silence: CancellationToken,
+    servers: Arc<Servers>,
     _monitor: AbortOnDropHandle<()>,
 }
 
@@ -44,20 +48,34 @@ impl Link {
         let session = servers.connect(host).await?;
         let watch = servers.dialer.connected(purpose, &session.host);
         let (ended, host, reporter) = (session.ended.clone(), session.host.clone(), watch.clone());
-        let replaced = CancellationToken::new();
-        let replacement = replaced.clone();
+        let silence = servers.silence(&host);
+        let replaced = silence.child_token();
+        let (replacement, all) = (replaced.clone(), Arc::clone(&servers));
         let monitor = tokio::spawn(async move {
-            if ended.run_until_cancelled(Box::pin(servers.failover(&host))).await.is_none() {
+            if ended.run_until_cancelled(Box::pin(all.failover(&host))).await.is_none() {
                 return reporter.lose(closed());
             }
             reporter.lose(closed().with_message("a Sentinel names another primary"));
             replacement.cancel();
         });
-        Ok(Self { session, watch, replaced, _monitor: AbortOnDropHandle::new(monitor) })
+        Ok(Self { session, watch, replaced, silence, servers, _monitor: AbortOnDropHandle::new(monitor) })
+    }
+
+    /// Gives up all links to this server, if it is part of a cluster. Otherwise, each link and the next connect would
+    /// wait for their own time limits, one after the other, long after a replica has taken over.
+    fn leave_silent_server(&self) {
+        if self.servers.in_cluster.load(Ordering::Relaxed) && !self.silence.is_cancelled() {
+            self.servers.pass_over(&self.session.host);
+            self.silence.cancel();
+        }
     }
 
     pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         self.session.send(request).await.inspect_err(|error| {
+            // A shorter limit is the choice of a publisher, and says little about the server.
+            if error.kind() == ErrorKind::Timeout && request.limit >= LIMIT {
+                self.leave_silent_server();
+            }
             // A token can expire.
             if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized)
             {
@@ -73,14 +91,20 @@ fn closed() -> Error {
 
 impl reconnect::Link for Link {
     fn is_usable(&self) -> bool {
-        !self.watch.has_ended() && !self.session.ended.is_cancelled()
+        !self.watch.has_ended() && !self.session.ended.is_cancelled() && !self.silence.is_cancelled()
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
         // The link can be replaced before its monitor has seen the end.
-        if self.session.ended.is_cancelled() { self.watch.lose(closed()) } else { self.watch.end() }
+        if self.session.ended.is_cancelled() {
+            self.watch.lose(closed());
+        } else if self.silence.is_cancelled() {
+            self.watch.lose(closed().with_message("the server does not answer on another connection"));
+        } else {
+            self.watch.end();
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use redis::{Value, cmd};
+use tokio_util::sync::CancellationToken;
 
 use super::argument_limit::ArgumentLimit;
 use super::connection::address;
@@ -31,6 +32,8 @@ pub(crate) struct Servers {
     hosts: Mutex<Vec<Address>>,
     /// The host names that the servers of a cluster announce, by their addresses.
     names: Mutex<HashMap<String, String>>,
+    /// The tokens of [`silence`](Self::silence), by the addresses of their servers.
+    silences: Mutex<HashMap<String, CancellationToken>>,
     /// The index of the Sentinel to ask first.
     pub(super) first_sentinel: AtomicUsize,
 }
@@ -47,6 +50,7 @@ impl Servers {
         Arc::new(Self {
             hosts: Mutex::new(options.hosts.clone()),
             names: Mutex::default(),
+            silences: Mutex::default(),
             first_sentinel: AtomicUsize::new(0),
             options,
             dialer,
@@ -87,6 +91,13 @@ impl Servers {
     /// Starts the next attempt to connect with another server than this one.
     pub(crate) fn pass_over(&self, host: &Address) {
         self.dialer.pass_over(&self.hosts(), host);
+    }
+
+    /// Returns the token that the links to a server share, until one of them finds it silent.
+    pub(super) fn silence(&self, host: &Address) -> CancellationToken {
+        let mut silences = self.silences.lock().unwrap_or_else(PoisonError::into_inner);
+        silences.retain(|_, token| !token.is_cancelled());
+        silences.entry(host.to_string()).or_default().clone()
     }
 
     pub(super) async fn access(&self) -> Result<Access> {
