@@ -10,6 +10,8 @@ use crate::consumer;
 use crate::drivers::{DRIVERS, Driver, Plain};
 use crate::meter::Measurement;
 use crate::traffic::Traffic;
+#[cfg(feature = "postgres")]
+use crate::workloads::aging;
 use crate::workloads::publish::Publishing;
 use crate::workloads::{idle, latency, publish};
 
@@ -22,11 +24,7 @@ pub(crate) enum Task {
     Publish(Publishing, Duration),
     /// Publishes this many messages at once.
     Burst(usize),
-    /// Publishes single messages for `time`. After each has arrived, waits for `rest` and up to 20 ms more.
-    Latency {
-        time: Duration,
-        rest: Duration,
-    },
+    Latency(latency::Pace),
     /// Waits for one message on each of this many queues.
     Idle(usize),
     #[cfg(feature = "json")]
@@ -36,6 +34,8 @@ pub(crate) enum Task {
         traffic: Traffic,
         is_batched: bool,
     },
+    #[cfg(feature = "postgres")]
+    Aged(aging::Past, aging::Work),
     #[cfg(feature = "bullmq")]
     Outages,
 }
@@ -69,7 +69,7 @@ impl Job {
             Task::Consume(traffic) => consumer::run(self, traffic).boxed_local(),
             Task::Publish(publishing, time) => publish::run(self, publishing, time).boxed_local(),
             Task::Burst(count) => publish::run_burst(self, count).boxed_local(),
-            Task::Latency { time, rest } => latency::run(self, time, rest).boxed_local(),
+            Task::Latency(pace) => latency::run(self, pace).boxed_local(),
             Task::Idle(queues) => idle::run(self, queues).boxed_local(),
             #[cfg(feature = "json")]
             Task::Overhead(case) => crate::workloads::overhead::run(self.is_plain, case).boxed_local(),
@@ -77,6 +77,8 @@ impl Job {
             Task::Insert { traffic, is_batched } => {
                 crate::workloads::batches::run(self, traffic, is_batched).boxed_local()
             }
+            #[cfg(feature = "postgres")]
+            Task::Aged(past, work) => aging::run(self, past, work).boxed_local(),
             #[cfg(feature = "bullmq")]
             Task::Outages => crate::workloads::outages::run().boxed_local(),
         };

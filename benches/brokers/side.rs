@@ -12,6 +12,7 @@ use windlass::clock::{SystemClock, within};
 use crate::drivers::Driver;
 use crate::job::{self, Job, Task};
 use crate::meter::Measurement;
+use crate::workloads::latency::Pace;
 use crate::workloads::publish::Publishing;
 
 const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/peers/run");
@@ -73,7 +74,7 @@ fn peer_task(task: Task) -> (&'static str, u128, u128) {
         Task::Publish(Publishing::Single, time) => ("single", time.as_millis(), 0),
         Task::Publish(Publishing::Concurrent, time) => ("concurrent", time.as_millis(), 0),
         Task::Publish(Publishing::Bulk, time) => ("bulk", time.as_millis(), 0),
-        Task::Latency { time, rest } => ("latency", time.as_millis(), rest.as_millis()),
+        Task::Latency(Pace { time, rest }) => ("latency", time.as_millis(), rest.as_millis()),
         _ => panic!("peers do not have this task"),
     }
 }

@@ -1,5 +1,7 @@
 //! The list of workloads. In each module, `measure` runs in the bench, and `run` in the client process.
 
+#[cfg(feature = "postgres")]
+pub(crate) mod aging;
 mod backlog;
 #[cfg(feature = "postgres")]
 pub(crate) mod batches;
@@ -132,6 +134,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "PostgreSQL: handlers that insert single rows or batches, on 1, 4 and 16 connections",
         runs_on: |broker| broker == "postgres",
         measure: |stage| Box::pin(batches::measure(stage)),
+    },
+    #[cfg(feature = "postgres")]
+    Workload {
+        name: "aging",
+        summary: "PostgreSQL: drain and latency with misleading statistics, and behind an old snapshot",
+        runs_on: |broker| broker == "postgres",
+        measure: |stage| Box::pin(aging::measure(stage)),
     },
     #[cfg(feature = "cli")]
     Workload {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::Receiver;
 use windlass::clock::{Clock, SystemClock};
 
@@ -18,11 +19,23 @@ use crate::traffic::{Traffic, body, scramble};
 const WARM_UP: usize = 2;
 const MAX_MESSAGES: usize = 1_000_000;
 
+/// Single messages are published for `time`. After each has arrived, the publisher waits for `rest` and up to 20 ms more.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Pace {
+    pub(crate) time: Duration,
+    pub(crate) rest: Duration,
+}
+
+impl Pace {
+    pub(super) fn of(stage: &Stage<'_>) -> Self {
+        // The rest lets the consumer settle the last message, and ask for the next one.
+        Self { time: stage.options.turn_time(), rest: Duration::from_millis(10) + stage.round_trip * 2 }
+    }
+}
+
 pub(super) async fn measure(stage: &Stage<'_>) {
-    // The rest lets the consumer settle the last message, and ask for the next one.
-    let (time, rest) = (stage.options.turn_time(), Duration::from_millis(10) + stage.round_trip * 2);
     let sides = stage.sides_and_peers();
-    let results = stage.compare(&sides, Task::Latency { time, rest }, stage.options.turns()).await;
+    let results = stage.compare(&sides, Task::Latency(Pace::of(stage)), stage.options.turns()).await;
     let millis = |turns: &[Measurement]| {
         Sorted::new(turns.iter().flat_map(|turn| &turn.samples).map(|seconds| seconds * 1e3))
     };
@@ -40,7 +53,7 @@ pub(super) async fn measure(stage: &Stage<'_>) {
     }
 }
 
-pub(crate) async fn run(job: &Job, time: Duration, rest: Duration) -> Measurement {
+pub(crate) async fn run(job: &Job, Pace { time, rest }: Pace) -> Measurement {
     let ((tally, arrivals), queue) = (Tally::timed(MAX_MESSAGES), &job.queue);
     if job.is_plain {
         let (publisher, consumer) = (job.connect(queue).await, job.connect(queue).await);
