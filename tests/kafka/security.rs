@@ -7,6 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tracing::{Event, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
 use windlass::ErrorKind::{Disconnected, Invalid, Other, Unauthorized, Unsupported};
 use windlass::clock::{Clock, SystemClock};
 use windlass::connection::{Credentials, Settings};
@@ -104,6 +106,23 @@ async fn each_mechanism_accepts_only_the_right_password_and_logs_no_login() {
     open(&secured.url("login", "", "sasl.username=r00t&sasl.password=s3cr3t")).await.unwrap();
     assert!(logs.text().contains("SCRAM"));
     assert_no_login(&logs.text());
+}
+
+#[tokio::test]
+async fn a_wrong_password_is_reported_behind_many_lines_for_a_slow_log() {
+    let url = Secured::shared().await.url("login", "r00t:s3cr3t-2", "debug=all");
+    let _guard = log_to(SlowLog);
+    assert_fails(open(&url).await, Unauthorized, "password");
+}
+
+/// Takes as long for a line as a logger on a busy machine.
+struct SlowLog;
+
+impl<S: Subscriber> Layer<S> for SlowLog {
+    fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
+        let end = SystemClock.now() + Duration::from_micros(100);
+        while SystemClock.now() < end {}
+    }
 }
 
 #[tokio::test]

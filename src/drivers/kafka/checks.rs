@@ -18,7 +18,7 @@ use super::errors::Request;
 use super::message::Outgoing;
 use super::names::{Role, Topic, Topics};
 use super::options::{REQUEST_LIMIT, Sasl};
-use super::publisher::{Client, enqueue};
+use super::publisher::{Client, catch_up, enqueue};
 use super::threads::TICK;
 use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Escaped, Result};
@@ -54,7 +54,7 @@ fn check_writing(cluster: &Arc<Cluster>, topic: &Topic, stop: &CancellationToken
     let client: Client = cluster.client(config, ())?;
     let request = Request::new("open", "Write", &topic.name, topic.role);
     persist(stop, |limit| {
-        client.poll(TICK / 20);
+        catch_up(&client);
         partitions(client.client(), request, limit)
             .map_err(|error| client.context().refusal().unwrap_or(error))
     })?;

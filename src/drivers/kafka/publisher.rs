@@ -17,7 +17,7 @@ use super::errors::{Request, of_start};
 use super::message::Outgoing;
 use super::names::Role;
 use super::threads::{TICK, Thread, end_here, lock};
-use crate::clock::{Clock, SystemClock};
+use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::common::reconnect::{Link, Reconnecting};
 use crate::drivers::common::size::check_size;
 use crate::drivers::common::window::{Place, Window};
@@ -269,7 +269,7 @@ fn connect(
     let client: Client = cluster.client(config, ())?;
     // An outage ends this attempt, and the caller decides about the next one.
     let outage = persist(stop, |_| {
-        client.poll(TICK / 20);
+        catch_up(&client);
         match client.context().outage() {
             None if !client.context().probe(client.client(), purpose, None) => {
                 Err(Error::new(ErrorKind::Timeout, "connect"))
@@ -278,6 +278,17 @@ fn connect(
         }
     })?;
     outage.map_or(Ok(Arc::new(client)), |error| Err(of_start(error)))
+}
+
+/// Handles the events of a client that has no records, for at most a second.
+///
+/// Log lines overtake errors, so a refused login appears only after the last of them.
+pub(super) fn catch_up(client: &Client) {
+    let end = after(SystemClock.now(), TICK * 10);
+    // This count includes the events.
+    while client.in_flight_count() > 0 && SystemClock.now() < end {
+        client.poll(Duration::ZERO);
+    }
 }
 
 /// Polls a client until it is no longer needed, or must be replaced.
