@@ -51,7 +51,8 @@ impl Window {
         let prepared = until(end, prepare).await.ok_or_else(not_sent)??;
         // A driver keeps its clone if the message still burdens the broker after the caller has given up.
         let place = Arc::new(place);
-        let sent = until(end, send(prepared, Arc::clone(&place))).await;
+        // Unless it is pinned here, this large future takes its room twice, in each of thousands of publishes.
+        let sent = until(end, pin!(send(prepared, Arc::clone(&place)))).await;
         sent.ok_or_else(not_answered)?.map_err(after_sending)?;
         *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = SystemClock.now();
         Ok(())

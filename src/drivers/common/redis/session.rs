@@ -1,5 +1,6 @@
 //! One socket to one server. It speaks RESP2, which each server and proxy knows.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
@@ -117,7 +118,7 @@ impl Session {
     async fn exchange<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         let Request { operation, command, limit, asking, .. } = request;
         let mut redis = self.redis.clone();
-        let exchange = async {
+        let exchange = pin!(async {
             if !asking {
                 return redis.send_packed_command(command).await;
             }
@@ -125,7 +126,7 @@ impl Session {
             both.add_command(cmd("ASKING")).add_command(command.clone());
             let mut replies = redis.send_packed_commands(&both, 0, 2).await?;
             Ok(replies.pop().unwrap_or(Value::Nil))
-        };
+        });
         let reply = within(&SystemClock, limit, exchange).await;
         let reply = reply.ok_or_else(|| Error::new(ErrorKind::Timeout, operation))?;
         let reply = reply.and_then(Value::extract_error).and_then(|reply| Ok(T::from_redis_value(reply)?));
