@@ -6,7 +6,8 @@ use tokio_util::task::AbortOnDropHandle;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::support::{Logs, log_to, until};
-use crate::{Shop, ack_next, counts, plain, run, wake, with_queue};
+use crate::traffic::{assert_looks_after_a_lost_connection, start_waiting};
+use crate::{Shop, ack_next, counts, plain, run, start, url, with_queue};
 
 #[tokio::test]
 async fn a_source_notices_a_new_limit_a_scheduler_and_an_eviction_policy_after_a_reconnect() {
@@ -52,9 +53,7 @@ async fn both_kinds_of_sources_name_an_access_rule_that_they_have_lost() {
     // No fetch needs this command.
     run::<()>(&redis, "ACL SETUSER worker -srem").await;
     run::<()>(&redis, "CLIENT KILL USER worker").await;
-    // A fetch notices the lost connection.
     let have_looked = async || {
-        wake(&redis).await;
         ["queue=\"orders\"", "queue=\"orders.dlq\""]
             .iter()
             .all(|queue| logs.text().lines().any(|line| line.contains(queue) && line.contains("+srem")))
@@ -63,4 +62,33 @@ async fn both_kinds_of_sources_name_an_access_rule_that_they_have_lost() {
     for consumer in consumers {
         consumer.stop().await;
     }
+}
+
+#[tokio::test]
+async fn an_idle_source_looks_again_if_it_loses_only_the_connection_that_does_not_wait() {
+    let (server, broker) = with_queue().await;
+    assert_looks_after_a_lost_connection(&server, &broker.source("orders").await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn an_idle_source_of_dead_letters_looks_again_if_it_loses_only_the_connection_that_does_not_wait() {
+    let (server, broker) = with_queue().await;
+    assert_looks_after_a_lost_connection(&server, &broker.source("orders.dlq").await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn each_risky_setting_causes_one_warning_when_it_appears() {
+    let server = start(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).await;
+    let (logs, redis) = (Logs::default(), plain(&server).await);
+    let _guard = log_to(logs.clone());
+    let broker = windlass::open(&url(&server)).await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    assert_eq!(logs.count("may delete locks"), 1, "{}", logs.text());
+    let _receiving = start_waiting(&server, &source).await;
+    for command in ["CONFIG SET appendonly no", "CLIENT KILL TYPE normal"] {
+        run::<()>(&redis, command).await;
+    }
+    until("the source has looked", async || logs.count("`appendonly yes`") == 1).await;
+    assert_eq!(logs.count("may delete locks"), 1, "{}", logs.text());
 }

@@ -12,7 +12,7 @@ use windlass::source::Delivery;
 use windlass::{Broker, ErrorKind, Message, MessageSource};
 
 use crate::support::redis::{plain, run, start};
-use crate::support::{Direction, Proxy, Server, receive, until, until_some};
+use crate::support::{Direction, Logs, Proxy, Server, log_to, receive, until, until_some};
 
 /// Returns the number of calls of the commands whose names start with `prefix`, apart from those that count.
 pub(crate) async fn calls(redis: &MultiplexedConnection, prefix: &str) -> u64 {
@@ -51,6 +51,23 @@ pub(crate) async fn assert_cheap(what: &str, server: &Server, source: &Arc<dyn M
     // Two reads that follow the reset closely have two checks in little more than 5 s.
     assert!(commands <= time.as_secs().max(8), "{what}: {commands} commands in {time:?}");
     assert!(!receiving.is_finished(), "{what}");
+    receiving.abort();
+}
+
+/// Closes all connections of an idle source but the blocked one. Checks that it looks again before its minute is over.
+pub(crate) async fn assert_looks_after_a_lost_connection(server: &Server, source: &Arc<dyn MessageSource>) {
+    let (logs, start) = (Logs::default(), SystemClock.now());
+    let _guard = log_to(logs.clone());
+    let (receiving, redis) = (start_waiting(server, source).await, plain(server).await);
+    run::<()>(&redis, "CONFIG SET maxmemory 100mb").await;
+    run::<()>(&redis, "CONFIG SET maxmemory-policy allkeys-lru").await;
+    let clients: String = run(&redis, "CLIENT LIST").await;
+    for client in clients.lines().filter(|client| !client.contains("cmd=xread ")) {
+        let id = client.split([' ', '=']).nth(1).unwrap();
+        run::<()>(&redis, &format!("CLIENT KILL ID {id}")).await;
+    }
+    until("the source has looked", async || logs.count("noeviction") == 1).await;
+    assert!(SystemClock.now() - start < Duration::from_secs(50));
     receiving.abort();
 }
 

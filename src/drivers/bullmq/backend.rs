@@ -18,7 +18,7 @@ use crate::drivers::common::redis::listener::Listener;
 use crate::drivers::common::redis::options as server;
 use crate::drivers::common::redis::sender::{Addition, Sender};
 use crate::drivers::common::redis::servers::Servers;
-use crate::drivers::common::redis::startup::Profile;
+use crate::drivers::common::redis::startup::{Locks, Profile};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, origin_of};
@@ -27,10 +27,10 @@ use crate::source::{MessageSource, SourceOptions};
 pub(super) async fn connect(options: Options, server: server::Options) -> Result<Broker> {
     let servers = Servers::new(server, log_events!(LOG, "BullMQ"));
     let connection = Connection::new(&servers, "publish");
-    let profile = Profile::read(&servers, &connection, &scripts::frequent()).await?;
+    let profile = Profile::read(&servers, &connection, &scripts::frequent(), Locks::Expire).await?;
     checks::check_server(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
-    Ok(BullBackend { servers, connection, sender, options, in_cluster: profile.in_cluster }.into_broker())
+    Ok(BullBackend { servers, connection, sender, options, profile }.into_broker())
 }
 
 struct BullBackend {
@@ -38,7 +38,7 @@ struct BullBackend {
     connection: Arc<Connection>,
     sender: Sender,
     options: Options,
-    in_cluster: bool,
+    profile: Profile,
 }
 
 impl BullBackend {
@@ -46,7 +46,6 @@ impl BullBackend {
         let prefix = self.options.prefix.clone();
         Queue {
             connection: Arc::clone(&self.connection),
-            dialer: Arc::clone(&self.servers.dialer),
             name: name.to_owned(),
             part,
             meta: format!("{prefix}:{name}:meta"),
@@ -62,7 +61,7 @@ impl BullBackend {
         let names_itself = usual.as_deref() == Some(name);
         options.refuse_beyond(&SourceOptions { dead_letter_queue: usual, ..SourceOptions::default() })?;
         let queue = self.queue(name, Part::All);
-        queue.check_name(operation, self.in_cluster)?;
+        queue.check_name(operation, self.profile.in_cluster)?;
         match origin_of(name) {
             Some(origin) if names_itself || !queue.is_visible(operation).await? => {
                 Ok(self.queue(origin, Part::Failed))
@@ -81,9 +80,9 @@ impl BuiltinBackend for BullBackend {
         let queue = Arc::new(Queue { connection: Connection::new(&self.servers, "consume"), ..queue });
         let listener = Listener::new(Connection::new(&self.servers, "wait"));
         if queue.part == Part::Failed {
-            return FailedDriver::new(queue, listener, name).open().await;
+            return FailedDriver::new(queue, listener, name, self.profile.watch()).open().await;
         }
-        BullDriver::new(queue, listener, self.options.keep_completed).open().await
+        BullDriver::new(queue, listener, self.options.keep_completed, self.profile.watch()).open().await
     }
 
     async fn publish(&self, Publish { queue: name, message, delay }: Publish<'_>) -> Result<()> {
@@ -109,7 +108,7 @@ impl BuiltinBackend for BullBackend {
     }
 
     async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        self.queue(queue, Part::All).check_name("create queue", self.in_cluster)
+        self.queue(queue, Part::All).check_name("create queue", self.profile.in_cluster)
     }
 
     async fn create_queue(&self, name: &str) -> Result<()> {
@@ -130,7 +129,7 @@ impl BuiltinBackend for BullBackend {
     }
 
     async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        browse::list(&self.connection, &self.options.prefix, self.in_cluster).await
+        browse::list(&self.connection, &self.options.prefix, self.profile.in_cluster).await
     }
 
     async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {

@@ -1,23 +1,27 @@
 //! The checks of a source. They run when it opens, and again while it works, because an operator can change their subjects.
 
 use bytes::Bytes;
-use redis::{InfoDict, cmd};
+use redis::cmd;
 
 use super::queue::{Part, Queue};
 use super::schedule::Calendar;
 use super::schedulers::{OLD_FORMAT, cannot_continue, unsupported};
-use super::{LOG, scripts};
-use crate::drivers::common::redis::errors::{Reply, optional};
-use crate::drivers::common::redis::startup::Profile;
+use super::scripts;
+use crate::drivers::common::redis::errors::Reply;
+use crate::drivers::common::redis::startup::{Profile, RiskWatch};
 use crate::engine::{Findings, Look};
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
 
 /// The id, the pattern, the time zone, the interval and the number of runs.
 type Scheduler = (String, Option<String>, Option<String>, Option<String>, Option<String>);
 
 /// Runs the checks that apply to this part of the queue. Returns an error if its source cannot work.
-pub(super) async fn look(queue: &Queue, Look { operation, is_first }: Look) -> Result<Findings> {
+pub(super) async fn look(
+    queue: &Queue,
+    risks: &RiskWatch,
+    Look { operation, is_first }: Look,
+) -> Result<Findings> {
     let mut findings = Findings::default();
     match queue.run::<Option<Vec<_>>>(operation, &queue.script(&scripts::PROBE)).await? {
         Some(failed) => check_permissions(queue, operation, &failed)?,
@@ -34,12 +38,8 @@ pub(super) async fn look(queue: &Queue, Look { operation, is_first }: Look) -> R
         // The other jobs of the queue can still run.
         findings.warn("schedulers", cannot_continue(&scheduler, &problem));
     }
-    // In a cluster, this reaches the server of the queue, whose settings can differ from those of the first one.
-    let memory = optional(queue.run::<InfoDict>(operation, cmd("INFO").arg("memory")).await)?;
-    let setting = |name: &str| memory.as_ref().and_then(|memory| memory.get(name)).unwrap_or_default();
-    if let Some(eviction) = Eviction::of(setting) {
-        findings.warn(eviction.subject(), eviction.text());
-    }
+    let looked = risks.look(operation, &queue.connection, &queue.meta, &mut findings).await;
+    looked.map_err(|error| queue.explain(error))?;
     Ok(findings)
 }
 
@@ -52,14 +52,9 @@ pub(super) async fn is_limited(queue: &Queue, operation: &'static str) -> Result
 
 /// Checks the first server of a broker, which may only publish.
 pub(super) fn check_server(profile: &Profile) -> Result<()> {
-    match Eviction::of(|name| profile.setting(name)) {
-        Some(eviction @ Eviction::Jobs) => {
-            return Err(Error::new(ErrorKind::Refused, "connect")
-                .with_message(eviction.text())
-                .with_transient(false));
-        }
-        Some(eviction @ Eviction::Locks) => tracing::warn!(target: LOG, "{}", Escaped(eviction.text())),
-        None => {}
+    if profile.may_evict_queues() {
+        let text = "Redis deletes jobs when its memory is full; set `maxmemory-policy noeviction`";
+        return Err(Error::new(ErrorKind::Refused, "connect").with_message(text).with_transient(false));
     }
     Ok(())
 }
@@ -89,38 +84,4 @@ async fn unsupported_scheduler(queue: &Queue, operation: &'static str) -> Result
         };
         Some((id, problem))
     }))
-}
-
-/// The keys that a full server deletes.
-#[derive(Clone, Copy)]
-enum Eviction {
-    Jobs,
-    Locks,
-}
-
-impl Eviction {
-    /// `setting` returns a field of `INFO`.
-    fn of(setting: impl Fn(&str) -> String) -> Option<Self> {
-        match setting("maxmemory_policy").split('-').next() {
-            _ if setting("maxmemory") == "0" => None,
-            Some("allkeys") => Some(Self::Jobs),
-            Some("volatile") => Some(Self::Locks),
-            _ => None,
-        }
-    }
-
-    fn subject(self) -> &'static str {
-        match self {
-            Self::Jobs => "eviction of jobs",
-            Self::Locks => "eviction of locks",
-        }
-    }
-
-    fn text(self) -> String {
-        let risk = match self {
-            Self::Jobs => "Redis deletes jobs when its memory is full",
-            Self::Locks => "Redis may delete locks to free memory, so that jobs run twice",
-        };
-        format!("{risk}; set `maxmemory-policy noeviction`")
-    }
 }

@@ -23,6 +23,7 @@ use crate::drivers::common::redis::connection::Link;
 use crate::drivers::common::redis::errors::optional;
 use crate::drivers::common::redis::listener::Listener;
 use crate::drivers::common::redis::lua::milliseconds;
+use crate::drivers::common::redis::startup::RiskWatch;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::message::Message;
@@ -37,6 +38,7 @@ type Taken = (Vec<Stored>, Vec<(Bytes, i64)>, Option<u64>, Option<String>, bool)
 pub(super) struct BullDriver {
     queue: Arc<Queue>,
     listener: Listener,
+    risks: RiskWatch,
     keep_completed: Option<u32>,
     /// True if the queue had a global rate limit or concurrency at the last look.
     is_limited: AtomicBool,
@@ -52,10 +54,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl BullDriver {
-    pub(super) fn new(queue: Arc<Queue>, listener: Listener, keep_completed: Option<u32>) -> Self {
+    pub(super) fn new(
+        queue: Arc<Queue>,
+        listener: Listener,
+        keep_completed: Option<u32>,
+        risks: RiskWatch,
+    ) -> Self {
         Self {
             queue,
             listener,
+            risks,
             keep_completed,
             is_limited: AtomicBool::new(false),
             has_reported_strategy: AtomicBool::new(false),
@@ -124,7 +132,7 @@ impl BuiltinDriver for BullDriver {
     }
 
     async fn look(&self, request: Look) -> Result<Findings> {
-        let findings = checks::look(&self.queue, request).await?;
+        let findings = checks::look(&self.queue, &self.risks, request).await?;
         self.is_limited.store(checks::is_limited(&self.queue, request.operation).await?, Ordering::Relaxed);
         Ok(findings)
     }
@@ -135,7 +143,8 @@ impl BuiltinDriver for BullDriver {
         let mut take = queue.script(&scripts::TAKE);
         take.arg(max.min(BATCH)).arg(bytes.max(1)).arg(milliseconds(queue.lease)).arg(&*token);
         let (jobs, runs, time, event, is_paused): Taken = queue.ask("receive", &take).await?;
-        *lock(&self.outlook) = Outlook { time: time.map(Duration::from_millis), event, is_paused };
+        let (time, lost_connections) = (time.map(Duration::from_millis), queue.connection.lost_connections());
+        *lock(&self.outlook) = Outlook { time, event, is_paused, lost_connections };
 
         let (unplanned, mut deliveries, mut waiting) =
             (self.plan(&jobs, &runs).await, Vec::new(), Vec::new());

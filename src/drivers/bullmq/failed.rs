@@ -19,6 +19,7 @@ use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::common::redis::listener::Listener;
 use crate::drivers::common::redis::lua::milliseconds;
+use crate::drivers::common::redis::startup::RiskWatch;
 use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;
@@ -26,6 +27,7 @@ use crate::message::Message;
 pub(super) struct FailedDriver {
     queue: Arc<Queue>,
     listener: Listener,
+    risks: RiskWatch,
     /// The name of the dead-letter queue.
     name: String,
     walk: Mutex<Walk>,
@@ -105,8 +107,8 @@ async fn republish(step: Step<'_>) -> Result<()> {
 }
 
 impl FailedDriver {
-    pub(super) fn new(queue: Arc<Queue>, listener: Listener, name: &str) -> Self {
-        Self { queue, listener, name: name.to_owned(), walk: Mutex::default() }
+    pub(super) fn new(queue: Arc<Queue>, listener: Listener, name: &str, risks: RiskWatch) -> Self {
+        Self { queue, listener, risks, name: name.to_owned(), walk: Mutex::default() }
     }
 
     fn walk(&self) -> MutexGuard<'_, Walk> {
@@ -144,7 +146,7 @@ impl BuiltinDriver for FailedDriver {
     }
 
     async fn look(&self, request: Look) -> Result<Findings> {
-        checks::look(&self.queue, request).await
+        checks::look(&self.queue, &self.risks, request).await
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Job)>> {

@@ -29,6 +29,8 @@ pub(super) struct Outlook {
     /// The id of the latest event. `None` during a rate limit, which no event ends, and if the fetch has found jobs.
     pub(super) event: Option<String>,
     pub(super) is_paused: bool,
+    /// The engine learns of a further one only at a fetch.
+    pub(super) lost_connections: u64,
 }
 
 impl Outlook {
@@ -39,8 +41,11 @@ impl Outlook {
             return SystemClock.sleep(self.time.unwrap_or_default().min(BLOCK)).await;
         };
         let (keys, ids) = ([queue.key("events")], [event]);
+        let has_changed = || async {
+            Ok(self.has_changed(queue).await? || queue.connection.lost_connections() != self.lost_connections)
+        };
         let listen = async {
-            if let Err(error) = listener.wait(&keys, &ids, || self.has_changed(queue)).await {
+            if let Err(error) = listener.wait(&keys, &ids, has_changed).await {
                 report(queue, &error);
                 SystemClock.sleep(POLL_INTERVAL).await;
             }
@@ -68,6 +73,7 @@ impl Outlook {
 
 /// Waits until the queue may have a failed job that is not reserved. Cancel safe.
 pub(super) async fn wait_for_failure(queue: &Queue, listener: &Listener) {
+    let lost_connections = queue.connection.lost_connections();
     SystemClock.sleep(ROUND_INTERVAL).await;
     let listen = async {
         let keys = [queue.key("events")];
@@ -78,8 +84,11 @@ pub(super) async fn wait_for_failure(queue: &Queue, listener: &Listener) {
             return Ok(());
         }
         let ids = [latest.into_iter().next().map_or_else(|| "0".to_owned(), |(id, _)| id)];
-        let has_changed =
-            || async { Ok(exists(queue, &["failed"]).await? || !exists(queue, &["meta"]).await?) };
+        let has_changed = || async {
+            Ok(exists(queue, &["failed"]).await?
+                || !exists(queue, &["meta"]).await?
+                || queue.connection.lost_connections() != lost_connections)
+        };
         listener.wait(&keys, &ids, has_changed).await
     };
     if let Err(error) = listen.await {

@@ -8,7 +8,6 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use super::scripts;
 use crate::broker::QueueStats;
-use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::driver::SourceFacts;
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_denial, is_worth_repeating, may_pass};
@@ -28,7 +27,6 @@ pub(super) enum Part {
 #[derive(Clone)]
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
-    pub(super) dialer: Arc<Dialer>,
     pub(super) name: String,
     pub(super) part: Part,
     /// The prefix of the URL.
@@ -104,7 +102,7 @@ impl Queue {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
             looks: true,
-            lost_connections: self.dialer.lost_connections(),
+            lost_connections: self.connection.lost_connections(),
             ..SourceFacts::new("bullmq", Capabilities::new().with_lease(Some(self.lease)))
         }
     }

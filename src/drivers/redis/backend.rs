@@ -20,7 +20,7 @@ use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::is_denial;
 use crate::drivers::common::redis::options::Options;
 use crate::drivers::common::redis::servers::Servers;
-use crate::drivers::common::redis::startup::Profile;
+use crate::drivers::common::redis::startup::{Locks, Profile};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 use crate::source::{Body, MessageSource, SourceOptions};
@@ -28,7 +28,7 @@ use crate::source::{Body, MessageSource, SourceOptions};
 pub(super) async fn connect(options: Options) -> Result<Broker> {
     let servers = Servers::new(options, log_events!(LOG, "Redis"));
     let connection = Connection::new(&servers, "publish");
-    let profile = Profile::read(&servers, &connection, &scripts::frequent()).await?;
+    let profile = Profile::read(&servers, &connection, &scripts::frequent(), Locks::None).await?;
     let publisher = Publisher::new(servers.options.endpoint.publish_timeout, profile.in_cluster);
     Ok(RedisBackend { servers, connection, publisher, profile }.into_broker())
 }

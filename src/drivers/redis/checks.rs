@@ -74,10 +74,8 @@ impl Checks {
             findings
                 .warn("dead-letter queue", "the dead-letter queue is missing; create it with `create_queue`");
         }
-        let risks = self.risks.look(operation, &queue.connection, &queue.stream.key).await;
-        for (subject, text) in risks.map_err(|error| queue.explain(error))? {
-            findings.warn(subject, text);
-        }
+        let risks = self.risks.look(operation, &queue.connection, &queue.stream.key, &mut findings).await;
+        risks.map_err(|error| queue.explain(error))?;
         Ok(findings)
     }
 }

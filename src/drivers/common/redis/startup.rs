@@ -12,13 +12,24 @@ use super::errors::optional;
 use super::replicas::check_wait;
 use super::servers::{Servers, greeting};
 use crate::drivers::common::url::invalid;
+use crate::engine::Findings;
 use crate::error::{Escaped, Result};
+
+/// The way in which a driver stores its leases.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Locks {
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    None,
+    /// Keys with a time to live, which more policies evict.
+    Expire,
+}
 
 /// The facts about a server.
 pub(crate) struct Profile {
     pub(crate) in_cluster: bool,
     /// `None` if the user lacks `+info`.
     info: Option<InfoDict>,
+    locks: Locks,
 }
 
 impl Profile {
@@ -29,28 +40,32 @@ impl Profile {
         servers: &Servers,
         connection: &Connection,
         scripts: &[&'static str],
+        locks: Locks,
     ) -> Result<Self> {
-        let profile = servers.dialer.start(|| inspect(servers, connection, scripts)).await?;
+        let (in_cluster, info) = servers.dialer.start(|| inspect(servers, connection, scripts)).await?;
+        let profile = Self { in_cluster, info, locks };
         profile.warn_of_risks();
         Ok(profile)
     }
 
-    /// Returns a field of `INFO`. Empty if it is unknown.
-    pub(crate) fn setting(&self, name: &str) -> String {
-        self.info.as_ref().and_then(|info| info.get(name)).unwrap_or_default()
+    /// Returns true if the server has a limit for its memory, and deletes any key at that limit.
+    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
+    pub(crate) fn may_evict_queues(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| has_memory_limit(info) && evicts(info, "allkeys"))
     }
 
     /// Returns a watch for the risky settings that appear from now on.
-    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     pub(crate) fn watch(&self) -> RiskWatch {
-        RiskWatch(self.info.as_ref().map(|info| Mutex::new(risks(info))))
+        let logged = self.info.as_ref().map(|info| Mutex::new(risks(info, self.locks)));
+        RiskWatch { logged, locks: self.locks }
     }
 
     fn warn_of_risks(&self) {
-        for (_, text) in self.info.iter().flat_map(risks) {
+        let Some(info) = &self.info else { return };
+        for (_, text) in risks(info, self.locks) {
             tracing::warn!(target: LOG, "{}", Escaped(&text));
         }
-        let version = self.setting("redis_version");
+        let version: String = info.get("redis_version").unwrap_or_default();
         if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
             tracing::warn!(target: LOG, version, "this server lacks commands for streams; use Redis 6.2 or later");
         }
@@ -60,46 +75,65 @@ impl Profile {
 /// The subject and the text of a warning about a setting.
 type Risk = (&'static str, &'static str);
 
-fn evicts_any_key(info: &InfoDict) -> bool {
-    info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys"))
+fn has_memory_limit(info: &InfoDict) -> bool {
+    info.get::<String>("maxmemory").as_deref() != Some("0")
 }
 
-fn risks(info: &InfoDict) -> Vec<Risk> {
+/// `keys` is the first word of a policy.
+fn evicts(info: &InfoDict, keys: &str) -> bool {
+    info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with(keys))
+}
+
+fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
     let mut risks = Vec::new();
     if info.get::<String>("aof_enabled").as_deref() == Some("0") {
         risks.push(("persistence", "Redis can lose messages when it restarts; set `appendonly yes`"));
     }
-    if evicts_any_key(info) {
+    if evicts(info, "allkeys") {
         risks.push(("eviction", "Redis may delete queues to free memory; set `maxmemory-policy noeviction`"));
+    }
+    if locks == Locks::Expire && has_memory_limit(info) && evicts(info, "volatile") {
+        let text = "Redis may delete locks to free memory, so that jobs run twice; set `maxmemory-policy noeviction`";
+        risks.push(("eviction of locks", text));
     }
     risks
 }
 
-/// The risks that were logged at the startup, and have lasted since. `None` if the user lacks `+info`, because each
-/// further question would be an entry in the `ACL LOG` of the server.
-#[cfg_attr(not(feature = "redis"), allow(dead_code))]
-pub(crate) struct RiskWatch(Option<Mutex<Vec<Risk>>>);
+/// Finds the risky settings of a server while a source is open.
+pub(crate) struct RiskWatch {
+    /// The risks that were logged at the startup, and have lasted since. `None` if the user lacks `+info`, because each
+    /// further question would be an entry in the `ACL LOG` of the server.
+    logged: Option<Mutex<Vec<Risk>>>,
+    locks: Locks,
+}
 
-#[cfg_attr(not(feature = "redis"), allow(dead_code))]
 impl RiskWatch {
-    /// Returns the other risks of the server that has `key`.
+    /// Adds the other risks of the server that has `key`. In a cluster, its settings can differ from those of the first.
     pub(crate) async fn look(
         &self,
         operation: &'static str,
         connection: &Connection,
         key: &str,
-    ) -> Result<Vec<Risk>> {
-        let Some(logged) = &self.0 else { return Ok(Vec::new()) };
+        findings: &mut Findings,
+    ) -> Result<()> {
+        let Some(logged) = &self.logged else { return Ok(()) };
         let info = optional(connection.run::<InfoDict>(operation, key, &cmd("INFO")).await)?;
-        let mut found = info.as_ref().map(risks).unwrap_or_default();
+        let found = info.map(|info| risks(&info, self.locks)).unwrap_or_default();
         let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
         logged.retain(|risk| found.contains(risk));
-        found.retain(|risk| !logged.contains(risk));
-        Ok(found)
+        for (subject, text) in found.into_iter().filter(|risk| !logged.contains(risk)) {
+            findings.warn(subject, text);
+        }
+        Ok(())
     }
 }
 
-async fn inspect(servers: &Servers, connection: &Connection, scripts: &[&'static str]) -> Result<Profile> {
+/// Returns true for a cluster, and the reply to `INFO`.
+async fn inspect(
+    servers: &Servers,
+    connection: &Connection,
+    scripts: &[&'static str],
+) -> Result<(bool, Option<InfoDict>)> {
     let link = connection.first.get().await?;
     let session = &link.session;
     let info = optional(session.ask::<InfoDict>(&cmd("INFO")).await);
@@ -124,5 +158,5 @@ async fn inspect(servers: &Servers, connection: &Connection, scripts: &[&'static
     let digests = Digests::ask(session, scripts).await.inspect_err(|error| link.watch.lose(error.clone()))?;
     servers.argument_limit.read("connect", &link).await?;
     servers.digests.get_or_init(|| digests);
-    Ok(Profile { in_cluster: mode == "cluster", info })
+    Ok((mode == "cluster", info))
 }
