@@ -4,6 +4,7 @@ mod backend;
 mod browse;
 mod checks;
 mod driver;
+mod dropped;
 mod group;
 mod idle;
 mod message;

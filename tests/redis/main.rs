@@ -5,6 +5,7 @@
 mod broker;
 mod cluster;
 mod conformance;
+mod deleted_consumers;
 mod faults;
 mod fields;
 mod groups;

@@ -5,7 +5,7 @@ use windlass::source::Nack;
 
 use crate::permissions::{rules, user};
 use crate::support::{Logs, log_to, receive, until};
-use crate::traffic::{calls, start_waiting};
+use crate::traffic::{assert_looks_after_a_lost_connection, calls, start_waiting};
 use crate::{ack_next, after, counts, group, plain, run, with_queue};
 
 #[tokio::test]
@@ -57,6 +57,17 @@ async fn a_destroyed_group_continues_where_it_was_with_a_warning() {
         }
         assert_eq!(logs.count("the group was missing"), 2, "{}", logs.text());
     }
+}
+
+#[tokio::test]
+async fn a_destroyed_group_continues_where_it_was_with_only_the_rules_that_opening_asks_for() {
+    let (server, redis, broker) = after(&["XADD orders * body old", "XGROUP CREATE orders billing $"]).await;
+    let commands = rules("consume").replace("+xinfo", "+xinfo|groups +xinfo|consumers");
+    let worker = user(&server, "worker", &commands).await;
+    let source = worker.source_with("orders", &group("billing")).await.unwrap();
+    run::<()>(&redis, "XGROUP DESTROY orders billing").await;
+    broker.publish("orders", "new").await.unwrap();
+    assert_eq!(ack_next(&source).await.body(), "new");
 }
 
 #[tokio::test]
@@ -119,4 +130,10 @@ async fn a_source_notices_new_settings_and_permissions_after_a_lost_connection()
     for text in ["noeviction", "+xclaim", "dead-letter queue is missing"] {
         until(text, async || logs.count(text) == 1).await;
     }
+}
+
+#[tokio::test]
+async fn an_idle_source_looks_again_if_it_loses_only_the_connection_that_does_not_wait() {
+    let (server, broker) = with_queue().await;
+    assert_looks_after_a_lost_connection(&server, &broker.source("orders").await.unwrap()).await;
 }

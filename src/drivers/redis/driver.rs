@@ -9,6 +9,7 @@ use redis::cluster_routing::Slot;
 use redis::{Cmd, cmd};
 
 use super::checks::Checks;
+use super::dropped::{self, Dropped};
 use super::group::Group;
 use super::idle::{Outlook, POLL_INTERVAL, Reported};
 use super::message::{self, Entry, GROUP_HEADER};
@@ -34,7 +35,7 @@ const BATCH: usize = 1_000;
 type Step = (Arc<Token>, Action);
 
 /// The reply of `fetch.lua`.
-type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<Reported>);
+type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<Reported>, Option<Dropped>);
 
 pub(super) struct RedisDriver {
     queue: Queue,
@@ -90,11 +91,14 @@ impl RedisDriver {
         if self.is_quiet.load(Ordering::Relaxed) {
             quick = self.queue.run("receive", &fetch(&scripts::QUICK_FETCH)).await?;
         }
-        let (is_exclusive, is_quiet, new, retries, outlook): Fetched = match quick {
+        let (is_exclusive, is_quiet, new, retries, outlook, dropped): Fetched = match quick {
             Some(fetched) => fetched,
             None => self.queue.run("receive", &fetch(&scripts::FETCH)).await?,
         };
         self.is_quiet.store(is_quiet, Ordering::Relaxed);
+        if let Some(dropped) = dropped {
+            dropped::report(&self.queue, dropped);
+        }
         let mut messages = Vec::new();
         for (index, part) in retries.iter().chain(&new).enumerate() {
             let entries = message::unpack(part).ok_or_else(|| {
@@ -105,7 +109,7 @@ impl RedisDriver {
         }
         let last =
             messages.last().filter(|(_, token)| !token.is_retry).map(|(_, token)| token.entry.as_str());
-        let outlook = outlook.map(|reported| Outlook::new(reported, SystemClock.now()));
+        let outlook = outlook.map(|reported| Outlook::new(reported, &self.queue));
         self.group.advance(is_exclusive, last.or(outlook.as_ref().map(Outlook::last_delivered)));
         *self.outlook() = outlook;
         Ok(messages)
@@ -170,11 +174,7 @@ impl RedisDriver {
         }
         let results: Vec<String> = self.queue.run("settle", &script).await?;
         if let count @ 1.. = results.iter().filter(|result| *result == "2").count() {
-            tracing::warn!(
-                target: LOG, queue = self.queue.name, count,
-                "messages in flight were removed from their group, and were restored; run `XGROUP DELCONSUMER` only for \
-                 a consumer without pending entries"
-            );
+            dropped::report_restored(&self.queue, count as u64);
         }
         let mut results = results.iter().map(|result| match result.as_str() {
             "1" | "2" => Ok(()),

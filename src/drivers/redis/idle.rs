@@ -22,7 +22,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 type Progress = (Bytes, usize, String);
 
 /// The result of `outlook.lua`.
-pub(super) type Reported = ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>);
+pub(super) type Reported = ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
 
 /// The state of a queue at an empty fetch.
 pub(super) struct Outlook {
@@ -36,12 +36,17 @@ pub(super) struct Outlook {
     due: Option<Instant>,
     /// The first end of a lease in the stream.
     lease_end: Option<Instant>,
+    /// The number of consumers in the group.
+    consumers: usize,
+    /// The engine learns of a further one only at a fetch.
+    lost_connections: u64,
 }
 
 impl Outlook {
-    pub(super) fn new((ids, scores, readers, due, lease_end): Reported, now: Instant) -> Self {
+    pub(super) fn new((ids, scores, readers, due, lease_end, consumers): Reported, queue: &Queue) -> Self {
+        let (now, lost_connections) = (SystemClock.now(), queue.connection.lost_connections());
         let time = |left: Option<u64>| left.map(|left| after(now, Duration::from_millis(left)));
-        Self { ids, scores, readers, due: time(due), lease_end: time(lease_end) }
+        Self { ids, scores, readers, due: time(due), lease_end: time(lease_end), consumers, lost_connections }
     }
 
     /// Returns the last entry of the stream that the group has received.
@@ -62,7 +67,11 @@ impl Outlook {
             let (groups, has_earlier) = try_join(queue.groups("wait"), self.has_earlier_delay(queue)).await?;
             let Some(own) = groups.iter().find(|state| state.name == queue.group) else { return Ok(true) };
             has_pending.store(own.pending > 0, Ordering::Relaxed);
-            Ok(has_earlier || own.last_delivered_id != self.ids[0] || self.allows_trimming(&groups))
+            Ok(has_earlier
+                || own.last_delivered_id != self.ids[0]
+                || own.consumers < self.consumers
+                || self.allows_trimming(&groups)
+                || queue.connection.lost_connections() != self.lost_connections)
         };
         let listen = async {
             let Queue { name, stream, group, .. } = queue;

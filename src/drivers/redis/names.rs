@@ -66,6 +66,11 @@ impl Stream {
         for_group(format!("{}.expired", self.prefix), group)
     }
 
+    /// Returns the key with the state of a group at its last sweep.
+    pub(super) fn swept(&self, group: &str) -> String {
+        for_group(format!("{}.swept", self.prefix), group)
+    }
+
     pub(super) fn dead_letters(&self, group: &str) -> String {
         match self.is_derived || is_dead_letter_queue(&self.key) {
             true => self.key.clone(),

@@ -41,6 +41,7 @@ impl Queue {
             stream.dead_letters(DEFAULT_GROUP),
             stream.signal(),
             stream.expired(group),
+            stream.swept(group),
         ];
         let mut command = self.short_script(script, &keys);
         command.arg(milliseconds(self.lease)).arg(self.body == Body::Standard);
@@ -128,7 +129,7 @@ impl Queue {
         unlink.arg(&stream.key).arg(stream.trim()).arg(stream.delayed()).arg(stream.signal());
         for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
             unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));
-            unlink.arg(stream.expired(group));
+            unlink.arg(stream.expired(group)).arg(stream.swept(group));
         }
         self.run("delete queue", &unlink).await
     }

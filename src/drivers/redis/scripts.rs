@@ -16,7 +16,7 @@ scripts! {
     BROWSE = "stream" "now" "queue" "browse";
     COUNT = "count";
     CREATE = "stream" "create";
-    FETCH = "stream" "now" "queue" "signal" "sweep" "read" "outlook" "fetch";
+    FETCH = "stream" "now" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
     JOIN = "stream" "queue" "join";
     OLDEST = "stream" "now" "queue" "oldest";
     OWNER = "stream" "owner";

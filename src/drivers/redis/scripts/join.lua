@@ -12,7 +12,8 @@ local function has_reached(id)
   for i = 1, #info, 2 do
     if info[i] == 'last-generated-id' then return sortable(info[i + 1]) >= sortable(id) end
   end
-  return false
+  -- The user may have only the other subcommands of XINFO.
+  return redis.pcall('XRANGE', stream, id, '+', 'COUNT', 1)[1] ~= nil
 end
 
 local start = false

@@ -30,5 +30,5 @@ local function outlook(has_retries)
   local signals = redis.pcall('XREAD', 'STREAMS', signal, 0)
   local entries = signals and signals[1] and signals[1][2]
   local ids = { groups[group].last, retried and retried.last or '0-0', entries and entries[#entries][1] or '0-0' }
-  return { ids, scores, readers, due, lease_left(stream, groups[group]) }
+  return { ids, scores, readers, due, lease_left(stream, groups[group]), groups[group].consumers }
 end

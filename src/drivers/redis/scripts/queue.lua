@@ -12,6 +12,9 @@ local consumer = prefix .. lease
 local NO_STREAM = { err = 'NOGROUP no such stream or group' }
 local OWN_FIELDS = { id = true, body = true, properties = true, attempt = true, unsettled = true }
 
+-- Other clients can leave a consumer name for each process that has ever run, and XINFO lists them all.
+local MOST_NAMES = 100
+
 -- Redis refuses the first write of a script while it is short of memory, and allows the later ones. Scripts that only
 -- move messages start with these writes, which change nothing, so that consumers can still empty the queue. They also
 -- fail here if the user may not remove messages. Later, they would leave a copy.
@@ -72,8 +75,7 @@ end
 -- Returns up to `count` pending entries of each consumer, whose lease is over. `state` describes the group.
 local function expired(key, state, count)
   if state and state.pending == 0 then return {} end
-  -- Other clients can leave a name for each process that has ever run, and XINFO lists them all.
-  if state and state.consumers > 100 then return walk_pending(key, tonumber(count)) end
+  if state and state.consumers > MOST_NAMES then return walk_pending(key, tonumber(count)) end
   local ids = {}
   for _, info in ipairs(redis.call('XINFO', 'CONSUMERS', key, group)) do
     local name, pending = info[2], info[4]

@@ -4,4 +4,4 @@ local stream, trim_key, retries, delayed, own_delayed, _, expiring = unpack(KEYS
 if redis.call('EXISTS', expiring) == 0 or redis.call('EXISTS', trim_key, retries, own_delayed) > 0 then return end
 if redis.call('ZRANGEBYSCORE', delayed, '-inf', now, 'LIMIT', 0, 1)[1] then return end
 local parts = read(stream, ARGV[1], ARGV[2])
-if #parts > 0 then return { true, is_full(), parts, {}, false } end
+if #parts > 0 then return { true, is_full(), parts, {}, false, false } end

@@ -11,7 +11,7 @@ local function groups_of(key)
   -- Only `call` raises an error in the form that each version of the server expects.
   if all.err then redis.call('XINFO', 'GROUPS', key) end
   for _, info in ipairs(all) do
-    named[info[2]] = { consumers = info[4], pending = info[6], last = info[8], lag = info[12] }
+    named[info[2]] = { consumers = info[4], pending = info[6], last = info[8], reads = info[10], lag = info[12] }
   end
   return named, #all
 end

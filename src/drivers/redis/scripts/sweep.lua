@@ -1,4 +1,5 @@
--- The start of a fetch. Requeues messages whose delay or lease is over, and trims the stream.
+-- The start of a fetch. Restores dropped entries, requeues messages whose delay or lease is over, and trims
+-- the stream.
 if not groups[group] then return NO_STREAM end
 allow_writes()
 if not trim and not is_exclusive then record_owner() end
@@ -42,6 +43,7 @@ end
 
 -- XPENDING walks through all unsettled deliveries. So one consumer calls it for its group, once a second.
 local sweeps = redis.call('SET', expiring, 1, 'NX', 'PX', 1000)
+if sweeps or groups[group].consumers == 0 then attempt(inspect) end
 if sweeps then
   for _, key in ipairs(lanes()) do
     local ids = expired(key, (key == stream and groups or groups_of(key))[group], 100)

@@ -1,0 +1,49 @@
+//! Reports the entries that an operator has taken from a group. `dropped.lua` finds them.
+
+use super::LOG;
+use super::queue::Queue;
+use crate::drivers::common::redis::errors::Reply;
+use crate::error::Escaped;
+
+/// The number of restored entries, the first skipped entry, a deleted consumer whose entries cannot be found, and the
+/// error that has ended the search.
+pub(super) type Dropped = (u64, Option<String>, Option<String>, Option<String>);
+
+pub(super) fn report(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
+    let (group, name) = (&queue.group, &queue.name);
+    if restored > 0 {
+        report_restored(queue, restored);
+    }
+    if let Some(first) = skipped {
+        tracing::warn!(
+            target: LOG, queue = name, group, first,
+            "the group has passed entries that windlass has not acked, so they are not delivered; if that is intended, \
+             delete them, or else move the group back with `XGROUP SETID`"
+        );
+    }
+    if let Some(consumer) = deleted {
+        tracing::warn!(
+            target: LOG, queue = name, group, consumer,
+            "a consumer of windlass was deleted, so any entries that a crashed process has left pending are not delivered \
+             again; exclude this name from `XGROUP DELCONSUMER`, because all sources with the same lease share it"
+        );
+    }
+    match problem.as_deref().map(Reply::new) {
+        // The checks of the source name the missing rule.
+        Some(reply) if reply.is_denial() => {
+            tracing::debug!(target: LOG, queue = name, error = %Escaped(&reply), "cannot search for dropped entries");
+        }
+        Some(reply) => {
+            tracing::warn!(target: LOG, queue = name, error = %Escaped(&reply), "cannot search for dropped entries");
+        }
+        None => {}
+    }
+}
+
+pub(super) fn report_restored(queue: &Queue, count: u64) {
+    tracing::warn!(
+        target: LOG, queue = queue.name, count,
+        "messages in flight were removed from their group, and were restored; run `XGROUP DELCONSUMER` only for a \
+         consumer without pending entries"
+    );
+}
