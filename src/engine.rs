@@ -52,7 +52,9 @@ use self::reply::first_error;
 use self::shared::Shared;
 use crate::clock::Clock;
 use crate::error::{Chain, Result};
-use crate::source::{Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Receipt, Settlement};
+use crate::source::{
+    Capabilities, Delivery, Health, Internals, MessageSource, Nack, Prefetch, Receipt, Settlement,
+};
 
 /// A [`MessageSource`] on top of a [`Driver`].
 ///
@@ -114,8 +116,8 @@ impl<D: Driver> MessageSource for Engine<D> {
         Box::pin(self.0.receive(max, move |state| self.0.deliver_batch(state, max)))
     }
 
-    fn is_cheap_to_cancel(&self) -> bool {
-        true
+    fn internals(&self) -> Option<Internals<'_>> {
+        Some(Internals { blockage: &self.0.blockage })
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

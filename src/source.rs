@@ -6,6 +6,7 @@
 mod background;
 pub(crate) mod crashes;
 mod dead_letter;
+mod internals;
 mod keeper;
 mod options;
 mod prefetch;
@@ -27,6 +28,7 @@ pub use settlement::{Cause, Nack, Settlement};
 pub use crate::renamed::NackReason;
 
 pub(crate) use background::BackgroundKeeper;
+pub(crate) use internals::{Blockage, Internals};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
@@ -110,13 +112,13 @@ pub trait MessageSource: Send + Sync + 'static {
         Box::pin(async { Ok(vec![self.receive().await?]) })
     }
 
-    /// Returns true if a consumer may poll `receive_batch` once and drop it, to take only the messages that are there.
+    /// Returns the private interface of an engine.
     ///
-    /// A wrapper that awaits something after it has received a message would lose that message each time. So wrappers keep
-    /// the default.
+    /// A wrapper that awaits something after it has received a message would lose that message to a consumer that polls
+    /// once. So wrappers keep the default.
     #[doc(hidden)]
-    fn is_cheap_to_cancel(&self) -> bool {
-        false
+    fn internals(&self) -> Option<Internals<'_>> {
+        None
     }
 
     /// Deletes the message from the queue.

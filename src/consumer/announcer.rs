@@ -100,6 +100,7 @@ impl Announcer {
                     | StallReason::KeysBusy
                     | StallReason::Requeued
                     | StallReason::Source
+                    | StallReason::Blocked
             );
             if has_own_lines && matches!(progress, Progress::Idle | Progress::Working) {
                 let reason = reason.name();

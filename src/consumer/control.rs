@@ -256,7 +256,8 @@ impl Control {
 
     pub(super) fn progress(&self) -> Progress {
         let (calls, now) = (self.calls(), self.update(|_, now| now));
-        self.read(|state| state.watchdog.progress(state.scheduler.obstacle(now), &calls, now))
+        let blockage = self.source.internals().and_then(|source| source.blockage.borrow().clone());
+        self.read(|state| state.watchdog.progress(state.scheduler.obstacle(now), blockage, &calls, now))
     }
 
     /// Waits until the released messages are in the queue. Cancel safe.

@@ -31,7 +31,7 @@ pub struct Stall {
     pub lasted: Duration,
 }
 
-/// The reason why a consumer makes no progress. A pause counts at once, and any other reason after 30 s.
+/// The reason why a consumer makes no progress. A pause and a blocked source count at once, and any other reason after 30 s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StallReason {
@@ -55,6 +55,8 @@ pub enum StallReason {
     Requeued,
     /// Receiving or settling fails, or does not end.
     Source,
+    /// A [check of the source](crate::guide::connecting#changes-on-the-server) has found that it cannot get messages.
+    Blocked,
 }
 
 impl StallReason {
@@ -71,6 +73,7 @@ impl StallReason {
             Self::RateLimit => "rate_limit",
             Self::Requeued => "requeued",
             Self::Source => "source",
+            Self::Blocked => "blocked",
         }
     }
 
@@ -86,6 +89,7 @@ impl StallReason {
             Self::RateLimit => "the rate limit allows no further call yet",
             Self::Requeued => "messages return to the queue again and again",
             Self::Source => "the source fails or does not answer",
+            Self::Blocked => "the source cannot get messages",
         }
     }
 }

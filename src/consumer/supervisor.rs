@@ -85,6 +85,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue)));
     let mut ready = control.readiness.clone();
     let mut circuits: Vec<_> = control.breakers.iter().map(CircuitBreaker::subscribe).collect();
+    let mut blockage = control.source.internals().map(|source| source.blockage.subscribe());
     loop {
         let (is_check_due, now) = control.update(|state, now| (state.watchdog.take_check(now), now));
         let view = control.read(|state| state.view);
@@ -119,7 +120,8 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             Some(ended) = tasks.reporting.join_next() => control.fail(died("report results", ended)),
             Some(ended) = tasks.releasing.join_next() => control.fail(died("return messages", ended)),
             Some(ended) = tasks.sweeping.join_next() => control.fail(died("renew leases", ended)),
-            () = readiness_changed(&mut ready) => {}
+            () = changed(&mut ready) => {}
+            () = changed(&mut blockage) => announcer.announce_progress(&control.progress(), control.clock.now()),
             () = circuit_changed(&mut circuits) => {}
             () = reached(&*control.clock, view.deadline) => {}
         }
@@ -141,10 +143,10 @@ fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
 }
 
 /// Waits until the value changes or its sender is dropped.
-async fn readiness_changed(ready: &mut Option<watch::Receiver<bool>>) {
-    let Some(receiver) = ready else { return pending().await };
+async fn changed<T>(watched: &mut Option<watch::Receiver<T>>) {
+    let Some(receiver) = watched else { return pending().await };
     if receiver.changed().await.is_err() {
-        *ready = None;
+        *watched = None;
     }
 }
 

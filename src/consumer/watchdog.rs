@@ -9,6 +9,7 @@ use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::status::{PauseReason, Status};
 use crate::clock::after;
+use crate::source::Blockage;
 
 /// The time without progress that is a stall.
 const STALL_AFTER: Duration = Duration::from_secs(30);
@@ -93,6 +94,7 @@ impl Watchdog {
     pub(super) fn progress(
         &self,
         obstacle: Option<StallReason>,
+        blockage: Option<Blockage>,
         calls: &[RunningCall],
         now: Instant,
     ) -> Progress {
@@ -121,11 +123,12 @@ impl Watchdog {
         // One long call among short ones is no stall, so all workers are busy only since the newest call began.
         let call = if obstacle == Some(StallReason::WorkersBusy) { calls.last() } else { calls.first() };
         let since = call.map_or(self.moved_at, |call| call.since.max(self.moved_at));
-        match obstacle {
-            Some(reason) if is_long(since) => {
+        match (obstacle, blockage) {
+            (Some(reason), _) if is_long(since) => {
                 stall(reason, calls.first().map(|call| call.describe(now)), since)
             }
             _ if self.has_work => Progress::Working,
+            (_, Some(Blockage { cause, since })) => stall(StallReason::Blocked, Some(cause), since),
             _ => Progress::Idle,
         }
     }

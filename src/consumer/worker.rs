@@ -160,7 +160,7 @@ impl Worker<'_> {
             }
             return Activity::Settling;
         }
-        let for_all = self.tempo.is_quick && self.control.source.is_cheap_to_cancel();
+        let for_all = self.tempo.is_quick && self.control.source.internals().is_some();
         match state.scheduler.next(&mut self.batch, for_all, now) {
             Step::Start => {
                 decision::start(self.control, &mut self.batch, state, now);

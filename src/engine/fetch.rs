@@ -174,6 +174,7 @@ impl<D: Driver> Shared<D> {
         let (received_at, now) = (self.clock.wall(), self.clock.now());
         state.parallel.end(max, messages.len());
         self.note_fetched(state);
+        self.set_blockage(None);
         // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
         if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
             state.fetch_size.was_fast(max);

@@ -8,6 +8,7 @@ use super::recovery::{Call, is_unreachable};
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::within;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
+use crate::source::Blockage;
 
 const OPERATION: &str = "check queue";
 
@@ -45,13 +46,27 @@ impl<D: Driver> Shared<D> {
                     state.looks.lose();
                     self.interrupt.notify_waiters();
                 }
-                Err(error) => _ = self.record(state, Call::Look, &error),
+                Err(error) => {
+                    self.record(state, Call::Look, &error);
+                    self.set_blockage(Some(Chain(&error).to_string()));
+                }
             }
             self.plan_look(state);
         });
     }
 
-    fn adopt(&self, state: &mut Locked<'_, D>, findings: Findings) {
+    /// Notifies consumers if a blockage begins or ends.
+    pub(super) fn set_blockage(&self, cause: Option<String>) {
+        self.blockage.send_if_modified(|blockage| {
+            let since = blockage.take().map(|earlier| earlier.since);
+            *blockage =
+                cause.map(|cause| Blockage { cause, since: since.unwrap_or_else(|| self.clock.now()) });
+            since.is_some() != blockage.is_some()
+        });
+    }
+
+    fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
+        self.set_blockage(findings.blockage.take());
         state.looks.end(self.clock.now());
         state.recovery.succeed(Call::Look);
         state.pace.set_horizon(self.driver.prefetch_time());

@@ -39,13 +39,23 @@ pub(crate) struct Look {
 
 /// The warnings of one look. The engine logs each one when it appears, and not again while it lasts.
 #[derive(Default)]
-pub(crate) struct Findings(Vec<(&'static str, String)>);
+pub(crate) struct Findings {
+    warnings: Vec<(&'static str, String)>,
+    pub(super) blockage: Option<String>,
+}
 
 impl Findings {
     /// Adds a warning. `subject` identifies it, because its text can contain a number that changes.
     #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
     pub(crate) fn warn(&mut self, subject: &'static str, text: impl Into<String>) {
-        self.0.push((subject, text.into()));
+        self.warnings.push((subject, text.into()));
+    }
+
+    /// Warns that messages wait which the source cannot get. An idle consumer then counts as stalled.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
+    pub(crate) fn block(&mut self, subject: &'static str, text: impl Into<String>) {
+        let text = self.blockage.insert(text.into()).clone();
+        self.warn(subject, text);
     }
 }
 
@@ -94,7 +104,10 @@ impl Looks {
     }
 
     /// Returns the texts of the warnings that are new, and the subjects of those that no longer apply.
-    pub(super) fn compare(&mut self, Findings(found): Findings) -> (Vec<String>, Vec<&'static str>) {
+    pub(super) fn compare(
+        &mut self,
+        Findings { warnings: found, .. }: Findings,
+    ) -> (Vec<String>, Vec<&'static str>) {
         let mut known = replace(&mut self.subjects, found.iter().map(|(subject, _)| *subject).collect());
         let new = found.into_iter().filter(|(subject, _)| !known.contains(subject));
         let new = new.map(|(_, text)| text).collect();

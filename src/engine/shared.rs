@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -22,7 +22,7 @@ use super::recovery::{Call, is_unreachable};
 use super::state::State;
 use crate::clock::{Clock, after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
-use crate::source::Capabilities;
+use crate::source::{Blockage, Capabilities};
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -46,6 +46,8 @@ pub(super) struct Shared<D: Driver> {
     pub(super) runtime: OnceLock<Handle>,
     pub(super) tasks: TaskTracker,
     pub(super) closed: OnceCell<Result<()>>,
+    /// Set by a look, until the next one or until messages arrive.
+    pub(super) blockage: watch::Sender<Option<Blockage>>,
     this: Weak<Self>,
 }
 
@@ -100,6 +102,7 @@ impl<D: Driver> Shared<D> {
             closing: CancellationToken::new(),
             runtime: OnceLock::new(),
             tasks: TaskTracker::new(),
+            blockage: watch::Sender::default(),
             closed: OnceCell::new(),
             this: Weak::clone(this),
         })

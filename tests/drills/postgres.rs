@@ -20,7 +20,9 @@ drills! {
     long idle_switchover "a planned switchover, while idle" => switch_over(logs, Load::Idle);
     long demoted "the first server of the URL is demoted by hand" => demote(logs, Load::Busy);
     long idle_demoted "the first server of the URL is demoted by hand, while idle" => demote(logs, Load::Idle);
-    long read_only "the only server of the URL is read-only for a while" => forbid_writes(logs);
+    long read_only "the only server of the URL is read-only for a while" => forbid_writes(logs, Load::Busy);
+    long fenced "the primary is set to read-only, and a replica takes over, while idle" => fence(logs);
+    long idle_read_only "the only server of the URL is read-only for a while, while idle" => forbid_writes(logs, Load::Idle);
     long full_disk "the disk is full" => fill_disk(logs);
     long permission "a permission goes and returns" => revoke(logs);
     long emptied "an operator empties the queue" => empty(logs);
@@ -113,7 +115,7 @@ async fn demote(logs: &Logs, load: Load) -> String {
 }
 
 /// Some hosts do this when the disk is nearly full. It also applies to open sessions.
-async fn forbid_writes(logs: &Logs) -> String {
+async fn forbid_writes(logs: &Logs, load: Load) -> String {
     let server = start(&[]).await;
     let set = async |value: &str| {
         run(&server, &format!("ALTER SYSTEM SET default_transaction_read_only = {value}")).await;
@@ -123,10 +125,19 @@ async fn forbid_writes(logs: &Logs) -> String {
         })
         .await;
     };
-    let mut drill = Drill::start(&url("postgres", &[&server]), logs, Load::Busy).await;
+    let mut drill = Drill::start(&url("postgres", &[&server]), logs, load).await;
     drill.stops(set("on")).await;
     drill.names("write").await;
     set("off").await;
+    drill.finish().await
+}
+
+/// The old primary keeps its connections, and gets none of the new messages.
+async fn fence(logs: &Logs) -> String {
+    let (primary, standby, mut drill) = with_standby(logs, Load::Idle).await;
+    run(&primary, "ALTER SYSTEM SET default_transaction_read_only = on").await;
+    drill.stops(run(&primary, "SELECT pg_reload_conf()")).await;
+    run(&standby, "SELECT pg_promote()").await;
     drill.finish().await
 }
 

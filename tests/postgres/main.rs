@@ -19,6 +19,7 @@ mod references;
 mod released;
 mod schema;
 mod secured;
+mod stalls;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;

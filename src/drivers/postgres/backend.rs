@@ -84,6 +84,7 @@ impl BuiltinBackend for PostgresBackend {
             bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
             schema: Arc::clone(&self.schema),
             surveyor: Surveyor::default(),
+            empty_fetches: 0.into(),
             row_key: Mutex::default(),
             opener: Arc::downgrade(&self.connection),
         };

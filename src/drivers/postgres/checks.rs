@@ -1,5 +1,9 @@
 //! Checks that a source can work, and finds what slows it down.
 
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -7,6 +11,7 @@ use super::connection::Connection;
 use super::head::Head;
 use super::queues::name_missing;
 use super::statements::{RowKey, row_key_columns};
+use crate::clock::{Clock, SystemClock};
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
@@ -29,9 +34,19 @@ const INSPECT: &str = concat!(
         CASE WHEN NOT has_table_privilege('windlass.messages', 'DELETE') THEN 'DELETE' END
     ) AS missing_grants,
     current_setting('transaction_read_only')::bool AS is_read_only,
+    (
+        SELECT min(relation) FROM unnest(
+            '{windlass.queues, windlass.messages, windlass.messages, windlass.messages}'::text[], '{r, r, w, d}'::text[]
+        ) AS needed (relation, command)
+        WHERE row_security_active(relation) AND NOT EXISTS (
+            SELECT FROM pg_catalog.pg_policy, unnest(polroles) AS role
+            WHERE polrelid = relation::regclass AND polpermissive AND polcmd::text IN ('*', command)
+                AND CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END
+        )
+    ) AS without_policy,
+    EXISTS (SELECT FROM windlass.queues WHERE name = $1) AS has_queue,
     EXISTS (SELECT FROM windlass.queues WHERE name = $2) AS has_dead_letters,
-    has_any_column_privilege('windlass.queues', 'INSERT') AS may_create
-FROM windlass.queues WHERE name = $1"
+    has_any_column_privilege('windlass.queues', 'INSERT') AS may_create"
 );
 
 /// Returns the oldest holder of dead rows. The server hides the age of the transactions of other users.
@@ -48,6 +63,15 @@ SELECT kind, name, application, extract(epoch FROM now() - since)::int8 AS secon
 ) AS holder (kind, name, application, since, written, snapshot)
 WHERE greatest(written, snapshot) > 0
 ORDER BY greatest(written, snapshot) DESC, written DESC NULLS LAST, since LIMIT 1";
+
+/// Returns the first message that has been ready for a while. A handler can lock its message for long, so one whose
+/// lease has ended does not count.
+const OVERDUE: &str = "
+SELECT number FROM windlass.messages
+WHERE queue = $1 AND due_at < now() - interval '5 s' AND leased_until = '-infinity' ORDER BY due_at, number LIMIT 1";
+
+/// The time in which a source fetches several times if its polls find a message.
+const SEVERAL_POLLS: Duration = Duration::from_secs(1);
 
 /// The checks of one source.
 pub(super) struct Checks<'a> {
@@ -69,28 +93,57 @@ impl Checks<'_> {
         let rows = connection.query(operation, INSPECT, &values).await.map_err(name_missing(queue))?;
         let found = rows.first().ok_or_else(|| missing(operation, queue))?;
         let is = |column| found.get::<_, bool>(column);
-        let text = match found.get::<_, &str>("missing_grants") {
-            "" if is("is_read_only") => {
-                "the server allows no writes; connect to the primary, without `target_session_attrs`"
+        let text = match (
+            found.get::<_, &str>("missing_grants"),
+            found.get::<_, Option<&str>>("without_policy"),
+        ) {
+            (_, Some(table)) => format!(
+                "row-level security hides the rows of `{table}`; run `CREATE POLICY windlass ON {table} TO <user> USING (true)`"
+            ),
+            _ if !is("has_queue") => return Err(missing(operation, queue)),
+            ("", _) if is("is_read_only") => {
+                "the server allows no writes; connect to the primary, and remove any `target_session_attrs`"
                     .to_owned()
             }
-            "" if is("has_dead_letters") || is("may_create") && options.dead_letter_queue.is_none() => {
+            ("", _) if is("has_dead_letters") || is("may_create") && options.dead_letter_queue.is_none() => {
                 return Ok(choose_key(found, findings));
             }
             // A source that is open goes on, because only its dead letters fail.
-            "" if options.dead_letter_queue.is_none() || !is_first => {
+            ("", _) if options.dead_letter_queue.is_none() || !is_first => {
                 let text = format!(
                     "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`"
                 );
                 findings.warn("dead-letter queue", text);
                 return Ok(choose_key(found, findings));
             }
-            "" => return Err(missing(operation, &dead_letters)),
-            grants => format!("this user may not consume; this needs `GRANT {grants} ON windlass.messages`"),
+            ("", _) => return Err(missing(operation, &dead_letters)),
+            (grants, _) => {
+                format!("this user may not consume; this needs `GRANT {grants} ON windlass.messages`")
+            }
         };
         // The source had its permissions when it opened, so they may return.
         let error = Error::new(ErrorKind::Refused, operation).with_transient(is("is_read_only") || !is_first);
         Err(error.with_message(text).with_context("queue", queue))
+    }
+
+    /// Finds a message that is ready before and after several fetches that get nothing, because it is locked.
+    pub(super) async fn check_locks(&self, empty_fetches: &AtomicU32, findings: &mut Findings) -> Result<()> {
+        let overdue = async || -> Result<Option<i64>> {
+            let rows =
+                self.connection.query(self.look.operation, OVERDUE, &[(&self.queue, Type::TEXT)]).await?;
+            Ok(rows.first().map(|row| row.get(0)))
+        };
+        // An idle source hardly fetches, so its look needs no further statement.
+        let before @ 3.. = empty_fetches.load(Relaxed) else { return Ok(()) };
+        let Some(number) = overdue().await? else { return Ok(()) };
+        SystemClock.sleep(SEVERAL_POLLS).await;
+        if empty_fetches.load(Relaxed).saturating_sub(before) >= 2 && overdue().await? == Some(number) {
+            let text = format!(
+                "another transaction has locked the message with the number {number}; find it in `pg_stat_activity`, and end it"
+            );
+            findings.block("locked message", text);
+        }
+        Ok(())
     }
 
     /// Warns if an old snapshot keeps many dead rows at the start of the queue. Returns their number, or 0 if

@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -45,6 +47,8 @@ pub(super) struct PostgresDriver {
     /// Only for a dead-letter queue.
     pub(super) bookmark: Option<Bookmark>,
     pub(super) surveyor: Surveyor,
+    /// The number of fetches since the last message.
+    pub(super) empty_fetches: AtomicU32,
     /// Chosen by the last look.
     pub(super) row_key: Mutex<RowKey>,
     /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
@@ -269,6 +273,8 @@ impl BuiltinDriver for PostgresDriver {
         let rows = self.lease_next(max, bytes).await.map_err(|error| error.with_transient(true))?;
         let messages = read("receive", &rows, &self.queue)?;
         self.surveyor.note_fetched(messages.len());
+        let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
+        self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);
         Ok(messages
             .into_iter()
             .map(|(message, token)| (message.with_metadata(token.clone()), token))
@@ -313,6 +319,7 @@ impl BuiltinDriver for PostgresDriver {
         if self.surveyor.note_dead_rows(checks.check_dead_rows(&mut findings).await?) {
             self.member.wake();
         }
+        checks.check_locks(&self.empty_fetches, &mut findings).await?;
         Ok(findings)
     }
 

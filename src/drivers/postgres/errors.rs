@@ -10,6 +10,8 @@ use crate::error::{Error, ErrorKind};
 
 const PASSWORD: &str = "the server refused the password";
 const NO_DATABASE: &str = "the database does not exist; create it, or correct its name in the URL";
+const LAGGING_SEQUENCE: &str = "the next number of a message is in use, as after logical replication; run \
+    `SELECT setval(pg_get_serial_sequence('windlass.messages', 'number'), max(number)) FROM windlass.messages`";
 
 /// The errors of PgBouncer, by a part of their text, because they have the same code. All others are lost connections.
 const OF_POOLER: [(&[&str], ErrorKind, &str); 8] = [
@@ -105,6 +107,9 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     let Some(refusal) = error.as_db_error() else { return classified.with_source(error) };
     // A pooler passes on the errors of its logins, which name the user.
     let text = explain_login(refusal).unwrap_or(refusal.message());
+    if *refusal.code() == SqlState::UNIQUE_VIOLATION && refusal.constraint() == Some("messages_pkey") {
+        return classified.with_message(LAGGING_SEQUENCE);
+    }
     if *refusal.code() != SqlState::INSUFFICIENT_PRIVILEGE {
         return classified.with_message(text);
     }
@@ -126,7 +131,9 @@ fn explain_login(refusal: &DbError) -> Option<&'static str> {
         }
         "28000" => "the server refuses this user from this host; see `pg_hba.conf`",
         "3D000" => NO_DATABASE,
-        "53300" => "the server has too many connections; raise `max_connections`",
+        "53300" => {
+            "the server has too many connections; raise `max_connections`, or the `CONNECTION LIMIT` of the user or the database"
+        }
         _ => of_pooler(refusal)?.1,
     })
 }

@@ -18,12 +18,13 @@ use crate::error::{Chain, Escaped, Result};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the queues among `$1` that have a message for a consumer, or do not exist.
+/// Returns the queues among `$1` that have a message for a consumer, or do not exist. Returns all of them if the server
+/// has become read-only, because a fetch then fails, and leaves that server.
 ///
 /// `$2` and `$3` have the position of each head, and `$4` the leased messages before any of them.
 const POLL: &str = "
 SELECT name FROM unnest($1, $2, $3) AS watched (name, head_due_at, head_number)
-WHERE (
+WHERE current_setting('transaction_read_only')::bool OR (
     SELECT true FROM windlass.messages
     WHERE queue = name AND (due_at, number) > (head_due_at::timestamptz, head_number)
         AND due_at <= now() AND leased_until <= now()

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 
 use crate::clock::Clock;
 use crate::error::Result;
-use crate::source::{Capabilities, Delivery, Health, MessageSource, Nack, Prefetch, Receipt};
+use crate::source::{Capabilities, Delivery, Health, Internals, MessageSource, Nack, Prefetch, Receipt};
 
 /// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
 /// would return, and later ones would overtake them.
@@ -52,8 +52,8 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
         self.0.receive_batch(max)
     }
 
-    fn is_cheap_to_cancel(&self) -> bool {
-        self.0.is_cheap_to_cancel()
+    fn internals(&self) -> Option<Internals<'_>> {
+        self.0.internals()
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

@@ -4,12 +4,16 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{AsDriver, BuiltinDriver, Fetch, SourceFacts};
 use crate::clock::ControlledClock;
+use crate::codec::Raw;
+use crate::consumer::{Progress, QueueConsumer};
 use crate::engine::{Action, Engine, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
+use crate::handler::{Context, HandlerError};
 use crate::message::Message;
 use crate::source::{Capabilities, Health, MessageSource};
 
@@ -21,6 +25,7 @@ struct Server {
     lost_connections: u64,
     fetch_error: Option<ErrorKind>,
     look_error: Option<ErrorKind>,
+    is_blocked: bool,
 }
 
 type Changing = Arc<Mutex<Server>>;
@@ -60,7 +65,11 @@ impl BuiltinDriver for Changing {
     async fn look(&self, _: Look) -> Result<Findings> {
         let mut server = self.lock().unwrap();
         server.looks += 1;
-        fail(server.look_error).map(|()| Findings::default())
+        let mut findings = Findings::default();
+        if server.is_blocked {
+            findings.block("lock", "the cause");
+        }
+        fail(server.look_error).map(|()| findings)
     }
 }
 
@@ -121,6 +130,25 @@ async fn a_failed_look_shows_in_the_health_until_one_succeeds() {
     assert!(matches!(idle.source.health(), Health::NotReady { reason } if reason.contains("the cause")));
     idle.looks_within(5, |server| server.look_error = None).await;
     assert_eq!(idle.source.health(), Health::Ready);
+}
+
+#[tokio::test]
+async fn an_idle_consumer_is_stalled_from_the_look_that_finds_a_blockage_or_fails() {
+    let Idle { clock, server, source, .. } = Idle::start().await;
+    let handle = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let consumer = QueueConsumer::with_codec(source, Raw, handle).start().unwrap();
+    for (is_blocked, look_error) in
+        [(true, None), (false, None), (false, Some(ErrorKind::Refused)), (false, None)]
+    {
+        *server.lock().unwrap() = Server { is_blocked, look_error, ..Server::default() };
+        clock.advance(60 * SECOND).await;
+        let progress = consumer.progress();
+        let has_cause = matches!(&progress, Progress::Stalled(stall) if stall.detail.contains("the cause"));
+        assert!(
+            if is_blocked || look_error.is_some() { has_cause } else { progress == Progress::Idle },
+            "{progress:?}"
+        );
+    }
 }
 
 #[tokio::test]
