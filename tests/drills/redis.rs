@@ -48,6 +48,8 @@ macro_rules! on_redis {
                 long idle_demoted "the first server of the URL is demoted by hand, while idle" => DRIVER.demote($logs, Idle);
                 long read_only "the only server of the URL is read-only for a while" => DRIVER.hand_over_and_back($logs, Busy);
                 long idle_read_only "the only server of the URL is read-only for a while, while idle" => DRIVER.hand_over_and_back($logs, Idle);
+                long moved_slot "the slot of the queue moves" => DRIVER.move_slot($logs, Busy);
+                long idle_moved_slot "the slot of the queue moves, while idle" => DRIVER.move_slot($logs, Idle);
                 long full_disk "the disk is full" => DRIVER.fill_disk($logs);
                 short memory_limit "the memory is full" => DRIVER.fill_memory($logs);
                 long permission "a permission goes and returns" => DRIVER.revoke($logs);
@@ -60,8 +62,6 @@ macro_rules! on_redis {
 
 on_redis! {
     streams, "Redis", Driver { scheme: "redis", parameters: "", key: "orders" }, logs;
-    long moved_slot "the slot of the queue moves" => DRIVER.move_slot(logs, Busy);
-    long idle_moved_slot "the slot of the queue moves, while idle" => DRIVER.move_slot(logs, Idle);
     long emptied "an operator empties the queue" => DRIVER.trim(logs);
     long edited "an operator destroys the group" =>
         DRIVER.go_on(logs, redis::cmd("XGROUP").arg(&["DESTROY", "orders", "windlass"]));

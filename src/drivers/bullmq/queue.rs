@@ -54,11 +54,15 @@ impl Queue {
         Err(self.explain(Error::new(ErrorKind::Invalid, operation).with_message(text)))
     }
 
+    /// Starts the call of a script. Its last key never exists, so a cluster refuses the call while it moves the slot.
+    /// Otherwise, the script would run on the server that has `meta`, and see only a part of the queue.
     pub(super) fn script(&self, script: &str) -> Cmd {
+        let mut command = cmd("EVAL");
         match self.part {
-            Part::All => cmd("EVAL").arg(script).arg(1).arg(&self.meta).take(),
-            Part::Failed => cmd("EVAL").arg(script).arg(2).arg(&self.meta).arg(self.key("failed")).take(),
-        }
+            Part::All => command.arg(script).arg(2).arg(&self.meta),
+            Part::Failed => command.arg(script).arg(3).arg(&self.meta).arg(self.key("failed")),
+        };
+        command.arg(self.key("windlass:absent")).take()
     }
 
     pub(super) async fn run<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {

@@ -1,5 +1,7 @@
 -- Starts each script. `KEYS[1]` is the hash `meta` of the queue. The other keys have the same prefix, such as
 -- `bull:orders:`. A missing queue is reported as nil. `KEYS[2]` is the set `failed`, if the call is about its jobs.
+-- The last key only keeps the script from running while a cluster moves the slot.
+local KEYS = { unpack(KEYS, 1, #KEYS - 1) }
 local call = redis.call
 local prefix = KEYS[1]:sub(1, -5)
 
