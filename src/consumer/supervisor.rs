@@ -86,6 +86,8 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
     let mut ready = control.readiness.clone();
     let mut circuits: Vec<_> = control.breakers.iter().map(CircuitBreaker::subscribe).collect();
     let mut blockage = control.source.internals().map(|source| source.blockage.subscribe());
+    // The source may have found one while it opened.
+    blockage.iter_mut().for_each(watch::Receiver::mark_changed);
     loop {
         let (is_check_due, now) = control.update(|state, now| (state.watchdog.take_check(now), now));
         let view = control.read(|state| state.view);

@@ -1,10 +1,12 @@
 //! The controls of a queue in Node: its pause, its global concurrency and its rate limit. Also flows and deduplication.
 
-use serde_json::json;
+use serde_json::{Value, json};
+use windlass::consumer::{Progress, StallReason};
 use windlass::source::Nack;
+use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::support::bullmq::Node;
-use crate::support::{receive, until};
+use crate::support::{Logs, log_to, receive, until};
 use crate::traffic::calls;
 use crate::{Shop, ack_next, counts, end_leases, plain, wake};
 
@@ -25,6 +27,23 @@ async fn two_fetches(shop: &Shop) {
         wake(&redis).await;
         until("a source fetches", async || calls(&redis, "xrevrange").await > before).await;
     }
+}
+
+#[tokio::test]
+async fn a_consumer_reports_jobs_that_wait_in_a_paused_queue() {
+    let (mut shop, logs) = (Shop::open(6).await, Logs::default());
+    let _guard = log_to(logs.clone());
+    shop.node.run("await kept.queue.pause()").await;
+    shop.source().await;
+    assert_eq!(logs.count("is paused"), 0, "no job waits");
+
+    shop.broker.publish("orders", "{}").await.unwrap();
+    let handle = async |_: Value, _: Context| Ok::<_, HandlerError>(());
+    let consumer = QueueConsumer::new(shop.source().await, handle).start().unwrap();
+    until("the source and the consumer warn", async || logs.count("is paused") == 2).await;
+    assert!(matches!(consumer.progress(), Progress::Stalled(stall) if stall.reason == StallReason::Blocked));
+    shop.node.run("await kept.queue.resume()").await;
+    until("it goes on", async || consumer.stats().acked == 1 && consumer.progress() == Progress::Idle).await;
 }
 
 /// Each way into the list of waiting jobs is taken during the pause.

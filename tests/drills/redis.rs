@@ -30,6 +30,8 @@ macro_rules! on_redis {
             crate::table::drills! {
                 $broker, $logs;
                 long late_start "the service starts before its broker" => DRIVER.alone(async |node, url| server::late_start(node, url, $logs).await);
+                short loading "the service starts while Redis loads its data" => DRIVER.start_while_loading($logs);
+                long busy_script "the service starts while a script blocks Redis" => DRIVER.start_while_busy($logs);
                 short restart "the server crashes and restarts" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Busy).await);
                 long idle_restart "the same, while idle" => DRIVER.alone(async |node, url| server::restart(node, url, $logs, Idle).await);
                 long freeze "the server freezes" => DRIVER.alone(async |node, url| server::freeze(node, url, $logs).await);
@@ -106,6 +108,46 @@ impl Driver {
     async fn alone(self, event: impl AsyncFnOnce(&Server, &str) -> String) -> String {
         let server = start(&[]).await;
         event(&server, &self.url("", &[&server])).await
+    }
+
+    async fn start_while_loading(self, logs: &Logs) -> String {
+        let server = start(&["--key-load-delay", "1000"]).await;
+        let fill =
+            redis::cmd("EVAL").arg("for key = 1, 60000 do redis.call('SET', key, '') end").arg(0).take();
+        fill.exec_async(&mut plain(&server).await).await.unwrap();
+        server.kill();
+        server.restart().await;
+        self.start_during(&server, "LOADING", "CONFIG SET key-load-delay 0", logs).await
+    }
+
+    async fn start_while_busy(self, logs: &Logs) -> String {
+        let server = start(&["--lua-time-limit", "10"]).await;
+        let (mut redis, endless) =
+            (plain(&server).await, redis::cmd("EVAL").arg("while true do end").arg(0).take());
+        let (killed, seen) = tokio::join!(
+            endless.exec_async(&mut redis),
+            self.start_during(&server, "BUSY", "SCRIPT KILL", logs)
+        );
+        assert!(killed.is_err());
+        seen
+    }
+
+    /// Starts the service while the server answers with the error `code`. The command `end` ends that state.
+    async fn start_during(self, server: &Server, code: &str, end: &str, logs: &Logs) -> String {
+        let (redis, url) = (plain(server).await, self.url("", &[server]));
+        let is_refused = async || {
+            redis::cmd("DBSIZE")
+                .exec_async(&mut redis.clone())
+                .await
+                .is_err_and(|error| error.code() == Some(code))
+        };
+        until(code, is_refused).await;
+        let (drill, ()) = tokio::join!(Drill::start(&url, logs, Load::Busy), async {
+            until("the wait is logged", async || logs.count(code) > 0).await;
+            run::<()>(&redis, end).await;
+        });
+        assert_eq!(logs.count("appendonly"), 0);
+        format!("waits, {}", drill.finish().await)
     }
 
     async fn fill_memory(self, logs: &Logs) -> String {

@@ -55,14 +55,18 @@ async fn consume_as_released(
     let row = client.query_typed(released::FETCH, &values).await?.remove(0);
     let Some(number) = row.get::<_, Option<i64>>("number") else { return Ok(None) };
     let delivery: i32 = row.get("delivery");
+    // The fetch of another consumer can lock the row for a moment. The release then tries again.
     if let Some(queue) = dead_letters {
         let change =
             json!([{ "number": number, "delivery": delivery, "delay": 0, "queue": queue }]).to_string();
-        assert!(client.query_typed(released::SETTLE, &[(&change, Type::TEXT)]).await?.is_empty());
+        while let Some(left) = client.query_typed(released::SETTLE, &[(&change, Type::TEXT)]).await?.pop() {
+            assert_eq!(left.get::<_, Option<bool>>("locked"), Some(true));
+        }
     } else {
         let (numbers, deliveries) = (vec![number], vec![delivery]);
         let values = [(&numbers as _, Type::INT8_ARRAY), (&deliveries as _, Type::INT4_ARRAY)];
-        assert_eq!(client.query_typed(released::ACK, &values).await?.len(), 1);
+        until("it is acked", async || client.query_typed(released::ACK, &values).await.unwrap().len() == 1)
+            .await;
     }
     Ok(row.get("id"))
 }

@@ -38,9 +38,28 @@ pub(super) async fn look(
         // The other jobs of the queue can still run.
         findings.warn("schedulers", cannot_continue(&scheduler, &problem));
     }
+    if queue.part == Part::All
+        && let count @ 1.. = count_paused(queue, operation).await?
+    {
+        findings.block(
+            "pause",
+            format!("the queue is paused, with waiting jobs: {count}; call `queue.resume()` in Node"),
+        );
+    }
     let looked = risks.look(operation, &queue.connection, &queue.meta, &mut findings).await;
     looked.map_err(|error| queue.explain(error))?;
     Ok(findings)
+}
+
+/// Returns the number of jobs that a pause holds back.
+async fn count_paused(queue: &Queue, operation: &'static str) -> Result<u64> {
+    let [paused]: [Option<Bytes>; 1] =
+        queue.run(operation, cmd("HMGET").arg(&queue.meta).arg("paused")).await?;
+    if paused.is_none() {
+        return Ok(0);
+    }
+    let counts: Option<[u64; 4]> = queue.run(operation, &queue.script(&scripts::COUNT)).await?;
+    Ok(counts.map_or(0, |[ready, ..]| ready))
 }
 
 /// Returns true if the queue has a global rate limit or concurrency.

@@ -74,6 +74,10 @@ impl Checks {
             findings
                 .warn("dead-letter queue", "the dead-letter queue is missing; create it with `create_queue`");
         }
+        if joined.is_ahead {
+            let text = "the position of the group is in the future, so it skips new entries; move it back with `XGROUP SETID`";
+            findings.block("position", text);
+        }
         let risks = self.risks.look(operation, &queue.connection, &queue.stream.key, &mut findings).await;
         risks.map_err(|error| queue.explain(error))?;
         Ok(findings)

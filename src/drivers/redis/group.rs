@@ -7,13 +7,15 @@ use super::{LOG, scripts};
 use crate::error::{ErrorKind, Result};
 
 /// The reply of `join.lua`.
-type Joining = (bool, Option<String>, (String, u64), [bool; 3]);
+type Joining = (bool, Option<String>, (String, u64), [bool; 4]);
 
 /// The reasons for a lasting warning.
 pub(super) struct Joined {
     /// True if an unused default group prevents trimming.
     pub(super) is_held_back: bool,
     pub(super) lacks_dead_letters: bool,
+    /// True if the position of the group is in the future, so that it skips new entries.
+    pub(super) is_ahead: bool,
 }
 
 /// The group of a source, as its last fetch or join has seen it.
@@ -68,8 +70,12 @@ impl Group {
             // A stream that appears later has only new entries.
             (state.delivered, state.settled) = (None, None);
         }
-        let (is_exclusive, created_at, (last, pending), [is_foreign, is_held_back, lacks_dead_letters]) =
-            joining?;
+        let (
+            is_exclusive,
+            created_at,
+            (last, pending),
+            [is_foreign, is_held_back, lacks_dead_letters, is_ahead],
+        ) = joining?;
         let is_lost = state.has_joined && created_at.is_some();
         if pending == 0 {
             state.settled = Some(last.clone());
@@ -85,6 +91,6 @@ impl Group {
         if is_foreign {
             queue.warn_of_growth();
         }
-        Ok(Joined { is_held_back, lacks_dead_letters })
+        Ok(Joined { is_held_back, lacks_dead_letters, is_ahead })
     }
 }

@@ -17,7 +17,7 @@ scripts! {
     COUNT = "count";
     CREATE = "stream" "create";
     FETCH = "stream" "now" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
-    JOIN = "stream" "queue" "join";
+    JOIN = "stream" "now" "queue" "join";
     OLDEST = "stream" "now" "queue" "oldest";
     OWNER = "stream" "owner";
     PAGE = "page";

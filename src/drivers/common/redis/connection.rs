@@ -139,7 +139,6 @@ impl Connection {
     }
 
     /// Returns the number of connections that the broker has lost so far.
-    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     pub(crate) fn lost_connections(&self) -> u64 {
         self.servers.dialer.lost_connections()
     }

@@ -27,7 +27,7 @@ impl Digests {
             (Ok(digests), Err(error)) if is_unknown(&error) => {
                 Ok(Self(scripts.iter().copied().zip(digests).collect()))
             }
-            (_, Err(error)) if Reply::of(&error).is_none() => Err(error),
+            (_, Err(error)) if Reply::of(&error).is_none_or(Reply::is_occupied) => Err(error),
             _ => Ok(Self(Vec::new())),
         }
     }

@@ -45,6 +45,11 @@ impl Reply {
         self.has(&["NOPERM"]) || self.says(&texts)
     }
 
+    /// Returns true if the server runs hardly any command, because it loads its data or runs a long script.
+    pub(super) fn is_occupied(&self) -> bool {
+        self.has(&["LOADING", "BUSY"])
+    }
+
     pub(crate) fn into_error(self, operation: &'static str) -> Error {
         let new = |kind| Error::new(kind, operation);
         let lasting = |text: &str| new(ErrorKind::Refused).with_transient(false).with_message(text);

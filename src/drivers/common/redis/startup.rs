@@ -8,12 +8,12 @@ use redis::{InfoDict, cmd};
 use super::LOG;
 use super::connection::Connection;
 use super::digest::Digests;
-use super::errors::optional;
+use super::errors::{Reply, optional};
 use super::replicas::check_wait;
 use super::servers::{Servers, greeting};
 use crate::drivers::common::url::invalid;
 use crate::engine::Findings;
-use crate::error::{Escaped, Result};
+use crate::error::{Error, Escaped, Result};
 
 /// The way in which a driver stores its leases.
 #[derive(Clone, Copy, PartialEq)]
@@ -136,8 +136,14 @@ async fn inspect(
 ) -> Result<(bool, Option<InfoDict>)> {
     let link = connection.first.get().await?;
     let session = &link.session;
-    let info = optional(session.ask::<InfoDict>(&cmd("INFO")).await);
-    let info = info.inspect_err(|error| link.watch.lose(error.clone()))?;
+    let lose = |error: &Error| {
+        if !Reply::of(error).is_some_and(Reply::is_occupied) {
+            link.watch.lose(error.clone());
+        }
+    };
+    // This also waits until the server is ready. While it loads its data, `INFO` would report no persistence.
+    let digests = Digests::ask(session, scripts).await.inspect_err(lose)?;
+    let info = optional(session.ask::<InfoDict>(&cmd("INFO")).await).inspect_err(lose)?;
     let setting = |name: &str| info.as_ref().and_then(|info| info.get::<String>(name));
     let mode = match setting("redis_mode") {
         _ if setting("cluster_enabled").as_deref() == Some("1") => "cluster".into(),
@@ -155,7 +161,6 @@ async fn inspect(
     if servers.options.replicas > 0 {
         check_wait(session).await?;
     }
-    let digests = Digests::ask(session, scripts).await.inspect_err(|error| link.watch.lose(error.clone()))?;
     servers.argument_limit.read("connect", &link).await?;
     servers.digests.get_or_init(|| digests);
     Ok((mode == "cluster", info))

@@ -3,7 +3,7 @@
 --
 -- Returns `is_exclusive`, the start of the group if it is new, its last delivered entry and its number of pending ones,
 -- and the reasons for a warning: the stream turns out to be another program's, an unused default group prevents
--- trimming, and the dead-letter queue is missing.
+-- trimming, the dead-letter queue is missing, and the group is ahead of its stream.
 if not exists(stream) then return NO_STREAM end
 
 -- Returns false if the stream has never reached this id, because it has replaced an earlier one.
@@ -42,5 +42,7 @@ if is_missing and (trim or is_restored) then
   is_missing = false
 end
 local default = group ~= DEFAULT_GROUP and groups[DEFAULT_GROUP] or false
-local warnings = { not was_known and not is_own, is_own and default and default.consumers == 0, is_missing }
-return { is_exclusive, start, { groups[group].last, groups[group].pending }, warnings }
+local last = groups[group].last
+local is_ahead = tonumber(last:match('%d+')) > now and not has_reached(last)
+local warnings = { not was_known and not is_own, is_own and default and default.consumers == 0, is_missing, is_ahead }
+return { is_exclusive, start, { last, groups[group].pending }, warnings }
