@@ -3,9 +3,10 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, TcpListener};
 
-/// Below the ephemeral ports, so that no outgoing connection takes one while a server is down.
-const FIRST: u16 = 20_000;
-const LAST: u16 = 32_000;
+/// Below the ephemeral ports, so that no outgoing connection takes one while a server is down. That also holds for the
+/// cluster bus of Redis 6, which is 10,000 ports higher.
+const FIRST: u16 = 12_000;
+const LAST: u16 = 22_000;
 const BLOCK: u16 = 6;
 
 /// A block of ports on the loopback interface.

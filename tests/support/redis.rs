@@ -5,9 +5,9 @@ use std::path::Path;
 
 use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
-use redis::{FromRedisValue, cmd};
+use redis::{AsyncConnectionConfig, FromRedisValue, cmd};
 
-use super::{Identity, Ports, Server, until};
+use super::{Identity, LIMIT, Ports, Server, until};
 
 pub(crate) async fn start(options: &[&str]) -> Server {
     Server::start("REDIS_SERVER", options).await
@@ -19,7 +19,11 @@ pub(crate) fn url(server: &Server) -> String {
 
 /// Connects without windlass.
 pub(crate) async fn plain(server: &Server) -> MultiplexedConnection {
-    redis::Client::open(url(server)).unwrap().get_multiplexed_async_connection().await.unwrap()
+    // The default limits of 1 s and less are too short for a busy machine.
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(Some(LIMIT)).set_response_timeout(Some(LIMIT));
+    let client = redis::Client::open(url(server)).unwrap();
+    client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
 /// Runs a command, whose parts are separated by spaces.

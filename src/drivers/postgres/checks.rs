@@ -171,7 +171,9 @@ impl Checks<'_> {
         };
         if let Some(holder) = holder {
             let dead = dead.map_or("many".to_owned(), |dead| dead.to_string());
-            let text = format!("receiving is slower, because {dead} deleted messages are kept for {holder}");
+            let text = format!(
+                "receiving is slower, and slow commits can change the order, because {dead} deleted messages are kept for {holder}"
+            );
             findings.warn("old snapshot", text);
         }
         Ok(dead.unwrap_or_default())
