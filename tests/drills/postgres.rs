@@ -126,7 +126,7 @@ async fn forbid_writes(logs: &Logs, load: Load) -> String {
         .await;
     };
     let mut drill = Drill::start(&url("postgres", &[&server]), logs, load).await;
-    drill.stops(set("on")).await;
+    drill.stops(Box::pin(set("on"))).await;
     drill.names("write").await;
     set("off").await;
     drill.finish().await

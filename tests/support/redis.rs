@@ -7,7 +7,8 @@ use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue, cmd};
 
-use super::{Identity, LIMIT, Ports, Server, until};
+use super::wait::LIMIT;
+use super::{Identity, Ports, Server, until};
 
 pub(crate) async fn start(options: &[&str]) -> Server {
     Server::start("REDIS_SERVER", options).await
