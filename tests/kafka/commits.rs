@@ -169,7 +169,7 @@ async fn a_partition_with_too_many_gaps_waits_instead_of_forgetting_finished_rec
     kafka.fill(queue, 0..10_000, 1).await;
     let (source, mut end) = (broker.source(queue).await.unwrap(), 0);
     let is_full = until("the list is full", async || {
-        kafka.committed(queue, queue, 0).await.is_some_and(|(_, text)| text.len() >= 3_000)
+        kafka.committed(queue, queue, 0).await.is_some_and(|(_, text)| text.len() >= 2_950)
     });
     let finish_odd_ones = async {
         loop {

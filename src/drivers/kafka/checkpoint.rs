@@ -7,8 +7,12 @@ use rangemap::RangeMap;
 /// The longest metadata. By default, a broker accepts 4,096 bytes.
 pub(super) const LONGEST_TEXT: usize = 4_000;
 
-/// The length from which no further record starts. The rest is for those in flight, which finish in any order.
-const FULL_TEXT: usize = 3_000;
+/// The length from which no further record starts. The rest is for the header, and for one fetch of 1,000 records.
+const FULL_TEXT: usize = 2_950;
+
+/// The length from which each record in flight counts as a letter, because it may finish between two unfinished ones.
+/// With fewer gaps, that would only limit the number of workers.
+const GAPPY_TEXT: usize = 500;
 
 const VERSION: &str = "windlass1";
 const LETTERS: u8 = 26;
@@ -145,7 +149,10 @@ impl Checkpoint {
 
     /// Returns true if records from the [end](Self::end) on must wait, so that the metadata stays complete.
     pub(super) fn is_full(&self) -> bool {
-        self.runs().map(Run::len).sum::<usize>() >= FULL_TEXT
+        let length = self.runs().map(Run::len).sum::<usize>();
+        let in_flight = self.above.iter().filter(|(_, state)| matches!(state, State::InFlight(_)));
+        let growth: i64 = in_flight.map(|(range, _)| range.end - range.start - 1).sum();
+        length >= GAPPY_TEXT && growth >= FULL_TEXT as i64 - length as i64
     }
 
     fn runs(&self) -> impl Iterator<Item = Run> {
@@ -203,6 +210,7 @@ fn read_run(run: &str) -> Option<(i64, State)> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::ops::Range;
 
     use proptest::collection::vec;
     use proptest::proptest;
@@ -257,5 +265,23 @@ mod tests {
                 assert!(!cut.is_finished(offset) || finished.contains(&offset));
             }
         }
+    }
+
+    #[test]
+    fn records_in_flight_have_room_to_finish_in_any_order() {
+        let mut checkpoint = Checkpoint::at(1 << 40);
+        // Of each fetch, every second record finishes, but only after the next fetch.
+        let mut last = 0..0;
+        let finish = |checkpoint: &mut Checkpoint, fetch: &Range<i64>| {
+            fetch.clone().step_by(2).for_each(|offset| checkpoint.finish(offset..offset + 1));
+        };
+        while !checkpoint.is_full() {
+            let fetch = checkpoint.end()..checkpoint.end() + 900;
+            checkpoint.deliver(fetch.clone(), 0);
+            finish(&mut checkpoint, &last);
+            last = fetch;
+        }
+        finish(&mut checkpoint, &last);
+        assert!(checkpoint.write(usize::MAX).len() <= LONGEST_TEXT);
     }
 }
