@@ -14,8 +14,9 @@ use super::supervisor::Supervisor;
 
 /// A running server. It can be killed, frozen and started again with its data.
 pub(crate) struct Server {
-    ports: Ports,
+    /// Is dropped first. The next server on these ports has the same folder, which the supervisor deletes.
     supervisor: Mutex<Supervisor>,
+    ports: Ports,
 }
 
 impl Server {
@@ -37,7 +38,7 @@ impl Server {
         let supervisor = Supervisor::new(&folder, Path::new(&command), |supervisor| {
             supervisor.arg(ports.plain.to_string()).arg(folder.join("data")).args(options);
         });
-        let server = Self { ports, supervisor: Mutex::new(supervisor) };
+        let server = Self { supervisor: Mutex::new(supervisor), ports };
         server.restart().await;
         server
     }
