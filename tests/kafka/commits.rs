@@ -145,7 +145,11 @@ async fn a_group_that_starts_at_the_end_reads_added_partitions_from_their_start(
     kafka.fill(queue, 0..5, 1).await;
     let add_partition = async |id: i32| {
         let partitions = NewPartitions::new(queue, id as usize + 1);
-        kafka.admin().create_partitions([&partitions], &AdminOptions::new()).await.unwrap();
+        let admin = kafka.admin();
+        admin.create_partitions([&partitions], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
+        // The controller confirms a partition before the broker knows it.
+        let metadata = || admin.inner().fetch_metadata(Some(queue), Duration::from_secs(60)).unwrap();
+        until("the partition exists", async || metadata().topics()[0].partitions().len() > id as usize).await;
         let (producer, text): (FutureProducer, _) = (kafka.config().create().unwrap(), id.to_string());
         let record = FutureRecord::to(queue).partition(id).key("").payload(&text);
         producer.send(record, Duration::ZERO).await.unwrap();
