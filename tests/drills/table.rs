@@ -1,6 +1,6 @@
 //! Connects the drills with the table in the guide.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Creates a test for each event of a broker. An expression gets the logs, and returns the text of its cell.
 ///
@@ -23,24 +23,37 @@ macro_rules! drills {
 }
 pub(crate) use drills;
 
-/// Returns the text for each event and broker that has one.
+const GUIDE: &str = concat!(
+    include_str!("../../src/guide/drills.md"),
+    include_str!("nats.md"),
+    include_str!("sqs.md"),
+);
+
+/// Returns the text for each event and broker that has one, from all tables.
 pub(crate) fn cells() -> BTreeMap<(&'static str, &'static str), &'static str> {
-    let lines =
-        include_str!("../../src/guide/drills.md").lines().skip_while(|line| !line.starts_with("| event"));
-    let mut rows = lines
-        .take_while(|line| line.starts_with('|'))
-        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect::<Vec<_>>());
-    let (brokers, mut cells) = (rows.next().unwrap(), BTreeMap::new());
-    for row in rows.skip(1) {
+    let (mut brokers, mut cells) = (Vec::new(), BTreeMap::new());
+    for line in GUIDE.lines().filter(|line| line.starts_with("| ")) {
+        let row: Vec<_> = line.trim_matches('|').split('|').map(str::trim).collect();
+        if row[0] == "event" {
+            brokers = row;
+            continue;
+        }
         let filled = brokers.iter().zip(&row).skip(1).filter(|(_, cell)| !cell.is_empty());
         cells.extend(filled.map(|(broker, cell)| ((row[0], *broker), *cell)));
     }
     cells
 }
 
+#[cfg(feature = "cli")]
 #[test]
 fn each_cell_of_the_guide_comes_from_a_drill() {
-    let drilled =
-        [crate::postgres::CELLS, crate::redis::streams::CELLS, crate::redis::bullmq::CELLS].concat();
-    assert_eq!(BTreeSet::from_iter(cells().into_keys()), BTreeSet::from_iter(drilled));
+    let drilled = [
+        crate::nats::CELLS,
+        crate::postgres::CELLS,
+        crate::redis::bullmq::CELLS,
+        crate::redis::streams::CELLS,
+        crate::sqs::CELLS,
+    ];
+    let cells = std::collections::BTreeSet::from_iter(cells().into_keys());
+    assert_eq!(cells, drilled.concat().into_iter().collect());
 }

@@ -1,0 +1,3 @@
+//! The events of NATS.
+
+pub(crate) const CELLS: &[(&str, &str)] = &[];

@@ -1,0 +1,3 @@
+//! The events of SQS.
+
+pub(crate) const CELLS: &[(&str, &str)] = &[];
