@@ -1,21 +1,27 @@
 //! A private NATS server, and the programs that use it without windlass.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use async_nats::jetstream::{self, Context};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use windlass::Broker;
+use windlass::clock::{SystemClock, within};
 
 use super::ports::Ports;
 use super::server::Server;
-use super::wait::bounded;
+use super::wait::{bounded, until, until_some};
+
+/// The time limit for a question that is repeated.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) struct Nats {
     pub(crate) server: Server,
     /// Has the configuration, and the files that it names.
     folder: PathBuf,
+    monitor_port: u16,
 }
 
 impl Nats {
@@ -37,6 +43,7 @@ impl Nats {
         }
         let file = folder.join("nats.conf");
         Self {
+            monitor_port: ports.management,
             server: Server::start_on(ports, "NATS_SERVER", &["--config", file.to_str().unwrap()]).await,
             folder,
         }
@@ -60,9 +67,19 @@ impl Nats {
     }
 
     pub(crate) async fn plain(&self) -> Plain {
-        let client =
-            bounded("a plain client connects", Box::pin(async_nats::connect(self.url()))).await.unwrap();
-        Plain { jetstream: jetstream::new(client.clone()), client }
+        Plain::connect(vec![self.url()]).await
+    }
+
+    /// Returns a page of the monitoring of a node, such as `connz`. It is null while the node does not answer.
+    pub(crate) async fn monitor(&self, page: &str) -> Value {
+        let ask = async {
+            let mut socket = TcpStream::connect(("127.0.0.1", self.monitor_port)).await.ok()?;
+            socket.write_all(format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
+            let mut answer = String::new();
+            socket.read_to_string(&mut answer).await.ok()?;
+            serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
+        };
+        within(&SystemClock, PATIENCE, ask).await.flatten().unwrap_or_default()
     }
 
     /// Publishes header lines that the crate `async-nats` would refuse, and waits until a stream has the message.
@@ -92,6 +109,113 @@ impl Drop for Nats {
     }
 }
 
+/// Three servers, named `n0` to `n2`.
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<Nats>,
+}
+
+impl Cluster {
+    pub(crate) async fn start() -> Self {
+        Self::with_config(|_| String::new(), &[]).await
+    }
+
+    /// Starts the nodes with more configuration for each number, and waits until they can store three replicas.
+    pub(crate) async fn with_config(config: impl Fn(usize) -> String, files: &[(&str, &str)]) -> Self {
+        let cluster = Self::start_unchecked(config, files).await;
+        cluster.until_whole().await;
+        cluster
+    }
+
+    /// Starts the nodes, and does not wait for their election.
+    pub(crate) async fn start_unchecked(config: impl Fn(usize) -> String, files: &[(&str, &str)]) -> Self {
+        let all = [(); 3].map(|()| Ports::claim().unwrap());
+        let routes = all.each_ref().map(|ports| format!("nats://127.0.0.1:{}", ports.distribution)).join(",");
+        let mut nodes = Vec::new();
+        for (number, ports) in all.into_iter().enumerate() {
+            let (routing, monitor, more) = (ports.distribution, ports.management, config(number));
+            let config = format!(
+                "server_name: n{number}\nhttp: '127.0.0.1:{monitor}'\n\
+                 cluster {{ name: test, listen: '127.0.0.1:{routing}', routes: [{routes}] }}\n{more}"
+            );
+            nodes.push(Nats::on(ports, &config, files).await);
+        }
+        Self { nodes }
+    }
+
+    /// Waits until all nodes run, know a leader, and are up to date with their streams and consumers.
+    pub(crate) async fn until_whole(&self) {
+        for node in &self.nodes {
+            until("a node is healthy", async || node.monitor("healthz").await["status"] == "ok").await;
+        }
+        until("the leader knows all nodes", async || {
+            let mut known = 0;
+            for node in &self.nodes {
+                let peers = node.monitor("jsz").await["meta_cluster"]["replicas"].take();
+                known +=
+                    peers.as_array().into_iter().flatten().filter(|peer| peer["current"] == true).count();
+            }
+            known >= 2
+        })
+        .await;
+    }
+
+    /// Returns a URL with all nodes, and with these parameters.
+    pub(crate) fn url(&self, parameters: &str) -> String {
+        let hosts: Vec<_> = self.nodes.iter().map(Nats::address).collect();
+        format!("nats://{}?{parameters}", hosts.join(","))
+    }
+
+    /// Connects another program to any node. It moves to another one if that stops.
+    pub(crate) async fn plain(&self) -> Plain {
+        Plain::connect(self.nodes.iter().map(Nats::url).collect()).await
+    }
+
+    /// Waits until a stream or a consumer has a leader, and returns the number of that node.
+    ///
+    /// `endpoint` is `STREAM.INFO.<stream>` or `CONSUMER.INFO.<stream>.<consumer>`.
+    pub(crate) async fn leader(&self, endpoint: &str) -> usize {
+        let plain = self.plain().await;
+        until_some("there is a leader", async || {
+            let info = plain.try_call(endpoint, Value::Null).await?;
+            info["cluster"]["leader"].as_str()?.strip_prefix('n')?.parse().ok()
+        })
+        .await
+    }
+}
+
+/// A server with the domain `hub`, and its leaf node with the domain `leaf`.
+pub(crate) struct HubAndLeaf {
+    pub(crate) hub: Nats,
+    pub(crate) leaf: Nats,
+}
+
+impl HubAndLeaf {
+    pub(crate) async fn start() -> Self {
+        let (of_hub, of_leaf) = (Ports::claim().unwrap(), Ports::claim().unwrap());
+        let link = format!("127.0.0.1:{}", of_hub.distribution);
+        let config = |name: &str, ports: &Ports, leafnodes: String| {
+            format!(
+                "server_name: {name}\nhttp: '127.0.0.1:{}'\njetstream {{ domain: {name} }}\nleafnodes {{ {leafnodes} }}",
+                ports.management
+            )
+        };
+        let hub = config("hub", &of_hub, format!("listen: '{link}'"));
+        let leaf = config("leaf", &of_leaf, format!("remotes: [{{ url: 'nats://{link}' }}]"));
+        let both = Self { hub: Nats::on(of_hub, &hub, &[]).await, leaf: Nats::on(of_leaf, &leaf, &[]).await };
+        both.until_linked().await;
+        both
+    }
+
+    /// Waits until each server reaches the JetStream of the other.
+    pub(crate) async fn until_linked(&self) {
+        for (server, other) in [(&self.leaf, "hub"), (&self.hub, "leaf")] {
+            let client = server.plain().await.client;
+            let ask = async || client.request(format!("$JS.{other}.API.INFO"), "".into()).await.is_ok();
+            until("the leaf node is linked", ask).await;
+        }
+    }
+}
+
 /// The client of another program.
 pub(crate) struct Plain {
     pub(crate) client: async_nats::Client,
@@ -99,6 +223,19 @@ pub(crate) struct Plain {
 }
 
 impl Plain {
+    pub(crate) async fn connect(urls: Vec<String>) -> Self {
+        let client = bounded("a plain client connects", Box::pin(async_nats::connect(urls))).await.unwrap();
+        Self { jetstream: jetstream::new(client.clone()), client }
+    }
+
+    /// Calls the API of JetStream. Returns `None` if it fails or does not answer, as in an election.
+    pub(crate) async fn try_call(&self, endpoint: &str, request: Value) -> Option<Value> {
+        let body = if request.is_null() { String::new() } else { request.to_string() };
+        let request = async_nats::Request::new().payload(body.into()).timeout(Some(PATIENCE));
+        let reply = self.client.send_request(format!("$JS.API.{endpoint}"), request).await.ok()?;
+        serde_json::from_slice(&reply.payload).ok().filter(|reply: &Value| reply.get("error").is_none())
+    }
+
     /// Calls the API of JetStream, and checks that it succeeds.
     pub(crate) async fn call(&self, endpoint: &str, request: Value) -> Value {
         let body = if request.is_null() { String::new() } else { request.to_string() };

@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::mem::{swap, take};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -54,6 +56,8 @@ pub(super) struct Session {
 struct Shared {
     state: Mutex<State>,
     has_output: Notify,
+    /// The bytes of the reads that have brought a delivered message, or a part of a long operation.
+    received: AtomicU64,
 }
 
 #[derive(Default)]
@@ -123,6 +127,20 @@ impl Session {
         let (sender, receiver) = mpsc::channel(count + 2);
         let number = self.start(Waiter { operation, subject, sink: Sink::Many(sender) }, b"", body);
         Replies { request: Request { session: self, number, operation, is_open: true }, receiver }
+    }
+
+    /// Waits for `work`. Returns `None` after a period of `limit` in which no message was under way.
+    ///
+    /// On a slow link, a reply waits behind large messages. Pings and short replies do not prolong the wait.
+    pub(super) async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
+        let (mut work, received) = (pin!(work), || self.shared.received.load(Ordering::Relaxed));
+        loop {
+            let before = received();
+            let output = within(&SystemClock, limit, &mut work).await;
+            if output.is_some() || received() == before {
+                return output;
+            }
+        }
     }
 
     fn start(&self, waiter: Waiter, headers: &[u8], body: &[u8]) -> u64 {
@@ -213,11 +231,14 @@ pub(super) struct Replies<'a> {
 }
 
 impl Replies<'_> {
-    /// Waits for the next reply, like [`Reply::get`], for at most `limit`.
+    /// Waits for the next reply, like [`Reply::get`]. `limit` applies to [silence](Session::unless_silent).
     pub(super) async fn next(&mut self, limit: Duration) -> Result<Frame> {
         let reply = match self.receiver.try_recv() {
             Ok(reply) => Some(reply),
-            Err(_) => within(&SystemClock, limit, self.receiver.recv())
+            Err(_) => self
+                .request
+                .session
+                .unless_silent(limit, self.receiver.recv())
                 .await
                 .ok_or_else(|| Error::new(ErrorKind::Timeout, self.request.operation))?,
         };
@@ -270,14 +291,22 @@ impl Shared {
     }
 
     async fn read(&self, mut socket: ReadHalf<Socket>, mut input: BytesMut) -> Result<Infallible> {
-        let mut is_silent = false;
+        let (mut is_silent, mut size) = (false, 0);
         loop {
+            let mut is_transfer = false;
             while let Some(operation) = wire::read(&mut input)? {
+                is_transfer |=
+                    matches!(&operation, Operation::Message { frame, .. } if !frame.reply.is_empty());
                 self.handle(operation)?;
+            }
+            if is_transfer || !input.is_empty() {
+                self.received.fetch_add(size as u64, Ordering::Relaxed);
             }
             input.reserve(BUFFER);
             let read = within(&SystemClock, SILENCE, socket.read_buf(&mut input)).await;
-            is_silent = match read.transpose().map_err(of_io)? {
+            let read = read.transpose().map_err(of_io)?;
+            size = read.unwrap_or(0);
+            is_silent = match read {
                 Some(0) => return Err(socket_closed()),
                 Some(_) => false,
                 None if is_silent => {
