@@ -2,6 +2,7 @@
 
 mod backend;
 mod bulk;
+mod caveats;
 mod creation;
 mod listing;
 mod migration;
@@ -17,6 +18,8 @@ use tracing::{Instrument, Span};
 
 pub use backend::{Backend, QueueStats};
 pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
+pub use caveats::Copying;
+pub(crate) use caveats::FindCaveats;
 pub(crate) use creation::Deploy;
 pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
@@ -25,6 +28,7 @@ pub(crate) use migration::{Migrating, Migrator};
 pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 
+use self::caveats::Caveats;
 use self::sources::OpenSources;
 use crate::clock::Clock;
 use crate::codec::Codec;
@@ -59,14 +63,15 @@ struct Open<B: ?Sized> {
     sources: OpenSources,
     deploy: OnceLock<Deploy>,
     catalog: OnceLock<Catalog>,
+    caveats: Caveats,
     backend: B,
 }
 
 impl Broker {
     /// Creates a broker from its implementation. For authors of a [`Backend`].
     pub fn new(backend: impl Backend) -> Self {
-        let (deploy, catalog) = (OnceLock::new(), OnceLock::new());
-        Self(Arc::new(Open { sources: OpenSources::default(), deploy, catalog, backend }))
+        let (deploy, catalog, caveats) = (OnceLock::new(), OnceLock::new(), Caveats::default());
+        Self(Arc::new(Open { sources: OpenSources::default(), deploy, catalog, caveats, backend }))
     }
 
     /// Returns the backend, unless this connection is closed.

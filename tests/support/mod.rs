@@ -16,6 +16,8 @@ pub(crate) mod bullmq;
 pub(crate) mod cases;
 mod certificates;
 pub(crate) mod child;
+#[cfg(feature = "json")]
+pub(crate) mod copy_cases;
 #[cfg(unix)]
 pub(crate) mod crashes;
 pub(crate) mod handler_cases;

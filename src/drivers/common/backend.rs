@@ -7,8 +7,8 @@ use futures::TryFutureExt;
 use futures::future::{BoxFuture, ready};
 
 use crate::broker::{
-    Backend, Broker, ListedQueue, MAX_UNCONFIRMED, Migrating, Migration, Migrator, QueueStats, Visitor,
-    browse_by_scan, cannot_list, unsupported,
+    Backend, Broker, FindCaveats, ListedQueue, MAX_UNCONFIRMED, Migrating, Migration, Migrator, QueueStats,
+    Visitor, browse_by_scan, cannot_list, unsupported,
 };
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
@@ -29,6 +29,8 @@ pub(crate) struct BrokerFacts {
     pub(crate) needs_serial_publishing: fn(&str) -> bool,
     /// See [`Backend::max_unconfirmed`].
     pub(crate) max_unconfirmed: usize,
+    /// See [`Broker::caveats`].
+    pub(crate) caveats: FindCaveats,
 }
 
 impl BrokerFacts {
@@ -41,6 +43,7 @@ impl BrokerFacts {
             has_body: |body| *body == Body::Standard,
             needs_serial_publishing: |_| false,
             max_unconfirmed: MAX_UNCONFIRMED,
+            caveats: |_, _| Vec::new(),
         }
     }
 
@@ -157,7 +160,7 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
     }
 
     fn into_broker(self) -> Broker {
-        Broker::new(AsBackend(self))
+        Broker::new(AsBackend(self)).with_caveats(Self::FACTS.caveats)
     }
 }
 

@@ -1,0 +1,64 @@
+//! The ways in which a broker forces a copy to differ from its original.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use super::Broker;
+use crate::error::Escaped;
+
+/// A command that copies messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Copying {
+    /// [Returns dead letters](crate::dead_letters::DeadLetters::redrive) to their queue.
+    Redrive,
+    /// [Reads dead letters](crate::dead_letters::DeadLetters::scan), to write them to a file.
+    Export,
+    /// Publishes the messages of an export.
+    Import,
+    /// [Moves messages](crate::transfer) from one queue to another.
+    Move,
+}
+
+/// Returns the caveats of a command for a queue. Each names the difference and its cause, like the text of an error.
+pub(crate) type FindCaveats = fn(Copying, &str) -> Vec<&'static str>;
+
+#[derive(Default)]
+pub(super) struct Caveats {
+    find: OnceLock<FindCaveats>,
+    logged: Mutex<HashSet<&'static str>>,
+}
+
+impl Broker {
+    pub(crate) fn with_caveats(self, find: FindCaveats) -> Self {
+        self.0.caveats.find.get_or_init(|| find);
+        self
+    }
+
+    /// Returns a sentence for each thing that this broker does not let a command keep, such as a property or an order.
+    /// Empty if other programs see each copy as its producer sent it.
+    ///
+    /// Show them before you ask for a confirmation. A redrive, an import and a transfer also log each one as a warning
+    /// before they act, once per connection, with the target `windlass::caveats`.
+    ///
+    /// ```
+    /// # async fn ask(broker: &windlass::Broker) {
+    /// for caveat in broker.caveats(windlass::broker::Copying::Redrive, "orders") {
+    ///     eprintln!("note: {caveat}");
+    /// }
+    /// # }
+    /// ```
+    pub fn caveats(&self, command: Copying, queue: &str) -> Vec<&'static str> {
+        self.0.caveats.find.get().map(|find| find(command, queue)).unwrap_or_default()
+    }
+
+    /// Logs the caveats that this connection has not logged yet.
+    pub(crate) fn warn_of(&self, mut caveats: Vec<&'static str>, queue: &str) {
+        caveats.retain(|caveat| {
+            self.0.caveats.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(caveat)
+        });
+        for caveat in caveats {
+            tracing::warn!(target: "windlass::caveats", queue, "{}", Escaped(caveat));
+        }
+    }
+}
