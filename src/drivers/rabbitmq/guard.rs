@@ -161,6 +161,8 @@ fn shrunk(frame: &[u8], limit: usize) -> Option<Vec<u8>> {
     Some(made)
 }
 
+type Filter = Box<dyn Fn(&mut [u8]) -> bool + Send + Sync>;
+
 /// A stream that repairs frames as they are read.
 pub(super) struct Guarded<S> {
     stream: S,
@@ -173,11 +175,17 @@ pub(super) struct Guarded<S> {
     given: usize,
     /// The largest frame that lapin accepts, as the broker has offered. 0 means no limit.
     frame_max: usize,
+    /// Sees each repaired method frame, and may change it. Returns false to hide the frame from lapin.
+    filter: Option<Filter>,
 }
 
 impl<S> Guarded<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, read: vec![0; 2 * PIECE], filled: 0, whole: 0, given: 0, frame_max: 0 }
+        Self { stream, read: vec![0; 2 * PIECE], filled: 0, whole: 0, given: 0, frame_max: 0, filter: None }
+    }
+
+    pub(super) fn with_filter(self, filter: impl Fn(&mut [u8]) -> bool + Send + Sync + 'static) -> Self {
+        Self { filter: Some(Box::new(filter)), ..self }
     }
 
     fn frames(&mut self) {
@@ -194,6 +202,11 @@ impl<S> Guarded<S> {
                 self.frame_max = u32::from_be_bytes([a, b, c, d]) as usize;
             }
             let _ = repair(frame);
+            if frame[0] == 1 && self.filter.as_ref().is_some_and(|filter| !filter(frame)) {
+                self.read.copy_within(self.whole + len..self.filled, self.whole);
+                self.filled -= len;
+                continue;
+            }
             let large = frame[0] == 2 && self.frame_max > 0 && len > self.frame_max;
             match large.then(|| shrunk(frame, self.frame_max)).flatten() {
                 Some(made) => {
