@@ -2,6 +2,7 @@
 //!
 //! `RABBITMQ_BIN` names the folder of the commands of RabbitMQ. Running brokers are not touched.
 
+mod cluster;
 pub(crate) mod counts;
 mod management;
 mod node;
@@ -11,6 +12,7 @@ pub(crate) mod stored;
 
 use super::{certificates, ports, processes, supervisor, wait};
 
+pub(crate) use cluster::Cluster;
 pub(crate) use management::{Management, segment};
 pub(crate) use node::{Node, Series};
 pub(crate) use options::{Options, Tls};

@@ -143,6 +143,11 @@ impl Node {
         self.series
     }
 
+    /// Returns the name in a cluster.
+    pub(crate) fn name(&self) -> &str {
+        &self.at.name
+    }
+
     pub(crate) fn folder(&self) -> &Path {
         &self.at.folder
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::certificates::Identity;
@@ -23,6 +24,7 @@ pub(crate) struct Tls {
 pub(crate) struct Options {
     lines: Vec<String>,
     tls: Option<Tls>,
+    cookie: Option<String>,
 }
 
 impl Options {
@@ -41,6 +43,12 @@ impl Options {
         self
     }
 
+    /// Sets the secret that the nodes of a cluster share.
+    pub(super) fn cookie(mut self, cookie: String) -> Self {
+        self.cookie = Some(cookie);
+        self
+    }
+
     pub(crate) fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
@@ -55,6 +63,10 @@ impl Options {
         fs::write(folder.join("advanced.config"), advanced)?;
         // Replaces the file of the machine.
         fs::write(folder.join("rabbitmq-env.conf"), "")?;
+        if let Some(cookie) = &self.cookie {
+            fs::write(folder.join(".erlang.cookie"), cookie)?;
+            fs::set_permissions(folder.join(".erlang.cookie"), fs::Permissions::from_mode(0o400))?;
+        }
         if let Some(tls) = &self.tls {
             fs::write(folder.join("ca.pem"), &tls.authority)?;
             fs::write(folder.join("server.pem"), &tls.server.certificate)?;
