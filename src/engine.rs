@@ -16,6 +16,7 @@ mod delayed;
 mod driver;
 mod dropped;
 mod fetch;
+mod holds;
 #[cfg(any(
     feature = "bullmq",
     feature = "kafka",

@@ -1,7 +1,7 @@
 //! Keeps the deliveries that wait for a point in time, because the broker did not take their settlement.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::buffer::Claim;
 use super::driver::Action;
@@ -10,8 +10,9 @@ use crate::source::Receipt;
 pub(super) enum Delay<T> {
     /// An action that follows a failed one.
     Action(Claim<T>, Action),
-    /// A retry that the broker forbids. Its message stays in flight in the buffer, and takes `bytes` of memory.
-    Hold { receipt: Receipt, bytes: usize },
+    /// A retry that the broker refuses. Its message stays in flight in the buffer, and takes `bytes` of memory. If a `rest`
+    /// of its delay is left at the end, the broker is asked again.
+    Hold { receipt: Receipt, bytes: usize, rest: Duration },
 }
 
 /// The delays by their end. `actions` and `held_bytes` are the sums over all of them.

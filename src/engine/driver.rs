@@ -190,8 +190,8 @@ pub enum Action {
     Requeue,
     /// Replaces the message with this copy, which is delivered after the delay.
     ///
-    /// If a permission is missing, change nothing, and return a `Refused` that is not transient. The engine then holds
-    /// the delivery for the delay, and passes the copy to `receive` itself.
+    /// If the broker cannot store the copy, change nothing, and return `Refused`. The engine then holds the delivery for the
+    /// delay, and passes the copy to `receive` itself. If the error is transient, it tries again every 30 s meanwhile.
     Retry {
         /// The copy. It has the attempt of its next delivery, which can be the same one.
         message: Message,

@@ -47,8 +47,8 @@ pub(super) struct Recovery {
     faults: [Option<Fault>; Call::ALL.len()],
     /// The end of a pause, in which no message is fetched or received.
     pub(super) paused_until: Option<Instant>,
-    /// True after the warning that retries wait in this process.
-    pub(super) has_held_retries: bool,
+    /// The last time at which a retry began to wait in this process.
+    pub(super) held_at: Option<Instant>,
     /// True after the warning that they stop the fetching.
     pub(super) has_filled_prefetch: bool,
     /// True after the error that the driver has panicked while it waited for messages.

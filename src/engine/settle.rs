@@ -21,8 +21,8 @@ use crate::message::Message;
 use crate::queue::is_dead_letter_queue;
 use crate::source::{DeadLetter, Nack, Receipt, Settlement};
 
-/// The pause before a message is requeued whose retry was refused. Other messages go on.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before a dead letter is sent again that could neither be moved nor delayed. Other messages go on.
+const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The limits for the calls for one batch. Without a connection, they come in pairs.
 const MAX_BUSY_CALLS: u32 = 8;
@@ -241,8 +241,8 @@ impl<D: Driver> Shared<D> {
 
     /// Handles the results of a batch that was sent at the time `started`.
     ///
-    /// After a failure, the source pauses, and then requeues the message. If only a retry was refused, for example because
-    /// the queue in which retries wait is full, other messages go on. A forbidden retry succeeds in this process instead.
+    /// After a failure, the source pauses, and then requeues the message. A refused retry succeeds in this process instead,
+    /// and other messages go on, because they may be what ends an alarm of the broker.
     ///
     /// A lease outlives an outage of the broker. So an ack or a retry that failed in one is repeated while its lease holds,
     /// because a requeue would call the handler again, and without the delay.
@@ -278,9 +278,7 @@ impl<D: Driver> Shared<D> {
                     continue;
                 }
                 Action::Requeue if state.is_closing() => continue, // closing the driver returns the message
-                Action::Retry { message, delay }
-                    if is_refused && !error.is_transient() && !state.is_closing() =>
-                {
+                Action::Retry { message, delay } if is_refused && !state.is_closing() => {
                     self.hold(state, claim, (message, delay), &error);
                     *result = Ok(());
                     continue;
@@ -288,11 +286,11 @@ impl<D: Driver> Shared<D> {
                 Action::Remove if may_repeat => failed.push((claim, action)),
                 Action::Retry { ref message, .. } => match DeadLetter::pending(message) {
                     None if may_repeat => failed.push((claim, action)),
-                    None if !is_refused => failed.push((claim, Action::Requeue)),
+                    None => failed.push((claim, Action::Requeue)),
                     // A dead letter does not return to the handler, but is offered to its queue again.
-                    letter => {
-                        let next = Delay::Action(claim, letter.map_or(Action::Requeue, Action::DeadLetter));
-                        self.delay(state, after(self.clock.now(), REFUSED_PAUSE), next);
+                    Some(letter) => {
+                        let next = Delay::Action(claim, Action::DeadLetter(letter));
+                        self.delay(state, after(self.clock.now(), DEAD_LETTER_PAUSE), next);
                     }
                 },
                 _ => failed.push((claim, Action::Requeue)),

@@ -1,20 +1,15 @@
 //! Does all that falls due inside of the engine, in one task: ends pauses and delays, starts looks, and renews or
 //! requeues the messages that wait here.
 
-use std::mem::replace;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::buffer::Claim;
-use super::delayed::{Delay, Delayed};
+use super::delayed::Delay;
 use super::driver::{Action, Driver};
 use super::reply::Reply;
-use super::shared::{LOG, Locked, Shared};
+use super::shared::{Locked, Shared};
 use super::state::Phase;
 use crate::clock::after;
-use crate::error::{Chain, Error, Escaped};
-use crate::message::Message;
-use crate::source::DeadLetter;
 
 /// After this time, a message in the buffer is requeued, and a source without `receive` calls is released. With short
 /// leases, the limit is a quarter of a lease.
@@ -22,9 +17,6 @@ const MAX_BUFFERED: Duration = Duration::from_secs(10);
 
 /// After this time, a [surplus](Shared::return_surplus) in the buffer is requeued.
 const MAX_SURPLUS: Duration = Duration::from_secs(1);
-
-/// The memory of a held message besides its content: its entries here and in the driver.
-const HOLD_OVERHEAD: usize = 2_048;
 
 /// Gives work to the sweep.
 impl<D: Driver> Shared<D> {
@@ -38,41 +30,6 @@ impl<D: Driver> Shared<D> {
     pub(super) fn delay(self: &Arc<Self>, state: &mut Locked<'_, D>, end: Instant, delay: Delay<D::Token>) {
         state.delayed.push(end, delay);
         self.sweep_at(state, end);
-    }
-
-    /// Lets a message wait in this process, because the broker forbids its retry.
-    ///
-    /// The delivery stays unsettled, and counts as in flight. So it returns to the queue if the source ends. While such
-    /// messages exceed the limit in bytes, the source fetches nothing.
-    pub(super) fn hold(
-        self: &Arc<Self>,
-        state: &mut Locked<'_, D>,
-        claim: Claim<D::Token>,
-        (message, delay): (Message, Duration),
-        refusal: &Error,
-    ) {
-        let (queue, now) = (self.driver.queue_name(), self.clock.now());
-        // A refused dead letter has its own warning.
-        if DeadLetter::pending(&message).is_none() && !replace(&mut state.recovery.has_held_retries, true) {
-            tracing::warn!(
-                target: LOG, queue, error = %Escaped(Chain(refusal)),
-                "retries wait in this process, because the broker refuses them; a restart resets their attempts"
-            );
-        }
-        self.driver.set_in_use(&claim.token, false);
-        let (end, bytes) = (after(now, delay), message.size() + HOLD_OVERHEAD);
-        let receipt = state.buffer.hold(message.with_unsettled_deliveries(0), claim, end);
-        self.renew_hold(state, receipt.number(), now);
-        self.delay(state, end, Delay::Hold { receipt, bytes });
-        self.start_reviews(state);
-        if state.delayed.held_bytes() > state.budget.limits.bytes
-            && !replace(&mut state.recovery.has_filled_prefetch, true)
-        {
-            tracing::warn!(
-                target: LOG, queue,
-                "nothing is fetched while the retries in this process fill `max_prefetch_bytes`; allow the retries"
-            );
-        }
     }
 
     /// Begins the [reviews](Self::review) of the buffer, unless they go on.
@@ -170,13 +127,10 @@ impl<D: Driver> Shared<D> {
         let (claim, action) = match delay {
             Delay::Action(claim, Action::DeadLetter(_)) if state.is_closing() => (claim, Action::Requeue),
             Delay::Action(claim, action) => (claim, action),
-            Delay::Hold { receipt, .. } => {
-                let Some(letter) = state.buffer.message(&receipt).and_then(DeadLetter::pending) else {
-                    return state.buffer.restore(receipt);
-                };
-                let Some(held) = state.buffer.remove(&receipt) else { return };
-                (held.claim, Action::DeadLetter(letter))
-            }
+            Delay::Hold { receipt, rest, .. } => match Self::end_hold(state, receipt, rest) {
+                Some(next) => next,
+                None => return,
+            },
         };
         // Otherwise, the broker delivers the message again by itself.
         if self.ownership()(&claim) {
@@ -236,29 +190,5 @@ impl<D: Driver> Shared<D> {
         }
         let is_at_rest = is_empty && (is_awaited || state.is_released());
         (!is_at_rest).then(|| after(state.buffer.ready_since().unwrap_or(now), patience))
-    }
-
-    /// Renews the leases of held messages, and frees the memory of those that the buffer has forgotten.
-    fn review_holds(self: &Arc<Self>, state: &mut Locked<'_, D>, now: Instant) {
-        let mut all = replace(&mut state.delayed, Delayed::new());
-        while let Some((end, delays)) = all.pop(|_| true) {
-            for delay in delays {
-                match &delay {
-                    Delay::Hold { receipt, .. } if state.buffer.message(receipt).is_none() => continue,
-                    Delay::Hold { receipt, .. } => self.renew_hold(state, receipt.number(), now),
-                    Delay::Action(..) => {}
-                }
-                state.delayed.push(end, delay);
-            }
-        }
-    }
-
-    /// Renews a lease of which a quarter has passed. The next review is at most another quarter away.
-    fn renew_hold(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, now: Instant) {
-        if let (Some(lease), Some(claim)) = (self.capabilities.lease, state.buffer.claim(number))
-            && after(claim.leased_at, lease / 4) <= now
-        {
-            self.renew(state, number, Reply::Unwanted);
-        }
     }
 }

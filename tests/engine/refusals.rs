@@ -51,6 +51,22 @@ async fn a_forbidden_retry_waits_in_the_process_with_one_warning() {
 }
 
 #[tokio::test]
+async fn a_retry_that_a_full_broker_refuses_keeps_its_delay_and_moves_there_when_it_has_room() {
+    for (refusals, is_stored) in [(2, true), (100, false)] {
+        let (clock, queue) = forbidding(&[]);
+        (0..refusals).for_each(|_| queue.fail_next(Operation::Retry, Error::new(ErrorKind::Refused, "fill")));
+        let source = queue.source();
+        source.nack(receive(&source).await.receipt, Nack::retry_after(MINUTE * 5, "test")).await.unwrap();
+        clock.advance(MINUTE * 5 - Duration::from_secs(1)).await;
+        assert_eq!(queue.stats().delayed, Some(is_stored.into()));
+        queue.publish("healthy");
+        assert_eq!(receive(&source).await.message.body(), "healthy");
+        clock.advance(Duration::from_secs(1)).await;
+        assert_eq!(receive(&source).await.message.attempt(), 2);
+    }
+}
+
+#[tokio::test]
 async fn a_retry_that_waits_in_the_process_returns_to_the_queue_at_the_end() {
     let (_clock, queue) = forbidding(&[Operation::Retry]);
     let source = queue.source();

@@ -337,12 +337,12 @@ async fn a_stale_settlement_causes_no_pause() {
 }
 
 #[tokio::test]
-async fn a_refused_retry_waits_for_1_s_and_healthy_messages_go_on() {
+async fn a_refused_retry_waits_for_its_delay_and_healthy_messages_go_on() {
     let bench = bench(2, None);
     let first = bench.receive().await;
     bench.clock.advance(secs(1)).await; // so slow that nothing is prefetched
     bench.queue.fail_next(Operation::Retry, Error::new(ErrorKind::Refused, "simulate"));
-    bench.source.nack(first.receipt, Nack::retry("test")).await.unwrap_err();
+    bench.source.nack(first.receipt, Nack::retry_after(secs(1), "test")).await.unwrap();
     let start = bench.clock.now();
     let second = bench.receive().await;
     assert_ne!(second.message.id(), first.message.id());
@@ -389,7 +389,7 @@ async fn a_dead_letter_never_returns_to_the_handler_while_the_broker_accepts_no_
     }
     bench.source.nack(delivery.receipt, Nack::dead_letter("terminal")).await.unwrap_err();
     assert!(bench.try_receive().await.is_none());
-    bench.clock.advance(secs(2)).await;
+    bench.clock.advance(secs(30)).await;
     assert!(bench.try_receive().await.is_none(), "the message came again");
     assert_eq!(bench.queue.dead_letters().len(), 1);
 }
