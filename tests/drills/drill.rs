@@ -43,6 +43,9 @@ struct Traffic {
     /// The confirmed messages that are not handled yet, and that the broker has kept.
     owed: BTreeSet<u64>,
     handled: BTreeSet<u64>,
+    /// True if the next call is to hang until it is cancelled.
+    is_to_hang: bool,
+    cancelled_calls: usize,
 }
 
 pub(crate) struct Drill {
@@ -175,6 +178,15 @@ impl Drill {
         self.until_handled(self.add_backlog().await).await;
     }
 
+    /// Lets one call hang. The future ends when that call is cancelled.
+    pub(crate) fn hang_once(&self) -> impl Future<Output = ()> + use<> {
+        let traffic = Arc::clone(&self.traffic);
+        async move {
+            traffic.lock().unwrap().is_to_hang = true;
+            until("the call is cancelled", async || traffic.lock().unwrap().cancelled_calls > 0).await;
+        }
+    }
+
     /// Waits until 100 new messages are confirmed, and checks that none of them is handled.
     pub(crate) async fn holds(&mut self) {
         let first = self.traffic().next;
@@ -224,6 +236,11 @@ async fn consume(broker: &Broker, traffic: Arc<Mutex<Traffic>>) -> ConsumerHandl
         let number: u64 = std::str::from_utf8(&body).unwrap().parse().unwrap();
         let traffic = Arc::clone(&traffic);
         async move {
+            if std::mem::take(&mut traffic.lock().unwrap().is_to_hang) {
+                context.cancellation().cancelled().await;
+                traffic.lock().unwrap().cancelled_calls += 1;
+                return Err(HandlerError::failed("the call is cancelled"));
+            }
             SystemClock.sleep(Duration::from_millis(30)).await;
             if number % 10 == 3 && context.attempt() == 1 {
                 return Err(HandlerError::failed("the first attempt fails"));

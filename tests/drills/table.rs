@@ -26,6 +26,7 @@ pub(crate) use drills;
 const GUIDE: &str = concat!(
     include_str!("../../src/guide/drills.md"),
     include_str!("nats.md"),
+    include_str!("rabbitmq.md"),
     include_str!("sqs.md"),
 );
 
@@ -50,6 +51,8 @@ fn each_cell_of_the_guide_comes_from_a_drill() {
     let drilled = [
         crate::nats::CELLS,
         crate::postgres::CELLS,
+        crate::rabbitmq::amqp::CELLS,
+        crate::rabbitmq::amqp10::CELLS,
         crate::redis::bullmq::CELLS,
         crate::redis::streams::CELLS,
         crate::sqs::CELLS,
