@@ -26,6 +26,7 @@ mod holds;
     feature = "sqs"
 ))]
 pub mod json;
+mod lease;
 mod look;
 mod looks;
 mod pace;
@@ -88,7 +89,7 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.0.capabilities
+        self.0.capabilities.with_lease(self.0.lease.get())
     }
 
     fn clock(&self) -> Arc<dyn Clock> {
@@ -118,7 +119,7 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn internals(&self) -> Option<Internals<'_>> {
-        Some(Internals { blockage: &self.0.blockage })
+        Some(Internals { blockage: &self.0.blockage, lease_changes: &self.0.lease.changes })
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

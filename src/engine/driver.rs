@@ -31,7 +31,10 @@ pub trait Driver: Send + Sync + 'static {
     /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`.
     fn system(&self) -> &'static str;
 
-    /// Returns the abilities of the broker.
+    /// Returns the abilities of the broker. Must not block.
+    ///
+    /// The engine reads the length of the [lease](Capabilities::lease) again after each fetch, so it can follow a setting of
+    /// the broker. All else must stay the same.
     fn capabilities(&self) -> Capabilities;
 
     /// Takes up to `max` messages that are available now, oldest first.

@@ -195,11 +195,13 @@ impl<D: Driver> Shared<D> {
         }
         self.start_reviews(state);
         self.watch_surplus(state, now);
+        self.plan_look(state);
         self.wake_receivers(state);
     }
 
     fn note_fetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         state.recovery.succeed(Call::Fetch);
+        self.follow_lease(state);
         if let Some(lookout) = self.driver.lookout() {
             state.looks.reached(lookout.0.lost_connections());
             self.plan_look(state);

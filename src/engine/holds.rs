@@ -95,7 +95,7 @@ impl<D: Driver> Shared<D> {
 
     /// Renews a lease of which a quarter has passed. The next review is at most another quarter away.
     fn renew_hold(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, now: Instant) {
-        if let (Some(lease), Some(claim)) = (self.capabilities.lease, state.buffer.claim(number))
+        if let (Some(lease), Some(claim)) = (self.lease.get(), state.buffer.claim(number))
             && after(claim.leased_at, lease / 4) <= now
         {
             self.renew(state, number, Reply::Unwanted);

@@ -18,7 +18,10 @@ impl<D: Driver> Shared<D> {
         let Some(lookout) = self.driver.lookout() else { return Ok(()) };
         self.with(|state| state.looks.begin(lookout.0.lost_connections()));
         let findings = lookout.0.look(Look { operation: "open", is_first: true }).await?;
-        self.with(|state| self.adopt(state, findings));
+        self.with(|state| {
+            self.follow_lease(state);
+            self.adopt(state, findings);
+        });
         Ok(())
     }
 
@@ -37,6 +40,7 @@ impl<D: Driver> Shared<D> {
         let Some(found) = look.await else { return };
         self.with(|state| {
             state.looks.end(self.clock.now());
+            self.follow_lease(state);
             match found.unwrap_or_else(|| Err(self.error(ErrorKind::Timeout, OPERATION))) {
                 Ok(findings) => self.adopt(state, findings),
                 // The next fetch reports that, unless the broker is back by then.
@@ -68,6 +72,7 @@ impl<D: Driver> Shared<D> {
     fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
         self.set_blockage(findings.blockage.take());
         state.looks.end(self.clock.now());
+        state.looks.schedule(&findings);
         state.recovery.succeed(Call::Look);
         state.pace.set_horizon(self.driver.prefetch_time());
         let (queue, (new, ended)) = (self.driver.queue_name(), state.looks.compare(findings));

@@ -42,6 +42,10 @@ pub(crate) struct Look {
 pub(crate) struct Findings {
     warnings: Vec<(&'static str, String)>,
     pub(super) blockage: Option<String>,
+    /// Asks for the next look in a few seconds, to confirm a suspicion or to see the end of a fault.
+    pub(crate) is_provisional: bool,
+    /// The time between two looks while the source has messages, if a changed setting can harm them.
+    pub(crate) busy_interval: Option<Duration>,
 }
 
 impl Findings {
@@ -64,6 +68,7 @@ pub(super) struct Looks {
     /// The end of the last look. `None` while one runs.
     last: Option<Instant>,
     is_wanted: bool,
+    busy_interval: Option<Duration>,
     /// The number of lost connections that the last look has seen. `None` if it did not reach the broker.
     lost_connections: Option<u64>,
     /// The subjects of the warnings that have been logged, and still apply.
@@ -72,12 +77,26 @@ pub(super) struct Looks {
 
 impl Looks {
     pub(super) fn new(now: Instant) -> Self {
-        Self { last: Some(now), is_wanted: false, lost_connections: None, subjects: Vec::new() }
+        Self {
+            last: Some(now),
+            is_wanted: false,
+            busy_interval: None,
+            lost_connections: None,
+            subjects: Vec::new(),
+        }
     }
 
-    /// Returns the time of the next look. `None` while one runs.
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.last.map(|last| after(last, if self.is_wanted { GAP } else { INTERVAL }))
+    /// Returns the time of the next look. `None` while one runs. `is_busy` is true while the source has messages.
+    pub(super) fn due(&self, is_busy: bool) -> Option<Instant> {
+        let usual = if self.is_wanted { GAP } else { INTERVAL };
+        let interval = self.busy_interval.filter(|_| is_busy).map_or(usual, |busy| busy.min(usual));
+        self.last.map(|last| after(last, interval))
+    }
+
+    /// Follows the wishes of a look for the time of the next one.
+    pub(super) fn schedule(&mut self, findings: &Findings) {
+        self.is_wanted |= findings.is_provisional;
+        self.busy_interval = findings.busy_interval;
     }
 
     /// Asks for a look soon. One that runs already does not count, because it may have missed the change.

@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use super::buffer::Claim;
 use super::driver::Driver;
+use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
 use super::state::State;
@@ -29,7 +30,9 @@ pub(super) const LOG: &str = "windlass::engine";
 
 pub(super) struct Shared<D: Driver> {
     pub(super) driver: D,
+    /// The capabilities at the start. Only the length of the lease changes, and `lease` has the current one.
     pub(super) capabilities: Capabilities,
+    pub(super) lease: LeaseLength,
     pub(super) clock: Arc<dyn Clock>,
     state: Mutex<State<D::Token>>,
     /// Wakes `receive` calls that wait.
@@ -90,8 +93,10 @@ impl<D: Driver> DerefMut for Locked<'_, D> {
 impl<D: Driver> Shared<D> {
     pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Arc<Self> {
         let parallel = Parallel::new(driver.largest_fetch(), driver.concurrent_fetches(true));
+        let capabilities = driver.capabilities();
         Arc::new_cyclic(|this| Self {
-            capabilities: driver.capabilities(),
+            capabilities,
+            lease: LeaseLength::new(capabilities.lease),
             state: Mutex::new(State::new(driver.prefetch_time(), parallel, clock.now())),
             driver,
             clock,
@@ -141,7 +146,7 @@ impl<D: Driver> Shared<D> {
 
     /// Returns a test for whether the broker still reserves a message for this source. It reads the clock only once.
     pub(super) fn ownership(&self) -> impl Fn(&Claim<D::Token>) -> bool {
-        let lease = self.capabilities.lease.map(|length| (length, self.clock.now()));
+        let lease = self.lease.get().map(|length| (length, self.clock.now()));
         move |claim| {
             !self.driver.is_lost(&claim.token)
                 && lease.is_none_or(|(length, now)| now < after(claim.leased_at, length))

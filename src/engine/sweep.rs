@@ -52,6 +52,21 @@ impl<D: Driver> Shared<D> {
         }
     }
 
+    /// Adopts the length of the lease that the driver reports. It also applies to the messages that are already here.
+    pub(super) fn follow_lease(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        let reported = self.driver.capabilities().lease;
+        let Some(length) = reported.filter(|length| self.lease.differs_from(*length)) else { return };
+        // A longer lease does not bring back a delivery whose lease has ended.
+        state.buffer.forget_lost(self.ownership());
+        self.lease.set(length);
+        tracing::info!(target: LOG, queue = self.driver.queue_name(), lease = ?length, "the length of the lease has changed");
+        if state.next_review.is_some() {
+            let now = self.clock.now();
+            state.next_review = Some(now);
+            self.sweep_at(state, now);
+        }
+    }
+
     pub(super) fn plan_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if let Some(due) = self.next_look(state) {
             self.sweep_at(state, due);
@@ -59,11 +74,12 @@ impl<D: Driver> Shared<D> {
     }
 
     fn next_look(&self, state: &Locked<'_, D>) -> Option<Instant> {
-        state.looks.due().filter(|_| matches!(state.phase, Phase::Open) && self.driver.lookout().is_some())
+        let due = state.looks.due(state.buffer.len() > 0);
+        due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.lookout().is_some())
     }
 
     fn patience(&self) -> Duration {
-        self.capabilities.lease.map_or(MAX_BUFFERED, |lease| MAX_BUFFERED.min(lease / 4))
+        self.lease.get().map_or(MAX_BUFFERED, |lease| MAX_BUFFERED.min(lease / 4))
     }
 
     /// Makes sure that a sweep happens at this time or earlier.

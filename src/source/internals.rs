@@ -10,6 +10,8 @@ use tokio::sync::watch;
 #[allow(missing_debug_implementations, unnameable_types)]
 pub struct Internals<'a> {
     pub(crate) blockage: &'a watch::Sender<Option<Blockage>>,
+    /// Notifies when the length of the lease in the capabilities has changed.
+    pub(crate) lease_changes: &'a watch::Sender<()>,
 }
 
 /// The reason why a source gets no messages although its fetches succeed.

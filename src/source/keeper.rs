@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, ready};
-use futures::stream::FuturesUnordered;
+use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use slab::Slab;
 
@@ -91,7 +91,10 @@ enum Lease {
 pub(crate) struct Keeper {
     source: Arc<dyn MessageSource>,
     clock: Arc<dyn Clock>,
+    /// Has the length of the lease at the last sweep, or at the last of the `lease_changes`.
     capabilities: Capabilities,
+    /// Empty if the program has wrapped the source.
+    lease_changes: BoxStream<'static, ()>,
     entries: Slab<Entry>,
     /// The deliveries since the last call of [`park_new`](Self::park_new).
     new: Vec<DeliveryId>,
@@ -106,7 +109,13 @@ pub(crate) struct Keeper {
 /// Follows each delivery.
 impl Keeper {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Self {
+        let changes = source.internals().map(|source| source.lease_changes.subscribe());
+        let changes = stream::unfold(changes, |mut changes| async {
+            changes.as_mut()?.changed().await.ok()?;
+            Some(((), changes))
+        });
         Self {
+            lease_changes: changes.fuse().boxed(),
             clock: source.clock(),
             capabilities: source.capabilities(),
             source,
@@ -248,6 +257,9 @@ impl Keeper {
         if !replace(&mut self.sweeper, Waker::noop().clone()).will_wake(context.waker()) {
             self.timer = None;
         }
+        while self.lease_changes.poll_next_unpin(context) == Poll::Ready(Some(())) {
+            self.follow_lease();
+        }
         let mut has_loss = false;
         loop {
             while let Poll::Ready(Some((id, began, result))) = self.renewals.poll_next_unpin(context) {
@@ -263,6 +275,25 @@ impl Keeper {
         if has_loss { Poll::Ready(()) } else { Poll::Pending }
     }
 
+    /// Adopts the current length of the lease. If it has become shorter, all renewals are due.
+    fn follow_lease(&mut self) {
+        let Some(before) = self.capabilities.lease else { return };
+        let length = catch("renew leases", || self.source.capabilities().lease).unwrap_or_else(|panic| {
+            self.warn(&panic, "could not read the length of the lease");
+            None
+        });
+        self.capabilities.lease = length.or(Some(before));
+        if length.is_some_and(|length| length < before) {
+            let now = self.clock.now();
+            for (_, entry) in &mut self.entries {
+                if let Lease::RenewAt(due) = &mut entry.lease {
+                    *due = now;
+                }
+            }
+            self.sweep_by(now);
+        }
+    }
+
     fn sweep_by(&mut self, at: Instant) {
         if self.next_sweep.is_none_or(|planned| at < planned) {
             (self.next_sweep, self.timer) = (Some(at), None);
@@ -275,6 +306,7 @@ impl Keeper {
     /// A lease is renewed early by up to a thirtieth of its length. So a lease of 30 s needs at most one sweep a second,
     /// however many messages have arrived in between, and their renewals share a batch.
     fn sweep(&mut self) -> bool {
+        self.follow_lease();
         (self.next_sweep, self.timer) = (None, None);
         let (now, mut has_loss) = (self.clock.now(), false);
         let soon = after(now, self.capabilities.lease.unwrap_or_default() / 30);
