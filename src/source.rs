@@ -94,8 +94,7 @@ pub trait MessageSource: Send + Sync + 'static {
     /// `Closed` after [`close`](Self::close). After a [transient](crate::Error::is_transient) error, call this again:
     /// the source recovers by itself. Any other error ends a [`QueueConsumer`](crate::QueueConsumer).
     ///
-    /// A missing permission is a transient `Refused` here, because it can be granted while the source is open. Only on
-    /// NATS is it not transient.
+    /// A missing permission is a transient `Refused` here, because it can be granted while the source is open.
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>>;
 
     /// Waits for the next message, and returns it with those that are already there: at most `max`, and at least one.

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde_json::json;
+use windlass::codec::Raw;
 use windlass::dead_letters::DeadLetters;
-use windlass::source::Nack;
-use windlass::{Broker, ErrorKind};
+use windlass::source::{Health, Nack};
+use windlass::{Broker, Context, ErrorKind, HandlerError, QueueConsumer};
 
 use crate::steps::{ack_next, assert_error, assert_works, dead_letter_next, group, nack_next};
 use crate::support::nats::Nats;
-use crate::support::{bounded, receive};
+use crate::support::{receive, until};
 
 /// The subjects to which each task publishes, if `NAME` stands for each stream that it uses.
 const PUBLISH: &str = "windlass.NAME";
@@ -113,11 +115,7 @@ async fn an_error_names_the_subject_to_allow() {
     let finder = login(&nats, "finder").await;
     denied(finder.create_queue("new").await, "`$JS.API.STREAM.CREATE.new`");
     denied(finder.browse("orders", 1).await.map(drop), "`$JS.API.STREAM.MSG.GET.orders`");
-    let source = finder.source("orders").await.unwrap();
-    denied(
-        bounded("a denial", source.receive()).await.map(drop),
-        "`$JS.API.CONSUMER.MSG.NEXT.orders.windlass`",
-    );
+    denied(finder.source("orders").await.map(drop), "`$JS.API.CONSUMER.MSG.NEXT.orders.windlass`");
 
     let receiver = login(&nats, "receiver").await;
     for (queue, subject) in [("orders", "orders.windlass.>`"), ("other", "`windlass.other~dlq`")] {
@@ -127,6 +125,38 @@ async fn an_error_names_the_subject_to_allow() {
         denied(source.nack(receive(&source).await.receipt, nack).await, subject);
         assert!(!owner.browse(queue, 1).await.unwrap().is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_permission_that_is_missing_for_a_moment_does_not_end_a_consumer() {
+    let config = |denied: &str| {
+        let users = "{ user: owner, password: x }, { user: worker, password: x, permissions: { DENIED } }";
+        format!("no_auth_user: owner\nauthorization {{ users: [{}] }}", users.replace("DENIED", denied))
+    };
+    let allowed = config("publish: '>'");
+    let nats = Nats::with_config(&allowed, &[]).await;
+    let restart_with = async |config: &str| {
+        std::fs::write(nats.file("nats.conf"), config).unwrap();
+        nats.server.kill();
+        nats.server.restart().await;
+    };
+    nats.broker().await.create_queue("orders").await.unwrap();
+    let source = login(&nats, "worker").await.source("orders").await.unwrap();
+    let handle = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let consumer = QueueConsumer::with_codec(source, Raw, handle).start().unwrap();
+    for (denied, fix) in [
+        ("publish: { deny: '$JS.API.CONSUMER.MSG.NEXT.>' }", "`$JS.API.CONSUMER.MSG.NEXT.orders.windlass`"),
+        ("subscribe: { deny: '_INBOX.>' }", "`_INBOX.>`"),
+    ] {
+        restart_with(&config(denied)).await;
+        until(fix, async || matches!(consumer.health(), Health::NotReady { reason } if reason.contains(fix)))
+            .await;
+    }
+    restart_with(&allowed).await;
+    let plain = nats.plain().await;
+    plain.publish("windlass.orders", "lamp").await;
+    until("the message is handled", async || plain.count("orders").await == 0).await;
+    assert_eq!(consumer.stop().await.stats.acked, 1);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use windlass::source::{Nack, SourceOptions};
 use windlass::{Broker, Error, ErrorKind, Message, MessageSource, Result};
 
 use crate::support::nats::{Nats, Plain};
-use crate::support::receive;
+use crate::support::{receive, until_some};
 
 /// Starts a server with the queue `orders`.
 pub(crate) async fn with_queue() -> (Nats, Broker) {
@@ -41,6 +41,13 @@ pub(crate) async fn fill(broker: &Broker, queue: &str, count: usize) {
 
 pub(crate) async fn ack_next(source: &Arc<dyn MessageSource>) -> Message {
     let delivery = receive(source).await;
+    source.ack(delivery.receipt).await.unwrap();
+    delivery.message
+}
+
+/// Like [`ack_next`], for a source that can still fail for a while.
+pub(crate) async fn ack_when_ready(source: &Arc<dyn MessageSource>) -> Message {
+    let delivery = until_some("a message arrives", async || source.receive().await.ok()).await;
     source.ack(delivery.receipt).await.unwrap();
     delivery.message
 }

@@ -35,6 +35,20 @@ pub(super) struct Stream {
     pub(super) max_msg_size: i64,
     pub(super) num_replicas: u8,
     pub(super) allow_msg_schedules: bool,
+    pub(super) sealed: bool,
+    #[serde(skip)]
+    pub(super) content: Content,
+}
+
+/// The messages that a stream has.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Content {
+    pub(super) messages: i64,
+    pub(super) bytes: i64,
+    pub(super) first_seq: u64,
+    /// The time at which the oldest one has arrived, in the format of RFC 3339.
+    pub(super) first_ts: String,
 }
 
 impl Stream {
@@ -54,15 +68,26 @@ pub(super) struct Consumer {
     pub(super) name: String,
     pub(super) stream_name: String,
     pub(super) config: ConsumerConfig,
+    /// The time of its creation, in the format of RFC 3339.
+    #[serde(default)]
+    pub(super) created: String,
+    #[serde(default)]
+    pub(super) paused: bool,
     pub(super) delivered: Position,
+    /// The position up to which all messages are acked.
+    #[serde(default)]
+    pub(super) ack_floor: Position,
     /// The number of messages that were never delivered.
     pub(super) num_pending: u64,
     /// The number of messages that were delivered and not acked.
     pub(super) num_ack_pending: u64,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Copy, Default, Deserialize)]
 pub(super) struct Position {
+    /// The number of the delivery. Each redelivery has a new one.
+    #[serde(default)]
+    pub(super) consumer_seq: u64,
     pub(super) stream_seq: u64,
 }
 
@@ -182,10 +207,12 @@ impl Api<'_> {
         #[derive(Deserialize)]
         struct Info {
             config: Stream,
+            #[serde(default)]
+            state: Content,
         }
         let info =
             self.call::<Info>(format!("STREAM.INFO.{name}"), Value::Null, &[Refusal::NO_STREAM]).await?;
-        Ok(info.map(|info| info.config))
+        Ok(info.map(|info| Stream { content: info.state, ..info.config }))
     }
 
     pub(super) async fn stream_names(self) -> Result<Vec<String>> {

@@ -7,6 +7,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Stored};
+use super::checks;
 use super::message::Place;
 use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
 use super::parts;
@@ -90,8 +91,7 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
 /// Returns the first messages from the sequence `start` on that the filters of the consumer select.
 async fn page(api: Api<'_>, queue: &Queue, start: u64, limit: usize) -> Result<Vec<Stored>> {
     let Queue { stream, consumer } = queue;
-    let filters = consumer.config.filter_subjects.iter().chain([&consumer.config.filter_subject]);
-    let mut filters: Vec<_> = filters.map(String::as_str).filter(|filter| !filter.is_empty()).collect();
+    let mut filters = checks::filters(&consumer.config);
     if filters.is_empty() {
         filters.push(">");
     }

@@ -1,45 +1,83 @@
 //! Refuses consumers and streams whose settings would lose messages, and warns of those that hold them up.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use super::LOG;
 use super::api::{Consumer, ConsumerConfig, Stream};
 use super::names;
 use super::options::SHORTEST_LEASE;
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::engine::Findings;
+use crate::error::{Error, ErrorKind, Result};
 
 /// Below this `max_ack_pending`, a run of failing messages can stop a consumer.
 const LOW_ACK_LIMIT: i64 = 10_000;
 
-/// Returns an error if a source cannot use this consumer. `lease` is the setting of the user.
-pub(super) fn consumer(consumer: &Consumer, of: &Stream, lease: Option<Duration>) -> Result<()> {
-    let Consumer { name, stream_name: stream, config, .. } = consumer;
-    if let Some(fault) = fault_of_consumer(config, of) {
-        return Err(unsupported(format!("consumer \"{name}\" of stream \"{stream}\" {fault}")));
-    }
-    if (1..LOW_ACK_LIMIT).contains(&config.max_ack_pending) {
-        tracing::warn!(
-            target: LOG, stream, consumer = name, max_ack_pending = config.max_ack_pending,
-            "the server delivers no new messages while this many are in flight or wait for a retry; raise \
-             `max_ack_pending`"
-        );
-    }
-    if lease.is_some_and(|lease| lease != config.lease()) {
-        tracing::warn!(
-            target: LOG, stream, consumer = name, ack_wait = ?config.lease(),
-            "ignoring `lease_ms`, because the consumer exists; change its `ack_wait` instead"
-        );
-    }
-    Ok(())
+/// The job of a queue that gets copies of the messages of a source.
+#[derive(Clone, Copy)]
+pub(super) enum Role {
+    DeadLetters,
+    Redrives,
 }
 
-fn fault_of_consumer(config: &ConsumerConfig, stream: &Stream) -> Option<&'static str> {
+impl Role {
+    pub(super) fn subject(self) -> &'static str {
+        match self {
+            Self::DeadLetters => "dead-letter queue",
+            Self::Redrives => "redrive queue",
+        }
+    }
+
+    /// Returns the result of a fault in such a queue.
+    pub(super) fn harm(self) -> &'static str {
+        match self {
+            Self::DeadLetters => "dead-lettering fails",
+            Self::Redrives => "a redrive can fail or lose messages",
+        }
+    }
+}
+
+/// Returns an error if a source cannot start with this consumer. `is_own` is true for a queue of `create_queue`.
+pub(super) fn consumer(consumer: &Consumer, of: &Stream, is_own: bool) -> Result<()> {
+    let is_volatile = (consumer.config.mem_storage && of.storage != "memory").then_some(
+        "is deleted with its position when the server stops; create a consumer without `mem_storage`",
+    );
+    if let Some(fault) = risk_of_consumer(&consumer.config).or(is_volatile) {
+        return Err(unsupported(describe(consumer, fault)));
+    }
+    match fault_of_limits(of).filter(|_| is_own) {
+        Some(fault) => Err(unsupported(format!("stream \"{}\" {fault}", of.name))),
+        None => may_fetch(consumer, is_own),
+    }
+}
+
+/// Returns an error if each fetch from this consumer can lose messages, so that an open source must stop.
+pub(super) fn may_fetch(consumer: &Consumer, is_own: bool) -> Result<()> {
+    let (config, subject) = (&consumer.config, names::subject(&consumer.stream_name));
     let faults = [
         (!config.deliver_subject.is_empty(), "pushes its messages; create a pull consumer"),
         (
             config.ack_policy != "explicit",
             "does not wait for the ack of each message; create a consumer with `ack_policy: explicit`",
         ),
+        (
+            config.max_deliver > 0,
+            "drops a message after some deliveries; set `max_deliver` to -1, and a `RetryPolicy` instead",
+        ),
+        (config.headers_only, "delivers no bodies; turn off `headers_only`"),
+        (!config.priority_groups.is_empty(), "has `priority_groups`; create a consumer without them"),
+        (config.lease() < SHORTEST_LEASE, "has too short a lease; set `ack_wait` to at least 1 s"),
+        (
+            is_own && filters(config) != [subject.as_str()],
+            &format!(
+                "would miss messages, or take delayed ones early; set its `filter_subject` to `{subject}`"
+            ),
+        ),
+    ];
+    first(faults).map_or(Ok(()), |fault| Err(unsupported(describe(consumer, fault))))
+}
+
+/// Returns a fault that only becomes worse if an open source stops.
+fn risk_of_consumer(config: &ConsumerConfig) -> Option<&'static str> {
+    first([
         (
             config.durable_name.is_empty(),
             "is deleted with its position while no program reads it; create a consumer with a `durable_name`",
@@ -52,19 +90,71 @@ fn fault_of_consumer(config: &ConsumerConfig, stream: &Stream) -> Option<&'stati
             !config.backoff.is_empty(),
             "replaces leases and delays with its `backoff`; remove it, and set a `RetryPolicy` instead",
         ),
-        (
-            config.max_deliver > 0,
-            "drops a message after some deliveries; set `max_deliver` to -1, and a `RetryPolicy` instead",
-        ),
-        (
-            config.mem_storage && stream.storage != "memory",
-            "is deleted with its position when the server stops; create a consumer without `mem_storage`",
-        ),
-        (config.headers_only, "delivers no bodies; turn off `headers_only`"),
-        (!config.priority_groups.is_empty(), "has `priority_groups`; create a consumer without them"),
-        (config.lease() < SHORTEST_LEASE, "has too short a lease; set `ack_wait` to at least 1 s"),
-    ];
+    ])
+}
+
+fn first<const N: usize>(faults: [(bool, &str); N]) -> Option<&str> {
     faults.into_iter().find_map(|(applies, text)| applies.then_some(text))
+}
+
+fn describe(Consumer { name, stream_name, .. }: &Consumer, fault: &str) -> String {
+    format!("consumer \"{name}\" of stream \"{stream_name}\" {fault}")
+}
+
+/// Returns the filters of a consumer. Without any, it gets all subjects.
+pub(super) fn filters(config: &ConsumerConfig) -> Vec<&str> {
+    let filters = config.filter_subjects.iter().chain([&config.filter_subject]);
+    filters.map(String::as_str).filter(|filter| !filter.is_empty()).collect()
+}
+
+/// Adds the warnings for a consumer that was `before` when its source opened. `lease` is the setting of the user.
+pub(super) fn warn_of_consumer(
+    consumer: &Consumer,
+    before: &Consumer,
+    lease: Option<Duration>,
+    findings: &mut Findings,
+) {
+    let config = &consumer.config;
+    if let Some(risk) = risk_of_consumer(config) {
+        findings.warn("consumer", describe(consumer, risk));
+    }
+    if lease.is_some_and(|lease| lease != config.lease()) {
+        let fault = format!("exists, and has an `ack_wait` of {:?}; change that instead", config.lease());
+        findings.warn("lease", format!("ignoring `lease_ms`, because {}", describe(consumer, &fault)));
+    }
+    let (old, new) = (filters(&before.config), filters(config));
+    if old != new {
+        let change =
+            format!("has got the filters {new:?} instead of {old:?}; restore them if that is a mistake");
+        findings.warn("filters", describe(consumer, &change));
+    }
+    if consumer.paused {
+        let text = describe(consumer, "is paused; resume it with `nats consumer resume`");
+        findings.is_provisional = true;
+        match consumer.num_pending + consumer.num_ack_pending {
+            0 => findings.warn("pause", text),
+            _ => findings.block("pause", text),
+        }
+    }
+}
+
+/// Returns true if new messages wait for a place under `max_ack_pending`.
+pub(super) fn is_full(consumer: &Consumer) -> bool {
+    let limit = u64::try_from(consumer.config.max_ack_pending).unwrap_or(0);
+    (1..=consumer.num_ack_pending).contains(&limit) && consumer.num_pending > 0
+}
+
+/// Warns of a `max_ack_pending` that is low, or that blocks the consumer.
+pub(super) fn warn_of_ack_limit(consumer: &Consumer, is_blocked: bool, findings: &mut Findings) {
+    let limit = consumer.config.max_ack_pending;
+    let fault = format!(
+        "delivers no new messages while {limit} are in flight or wait for a retry; raise `max_ack_pending`"
+    );
+    if is_blocked {
+        findings.block("max_ack_pending", describe(consumer, &fault));
+    } else if (1..LOW_ACK_LIMIT).contains(&limit) {
+        findings.warn("max_ack_pending", describe(consumer, &fault));
+    }
 }
 
 /// Returns an error if the stream of `queue` could lose or refuse copies of the messages in `origin`.
@@ -87,32 +177,9 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
             size(origin)
         )
     } else {
-        warn_of_age(stream);
-        if stream.num_replicas < origin.num_replicas {
-            tracing::warn!(
-                target: LOG, queue, needed = origin.num_replicas,
-                "this queue has fewer replicas than the stream whose messages it gets; raise its `num_replicas`"
-            );
-        }
         return Ok(());
     };
     Err(unsupported(format!("stream \"{name}\" of queue \"{queue}\" {fault}")))
-}
-
-/// Returns an error if a queue of `create_queue` was changed so that it loses messages.
-pub(super) fn own_queue(stream: &Stream, consumer: &Consumer) -> Result<()> {
-    let (name, subject, config) = (&stream.name, names::subject(&stream.name), &consumer.config);
-    if let Some(fault) = fault_of_limits(stream) {
-        return Err(unsupported(format!("stream \"{name}\" {fault}")));
-    }
-    if config.filter_subject != subject && config.filter_subjects != [subject.as_str()] {
-        return Err(unsupported(format!(
-            "consumer \"{}\" of stream \"{name}\" would take delayed messages early; set its `filter_subject` to \
-             `{subject}`",
-            consumer.name
-        )));
-    }
-    Ok(())
 }
 
 /// Returns an error if redriven messages would expire. Their dead letters are gone.
@@ -126,20 +193,82 @@ pub(super) fn redrive_queue(stream: &Stream) -> Result<()> {
     }
 }
 
-/// Logs a warning if a stream that keeps only unacked messages deletes some of them.
-pub(super) fn warn_of_limits(stream: &Stream) {
+/// Adds the warnings for the stream that a source reads.
+pub(super) fn warn_of_stream(
+    stream: &Stream,
+    consumer: &Consumer,
+    is_own: bool,
+    now: SystemTime,
+    findings: &mut Findings,
+) {
+    let mut warn =
+        |subject, fault: &str| findings.warn(subject, format!("stream \"{}\" {fault}", stream.name));
+    if stream.sealed && is_own {
+        warn(
+            "seal",
+            "is sealed, so it takes no messages; delete the queue when it is empty, and create it again",
+        );
+    }
     if stream.retention == "limits" {
+        if is_at_limit(stream, now) && needs_oldest(consumer, stream) {
+            let fault = format!(
+                "is at its limits, and deletes messages that consumer \"{}\" has not handled; raise the limits, or add \
+                 workers",
+                consumer.name
+            );
+            warn("overrun", &fault);
+        }
         return;
     }
-    warn_of_age(stream);
+    // Such a stream has only unacked messages.
+    if stream.max_age > 0 {
+        warn("age", "deletes old messages; remove its `max_age`");
+    }
     if let Some(fault) = fault_of_limits(stream) {
-        tracing::warn!(target: LOG, stream = stream.name, "this stream {}", Escaped(&fault));
+        warn("limits", fault);
     }
 }
 
-fn warn_of_age(stream: &Stream) {
-    if stream.max_age > 0 {
-        tracing::warn!(target: LOG, stream = stream.name, "this stream deletes old messages; remove its `max_age`");
+/// Returns true if a stream has used up nine tenths of a limit at which it deletes its oldest message.
+fn is_at_limit(stream: &Stream, now: SystemTime) -> bool {
+    let is_near = |used: i64, limit: i64| limit > 0 && used >= limit - limit / 10;
+    let (content, oldest) = (&stream.content, humantime::parse_rfc3339(&stream.content.first_ts).ok());
+    let age = oldest.and_then(|oldest| now.duration_since(oldest).ok()).unwrap_or_default();
+    let is_full = is_near(content.messages, stream.max_msgs) || is_near(content.bytes, stream.max_bytes);
+    is_full && stream.discard != "new"
+        || is_near(age.as_nanos().try_into().unwrap_or(i64::MAX), stream.max_age)
+}
+
+/// Returns true if a consumer has not finished with the oldest message of its stream.
+fn needs_oldest(consumer: &Consumer, stream: &Stream) -> bool {
+    // The ack floor of a consumer with filters also stays behind the messages of other subjects.
+    let (position, open) = match filters(&consumer.config).is_empty() {
+        true => (consumer.ack_floor, consumer.num_pending + consumer.num_ack_pending),
+        false => (consumer.delivered, consumer.num_pending),
+    };
+    open > 0 && position.stream_seq < stream.content.first_seq
+}
+
+/// Adds the warnings for a stream that gets copies of the messages in `origin`.
+pub(super) fn warn_of_target(role: Role, stream: &Stream, origin: &Stream, findings: &mut Findings) {
+    let replicas = format!(
+        "has fewer replicas than \"{}\"; raise its `num_replicas` to {}",
+        origin.name, origin.num_replicas
+    );
+    let faults = [
+        (
+            stream.sealed,
+            "is sealed, so it takes no messages; delete the queue when it is empty, and create it again",
+        ),
+        (stream.max_age > 0, "deletes old messages; remove its `max_age`"),
+        (stream.num_replicas < origin.num_replicas, &replicas),
+    ];
+    let subjects = match role {
+        Role::DeadLetters => ["dead-letter seal", "dead-letter age", "dead-letter replicas"],
+        Role::Redrives => ["redrive seal", "redrive age", "redrive replicas"],
+    };
+    for (subject, (_, fault)) in subjects.into_iter().zip(faults).filter(|(_, (applies, _))| *applies) {
+        findings.warn(subject, format!("stream \"{}\" {fault}", stream.name));
     }
 }
 

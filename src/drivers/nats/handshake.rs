@@ -31,6 +31,8 @@ pub(super) struct ServerInfo {
     version: String,
     /// The limit for the headers and the body of a message together.
     pub(super) max_payload: usize,
+    /// The domain of JetStream, if the server has one.
+    pub(super) domain: String,
     tls_required: bool,
     tls_available: bool,
     nonce: String,

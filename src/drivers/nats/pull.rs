@@ -1,19 +1,27 @@
 //! Takes batches of messages from one consumer, and waits for its next message.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::json;
 
-use super::api::Consumer;
+use super::api::ConsumerConfig;
 use super::connection::{LIMIT, Session};
+use super::delivery::repair_subjects;
+use super::durable::Durable;
 use super::wire::{self, Frame};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The limit for a batch. The server ends a connection for which 64 MiB wait.
 const MAX_BYTES: usize = 8 << 20;
+
+/// The limit for a batch until the speed of the link is known, and on the slowest links.
+const MIN_BYTES: usize = 256 << 10;
+
+/// The time in which a batch should arrive. Its leases run meanwhile, and settlements wait behind it.
+const TRANSFER_TIME: Duration = Duration::from_secs(2);
 
 /// The limit for a batch whose size the server does not check, if each message is as large as possible.
 const MAX_UNCHECKED_BYTES: usize = 32 << 20;
@@ -33,38 +41,55 @@ const HEARTBEAT: Duration = Duration::from_secs(3);
 /// The header of a status with the number of messages that the request has not got.
 const UNFILLED: &str = "Nats-Pending-Messages";
 
-/// A consumer, with the limits that it sets for requests.
-pub(super) struct Puller {
-    pub(super) stream: String,
-    pub(super) consumer: String,
-    pub(super) lease: Duration,
-    /// The number of times that the consumer was found deleted. Its successor can use the same sequences.
-    pub(super) deletions: AtomicU32,
-    subject: Bytes,
-    max_batch: usize,
-    max_bytes: usize,
-    max_wait: Duration,
-    max_waiting: usize,
+/// The limits that a consumer sets for requests.
+struct Limits {
+    batch: usize,
+    bytes: usize,
+    wait: Duration,
+    waiting: usize,
     /// True if the server would skip a message for ever, if a request has no room for it.
     skips_large: bool,
 }
 
-impl Puller {
-    pub(super) fn new(api_prefix: &str, consumer: &Consumer) -> Self {
-        let Consumer { name, stream_name, config, .. } = consumer;
+impl Limits {
+    fn of(config: &ConsumerConfig) -> Self {
         let limit = |value: i64| usize::try_from(value).ok().filter(|value| *value > 0).unwrap_or(usize::MAX);
         Self {
-            stream: stream_name.clone(),
-            consumer: name.clone(),
-            lease: config.lease(),
-            deletions: AtomicU32::new(0),
-            subject: format!("{api_prefix}.CONSUMER.MSG.NEXT.{stream_name}.{name}").into(),
             // A request that reaches `max_ack_pending` keeps its messages back until it expires.
-            max_batch: limit(config.max_batch).min(limit(config.max_ack_pending).div_ceil(4)),
-            max_bytes: limit(config.max_bytes).min(MAX_BYTES),
-            max_wait: Duration::from_nanos(limit(config.max_expires) as u64),
-            max_waiting: limit(config.max_waiting),
+            batch: limit(config.max_batch).min(limit(config.max_ack_pending).div_ceil(4)),
+            bytes: limit(config.max_bytes),
+            wait: Duration::from_nanos(limit(config.max_expires) as u64),
+            waiting: limit(config.max_waiting),
             skips_large: config.deliver_policy == "last_per_subject",
+        }
+    }
+}
+
+/// Sends the requests for the messages of a consumer.
+pub(super) struct Puller {
+    pub(super) durable: Durable,
+    subject: Bytes,
+    /// The number of bytes that the link has been seen to carry in the [`TRANSFER_TIME`].
+    capacity: AtomicUsize,
+}
+
+impl Puller {
+    pub(super) fn new(api_prefix: &str, durable: Durable) -> Self {
+        let subject = format!("{api_prefix}.CONSUMER.MSG.NEXT.{}.{}", durable.stream, durable.name).into();
+        Self { durable, subject, capacity: AtomicUsize::new(MIN_BYTES) }
+    }
+
+    fn limits(&self) -> Limits {
+        Limits::of(&self.durable.known().config)
+    }
+
+    /// Returns an error if the user may not ask for messages. The request is invalid, so it takes none.
+    pub(super) async fn check_permission(&self, session: &Session) -> Result<()> {
+        match session.unless_silent(LIMIT, session.send("open", self.subject.clone(), b"", b"{").get()).await
+        {
+            Some(Err(error)) if !error.is_transient() => Err(error),
+            // The first fetch reports any other fault that lasts.
+            _ => Ok(()),
         }
     }
 
@@ -76,13 +101,15 @@ impl Puller {
         bytes: usize,
         wait: Duration,
     ) -> Result<Vec<Frame>> {
-        let (max, bytes) = match self.skips_large {
+        let (limits, capacity) = (self.limits(), self.capacity.load(Ordering::Relaxed));
+        let (max, bytes) = match limits.skips_large {
             true => {
                 (max.min(MAX_UNCHECKED_BYTES / session.server.max_payload.clamp(1, MAX_UNCHECKED_BYTES)), 0)
             }
-            false => (max, bytes.clamp(1, self.max_bytes)),
+            false => (max, bytes.clamp(1, limits.bytes.min(capacity))),
         };
-        match self.request(session, max.min(self.max_batch), bytes, wait).await? {
+        let wait = wait.min(limits.wait);
+        match self.request(session, max.min(limits.batch), bytes, wait).await? {
             (frames, End::TooLarge) if frames.is_empty() => Ok(self.request(session, 1, 0, wait).await?.0),
             (frames, End::Crowded) if frames.is_empty() => {
                 SystemClock.sleep(CROWDED_PAUSE).await;
@@ -94,14 +121,15 @@ impl Puller {
 
     /// Returns true if the settings of the consumer allow [`watch`](Self::watch).
     pub(super) fn may_watch(&self) -> bool {
-        !self.skips_large && self.max_waiting >= ENOUGH_PLACES
+        let limits = self.limits();
+        !limits.skips_large && limits.waiting >= ENOUGH_PLACES && self.durable.fault().is_none()
     }
 
     /// Waits for up to [`LONG_WAIT`], and returns true if a message is available. Cancel safe.
     ///
     /// The request has room for one byte. So the server ends it at the next message, and counts no delivery.
     pub(super) async fn watch(&self, session: &Session) -> Result<bool> {
-        let expires = LONG_WAIT.min(self.max_wait);
+        let expires = LONG_WAIT.min(self.limits().wait);
         // The server refuses a request that is shorter than two heartbeats.
         let heartbeat = if expires > HEARTBEAT * 2 { HEARTBEAT } else { Duration::ZERO };
         let request = json!({
@@ -109,19 +137,13 @@ impl Puller {
         });
         let mut replies =
             session.send_for_many("wait", self.subject.clone(), request.to_string().as_bytes(), 1);
-        loop {
-            let frame = replies.next(HEARTBEAT + LIMIT).await?;
-            if !matches!(frame.status(), Some((100, _))) {
-                return Ok(matches!(self.end_of(&frame)?, End::TooLarge));
+        let end = loop {
+            match replies.next(HEARTBEAT + LIMIT).await {
+                Ok(frame) if matches!(frame.status(), Some((100, _))) => {}
+                reply => break reply.and_then(|frame| End::of(&frame)),
             }
-        }
-    }
-
-    /// Reads a status, and counts it if the consumer was deleted.
-    fn end_of(&self, frame: &Frame) -> Result<End> {
-        End::of(frame).inspect_err(|error| {
-            self.deletions.fetch_add((error.kind() == ErrorKind::NotFound).into(), Ordering::Relaxed);
-        })
+        };
+        end.map(|end| matches!(end, End::TooLarge)).inspect_err(|_| self.durable.doubt())
     }
 
     /// Sends one request. With 0 `bytes`, the size has no limit. Returns an error only if no message has arrived.
@@ -133,7 +155,7 @@ impl Puller {
         wait: Duration,
     ) -> Result<(Vec<Frame>, End)> {
         // Without `expires`, a request to a paused or full consumer would never end.
-        let expires = wait.min(self.max_wait).as_nanos() as u64;
+        let (expires, began) = (wait.as_nanos() as u64, SystemClock.now());
         let request = json!({ "batch": max, "max_bytes": bytes, "expires": expires, "no_wait": true });
         let mut replies =
             session.send_for_many("receive", self.subject.clone(), request.to_string().as_bytes(), max);
@@ -141,15 +163,16 @@ impl Puller {
         // The server sends no status after a batch that has exactly the allowed size.
         while frames.len() < expected && (bytes == 0 || size < bytes) {
             let status = match replies.next(LIMIT).await {
-                Ok(frame) if !frame.reply.is_empty() => {
+                Ok(mut frame) if !frame.reply.is_empty() => {
+                    repair_subjects(&mut frame);
                     size += frame.subject.len() + frame.reply.len() + frame.headers.len() + frame.body.len();
                     frames.push(frame);
                     continue;
                 }
-                Ok(frame) => self.end_of(&frame).map(|end| (end, frame)),
+                Ok(frame) => End::of(&frame).map(|end| (end, frame)),
                 Err(error) => Err(error),
             };
-            match status {
+            match status.inspect_err(|_| self.durable.doubt()) {
                 // In a cluster, the status can overtake messages that are being replicated.
                 Ok((reason, frame)) => {
                     let unfilled = frame.header(UNFILLED).and_then(wire::number).unwrap_or(max);
@@ -160,8 +183,16 @@ impl Puller {
                 Err(_) => break,
             }
         }
+        let (capacity, took) = (self.capacity.load(Ordering::Relaxed), SystemClock.now() - began);
+        self.capacity.store(next_capacity(capacity, size, took), Ordering::Relaxed);
         Ok((frames, end))
     }
+}
+
+/// Returns the capacity of a link after a batch of `size` bytes. A small batch proves little, so it grows in steps.
+fn next_capacity(capacity: usize, size: usize, took: Duration) -> usize {
+    let measured = (size as f64 * TRANSFER_TIME.div_duration_f64(took).min(4.0)) as usize;
+    (if took > TRANSFER_TIME { measured } else { measured.max(capacity) }).clamp(MIN_BYTES, MAX_BYTES)
 }
 
 /// The reason for the end of a request.
@@ -178,10 +209,22 @@ impl End {
             |kind, text| Err(Error::new(kind, "receive").with_message(format!("the server reports: {text}")));
         match frame.status().unwrap_or((0, "a reply without a status")) {
             (408, "Requests Pending") | (409, "Exceeded MaxWaiting") => Ok(Self::Crowded),
-            (404 | 408, _) | (409, "Batch Completed" | "Leadership Change") => Ok(Self::Done),
+            (404 | 408, _) | (409, "Batch Completed" | "Leadership Change" | "Server Shutdown") => {
+                Ok(Self::Done)
+            }
             (409, "Message Size Exceeds MaxBytes") => Ok(Self::TooLarge),
             (409, text @ "Consumer Deleted") => error(ErrorKind::NotFound, text),
             (_, text) => error(ErrorKind::Refused, text),
         }
     }
+}
+
+#[test]
+fn batches_grow_on_a_fast_link_and_shrink_on_a_slow_one() {
+    let (millisecond, second) = (Duration::from_millis(1), Duration::from_secs(1));
+    assert_eq!(next_capacity(MIN_BYTES, MIN_BYTES, millisecond), MIN_BYTES * 4);
+    assert_eq!(next_capacity(MAX_BYTES, MAX_BYTES, Duration::ZERO), MAX_BYTES);
+    assert_eq!(next_capacity(MAX_BYTES, 0, second), MAX_BYTES);
+    assert_eq!(next_capacity(MAX_BYTES, MAX_BYTES, second * 8), MAX_BYTES / 4);
+    assert_eq!(next_capacity(MAX_BYTES, 900_000, second * 20), MIN_BYTES);
 }

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::api::{Api, Consumer, Stream};
 use super::connection::Session;
 use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
-use super::{LOG, checks};
-use crate::error::{Chain, ErrorKind, Escaped, Result};
+use super::{checks, twins};
+use crate::error::{ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
@@ -66,13 +66,9 @@ impl Queue {
     /// Like [`inspect`](Self::inspect), for a source. Checks all settings, and creates the queues for copies.
     pub(super) async fn open(api: Api<'_>, names: &Names) -> Result<(Self, Option<Self>)> {
         let main = Self::get(api, &names.queue, &names.group).await?;
-        checks::consumer(&main.consumer, &main.stream, api.session.options.endpoint.lease)?;
         let is_private = is_private(&main.stream, &names.group);
+        checks::consumer(&main.consumer, &main.stream, is_private && !names.is_dead_letter_queue())?;
         if !names.is_dead_letter_queue() {
-            if is_private {
-                checks::own_queue(&main.stream, &main.consumer)?;
-            }
-            checks::warn_of_limits(&main.stream);
             main.prepare_target(api, &names.dead_letters, names.has_default_dead_letters()).await?;
         }
         if is_private {
@@ -80,27 +76,10 @@ impl Queue {
         }
         let name = redrive_queue(&names.queue, &names.group);
         main.prepare_target(api, &name, true).await?;
-        let mut redriven = Self::get(api, &name, DEFAULT_GROUP).await?;
-        checks::consumer(&redriven.consumer, &redriven.stream, None)?;
-        checks::own_queue(&redriven.stream, &redriven.consumer)?;
+        let redriven = Self::get(api, &name, DEFAULT_GROUP).await?;
+        checks::consumer(&redriven.consumer, &redriven.stream, true)?;
         checks::redrive_queue(&redriven.stream)?;
-        redriven.raise_lease(api, main.consumer.config.ack_wait).await;
         Ok((main, Some(redriven)))
-    }
-
-    /// Raises the lease of a redrive queue. A source has one lease, which is the shortest of its consumers.
-    async fn raise_lease(&mut self, api: Api<'_>, nanoseconds: i64) {
-        let (stream, config) = (&self.stream.name, &mut self.consumer.config);
-        if config.ack_wait >= nanoseconds {
-            return;
-        }
-        match api.update_consumer(stream, DEFAULT_GROUP, consumer_config(stream, nanoseconds)).await {
-            Ok(()) => config.ack_wait = nanoseconds,
-            Err(error) => tracing::warn!(
-                target: LOG, stream, ack_wait = ?config.lease(), error = %Escaped(Chain(&error)),
-                "the consumer of this redrive queue shortens the lease of the source; raise its `ack_wait`"
-            ),
-        }
     }
 
     /// Checks a queue that gets copies of the messages of this one.
@@ -147,6 +126,7 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
     let stream = match api.stream(&name).await? {
         Some(stream) => stream,
         None => {
+            twins::check_new(api, &name, DEFAULT_GROUP).await?;
             api.create_stream(&name, stream_config(api.session, queue, origin)).await?;
             api.stream(&name).await?.ok_or_else(|| missing(api.operation, queue))?
         }
@@ -158,6 +138,11 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
         api.create_consumer(&name, DEFAULT_GROUP, consumer_config(&name, nanoseconds)).await?;
     }
     Ok(stream)
+}
+
+/// Sets the `ack_wait` of the consumer of a queue, in nanoseconds.
+pub(super) async fn set_lease(api: Api<'_>, stream: &str, ack_wait: i64) -> Result<()> {
+    api.update_consumer(stream, DEFAULT_GROUP, consumer_config(stream, ack_wait)).await
 }
 
 fn consumer_config(stream: &str, ack_wait: i64) -> Value {

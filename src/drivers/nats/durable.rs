@@ -1,0 +1,187 @@
+//! Follows a durable consumer, which an operator can edit, reset or replace while a source reads it.
+
+use std::ptr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use super::LOG;
+use super::api::{Api, Consumer, Position};
+use super::checks;
+use super::connection::Session;
+use super::delivery::{Epoch, Numbers};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The time limit for reading a consumer. Deliveries and acks often work while the API of a cluster does not.
+const READ_LIMIT: Duration = Duration::from_secs(1);
+
+/// A restart of an older server moves the time at which a consumer was created, by less than this.
+const CREATION_DRIFT: Duration = Duration::from_secs(1);
+
+/// The latest knowledge of a consumer.
+pub(super) struct Durable {
+    pub(super) stream: String,
+    pub(super) name: String,
+    /// True if the stream is from `create_queue`, so that the consumer needs a certain filter.
+    is_own: bool,
+    state: Mutex<State>,
+}
+
+struct State {
+    known: Arc<Consumer>,
+    /// The time at which the request for `known` was sent, and its connection.
+    read_at: Instant,
+    read_on: Weak<Session>,
+    /// True if something suggests that `known` is out of date.
+    is_doubtful: bool,
+    is_missing: bool,
+    /// The error for a setting with which fetching would lose messages.
+    fault: Option<Error>,
+    epoch: Arc<Epoch>,
+    /// The highest numbers that deliveries of this epoch have had.
+    newest: Position,
+}
+
+/// The state of a consumer before a request for messages.
+pub(super) struct Mark {
+    epoch: Arc<Epoch>,
+    newest: Position,
+}
+
+impl Mark {
+    /// Returns true if the consumer has given this delivery a number that it had used before.
+    pub(super) fn is_ahead_of(&self, numbers: Numbers) -> bool {
+        numbers.position.consumer_seq <= self.newest.consumer_seq
+    }
+}
+
+impl Durable {
+    pub(super) fn new(session: &Arc<Session>, known: Consumer, is_own: bool) -> Self {
+        let (stream, name) = (known.stream_name.clone(), known.name.clone());
+        let state = State {
+            known: Arc::new(known),
+            read_at: SystemClock.now(),
+            read_on: Arc::downgrade(session),
+            is_doubtful: false,
+            is_missing: false,
+            fault: None,
+            epoch: Arc::default(),
+            newest: Position::default(),
+        };
+        Self { stream, name, is_own, state: Mutex::new(state) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn known(&self) -> Arc<Consumer> {
+        Arc::clone(&self.lock().known)
+    }
+
+    pub(super) fn read_at(&self) -> Instant {
+        self.lock().read_at
+    }
+
+    pub(super) fn fault(&self) -> Option<Error> {
+        self.lock().fault.clone()
+    }
+
+    /// Returns the shortest time after which the server delivers an unacked message again.
+    pub(super) fn lease(&self) -> Duration {
+        let config = &self.lock().known.config;
+        let steps = config.backoff.iter().filter_map(|step| u64::try_from(*step).ok());
+        steps.map(Duration::from_nanos).fold(config.lease(), Duration::min)
+    }
+
+    /// Lets the next fetch read the consumer first.
+    pub(super) fn doubt(&self) {
+        self.lock().is_doubtful = true;
+    }
+
+    pub(super) fn is_doubtful(&self, session: &Session) -> bool {
+        let state = self.lock();
+        state.is_doubtful || state.fault.is_some() || !ptr::eq(state.read_on.as_ptr(), session)
+    }
+
+    /// Reads the consumer again. Returns `None` if it does not exist.
+    pub(super) async fn read(
+        &self,
+        session: &Arc<Session>,
+        operation: &'static str,
+    ) -> Result<Option<Arc<Consumer>>> {
+        let (api, began) = (Api { session, operation }, SystemClock.now());
+        let found = Box::pin(api.consumer(&self.stream, &self.name)).await?.map(Arc::new);
+        let mut state = self.lock();
+        if began < state.read_at {
+            return Ok(found);
+        }
+        if let Some(found) = &found {
+            let is_exact = state.is_missing || ptr::eq(state.read_on.as_ptr(), Arc::as_ptr(session));
+            if is_another(&state.known, found, if is_exact { Duration::ZERO } else { CREATION_DRIFT }) {
+                state.restart(0);
+            }
+            state.fault = checks::may_fetch(found, self.is_own).err();
+            state.known = Arc::clone(found);
+        }
+        (state.read_at, state.read_on) = (began, Arc::downgrade(session));
+        (state.is_missing, state.is_doubtful) = (found.is_none(), found.is_none());
+        Ok(found)
+    }
+
+    /// Like [`read`](Self::read), for a caller that has messages to move.
+    pub(super) async fn read_briefly(
+        &self,
+        session: &Arc<Session>,
+        operation: &'static str,
+    ) -> Result<Option<Arc<Consumer>>> {
+        let found = session.unless_silent(READ_LIMIT, self.read(session, operation)).await;
+        found.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
+    }
+
+    /// Like [`read_briefly`](Self::read_briefly), for a caller that can go on with the known settings.
+    pub(super) async fn refresh(&self, session: &Arc<Session>, operation: &'static str) {
+        if let Err(error) = self.read_briefly(session, operation).await {
+            let (stream, error) = (&self.stream, Chain(&error));
+            tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot read the settings of the consumer");
+            // Otherwise, each fetch would wait for this. The next look tries again, and reports the error.
+            let mut state = self.lock();
+            (state.is_doubtful, state.read_on) = (false, Arc::downgrade(session));
+        }
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        let state = self.lock();
+        Mark { epoch: Arc::clone(&state.epoch), newest: state.newest }
+    }
+
+    /// Notes the deliveries of a request that began at `mark`, and returns their epoch.
+    pub(super) fn note_deliveries(&self, mark: Mark, all: impl Iterator<Item = Numbers>) -> Arc<Epoch> {
+        let (mut state, mut has_gone_back) = (self.lock(), false);
+        for numbers @ Numbers { deliveries, position } in all {
+            has_gone_back |= mark.is_ahead_of(numbers);
+            let is_replay = has_gone_back && deliveries == 1 && position.stream_seq <= mark.newest.stream_seq;
+            if is_replay && Arc::ptr_eq(&state.epoch, &mark.epoch) {
+                state.restart(position.stream_seq);
+            }
+            state.newest.consumer_seq = position.consumer_seq;
+            state.newest.stream_seq = state.newest.stream_seq.max(position.stream_seq);
+        }
+        if has_gone_back { Arc::clone(&state.epoch) } else { mark.epoch }
+    }
+}
+
+impl State {
+    fn restart(&mut self, forgotten: u64) {
+        Epoch::restart(&mut self.epoch, forgotten);
+        self.newest = Position::default();
+    }
+}
+
+/// Returns true if two consumers of the same name were created at different times.
+fn is_another(known: &Consumer, found: &Consumer, tolerance: Duration) -> bool {
+    let created = |consumer: &Consumer| humantime::parse_rfc3339(&consumer.created).ok();
+    created(known).zip(created(found)).is_some_and(|(known, found)| {
+        found.duration_since(known).unwrap_or_else(|earlier| earlier.duration()) > tolerance
+    })
+}

@@ -1,0 +1,279 @@
+//! Receives the messages of a queue and of its redrive queue, and waits for them.
+
+use std::future::pending;
+use std::iter::once;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use super::LOG;
+use super::api::Api;
+use super::connection::Session;
+use super::delivery::{Epoch, Numbers};
+use super::durable::Durable;
+use super::message::Place;
+use super::names::{DEFAULT_GROUP, Names, redrive_queue};
+use super::parts;
+use super::pull::Puller;
+use super::queues::{Queue, is_private};
+use super::wire::Frame;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::driver::Fetch;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+
+/// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
+/// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.
+const WAIT: Duration = Duration::from_millis(200);
+
+/// The first version of the server that keeps a redelivery, and its count, if a request has no room for it.
+const WATCHING_SINCE: [u32; 3] = [2, 10, 16];
+
+/// The time for which an ordered source only fetches, after it has found unacked messages.
+const UNACKED_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time between two fetches from an empty redrive queue, and the time for which each one holds up the main queue.
+const REDRIVE_INTERVAL: Duration = Duration::from_secs(1);
+const REDRIVE_WAIT: Duration = Duration::from_millis(10);
+
+/// The header that takes the place of the body if a consumer has `headers_only`.
+const BODY_SIZE: &str = "Nats-Msg-Size";
+
+pub(super) fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The facts that the deliveries of one fetch share.
+pub(super) struct Batch {
+    pub(super) puller: Arc<Puller>,
+    pub(super) session: Weak<Session>,
+    pub(super) arrived_at: Instant,
+    epoch: Arc<Epoch>,
+}
+
+/// One delivery.
+pub(super) struct Delivered {
+    pub(super) batch: Arc<Batch>,
+    /// Shares its bytes with the message.
+    pub(super) frame: Frame,
+    pub(super) numbers: Numbers,
+    /// The sequences of its parts, which are deleted after the ack.
+    pub(super) parts: Vec<u64>,
+    /// True once the dead-letter queue has a copy. Then each further action only acks the message.
+    pub(super) is_copied: AtomicBool,
+}
+
+impl Delivered {
+    pub(super) fn durable(&self) -> &Durable {
+        &self.batch.puller.durable
+    }
+
+    pub(super) fn sequence(&self) -> u64 {
+        self.numbers.position.stream_seq
+    }
+
+    pub(super) fn is_forgotten(&self) -> bool {
+        self.batch.epoch.has_forgotten(self.sequence())
+    }
+}
+
+pub(super) type Token = Arc<Delivered>;
+
+/// The faults that the last look has found outside of the consumers.
+#[derive(Clone, Default)]
+pub(super) struct Hazards {
+    /// Acks would also reach a [twin](super::twins).
+    pub(super) of_acks: Option<Error>,
+    /// The dead-letter queue would lose messages.
+    pub(super) of_dead_letters: Option<Error>,
+}
+
+pub(super) struct Receiver {
+    pub(super) names: Names,
+    pub(super) main: Arc<Puller>,
+    /// The redrive queue of an existing stream.
+    pub(super) redriven: Option<Arc<Puller>>,
+    pub(super) hazards: Mutex<Hazards>,
+    /// True if the caller depends on the order of the messages.
+    pub(super) is_ordered: AtomicBool,
+    /// The time of the next fetch from the redrive queue.
+    redrive_due: Mutex<Instant>,
+    /// The time at which an ordered source checks for unacked messages again.
+    unacked_until: Mutex<Instant>,
+}
+
+impl Receiver {
+    pub(super) async fn open(session: &Arc<Session>, names: Names) -> Result<Self> {
+        let (main, redriven) = Box::pin(Queue::open(Api { session, operation: "open" }, &names)).await?;
+        let puller = |Queue { stream, consumer }| {
+            let is_own = is_private(&stream, &consumer.name) && !names.is_dead_letter_queue();
+            Arc::new(Puller::new(&session.options.api_prefix, Durable::new(session, consumer, is_own)))
+        };
+        let (main, redriven, now) = (puller(main), redriven.map(puller), SystemClock.now());
+        Ok(Self {
+            names,
+            main,
+            redriven,
+            hazards: Mutex::default(),
+            is_ordered: false.into(),
+            redrive_due: Mutex::new(now),
+            unacked_until: Mutex::new(now),
+        })
+    }
+
+    pub(super) fn pullers(&self) -> impl Iterator<Item = &Arc<Puller>> {
+        once(&self.main).chain(&self.redriven)
+    }
+
+    /// Takes a batch from the redrive queue if one is due, or else from the main queue.
+    pub(super) async fn fetch(&self, session: &Arc<Session>, limits: Fetch) -> Result<Vec<(Message, Token)>> {
+        if let Some(puller) = self.redriven.as_ref().filter(|_| *lock(&self.redrive_due) <= SystemClock.now())
+        {
+            let fetched = self.fetch_from(session, puller, limits, REDRIVE_WAIT).await;
+            if fetched.as_ref().is_ok_and(|messages| !messages.is_empty()) {
+                return fetched;
+            }
+            // Also after an error, so that the main queue goes on.
+            *lock(&self.redrive_due) = after(SystemClock.now(), REDRIVE_INTERVAL);
+            fetched?;
+        }
+        self.fetch_from(session, &self.main, limits, WAIT).await
+    }
+
+    async fn fetch_from(
+        &self,
+        session: &Arc<Session>,
+        puller: &Arc<Puller>,
+        Fetch { max, bytes }: Fetch,
+        wait: Duration,
+    ) -> Result<Vec<(Message, Token)>> {
+        let (durable, mut may_repeat) = (&puller.durable, true);
+        let (mark, frames) = loop {
+            if durable.is_doubtful(session) {
+                durable.refresh(session, "receive").await;
+            }
+            if let Some(fault) = durable.fault().or_else(|| lock(&self.hazards).of_acks.clone()) {
+                // An error pauses the source, and so the messages that it already has. A look reports the fault, too.
+                if self.pullers().all(|puller| Arc::strong_count(puller) == 1) {
+                    return Err(fault);
+                }
+                SystemClock.sleep(wait).await;
+                return Ok(Vec::new());
+            }
+            let mark = durable.mark();
+            match puller.pull(session, max, bytes, wait).await {
+                Ok(frames) => break (mark, frames),
+                // The request can have exceeded a new limit of the consumer.
+                Err(error) if error.kind() == ErrorKind::Refused && error.is_transient() && may_repeat => {
+                    may_repeat = false;
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    return Err(self.explain(session, puller).await.unwrap_or(error));
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        let Some(first) = frames.first() else { return Ok(Vec::new()) };
+        let lacks_body = |frame: &Frame| frame.body.is_empty() && frame.header(BODY_SIZE).is_some();
+        if Numbers::of(first).is_some_and(|numbers| mark.is_ahead_of(numbers))
+            || frames.iter().any(lacks_body)
+        {
+            durable.refresh(session, "receive").await;
+        }
+        let epoch = durable.note_deliveries(mark, frames.iter().filter_map(Numbers::of));
+        if let Some(fault) = durable.fault().filter(|_| durable.known().config.headers_only) {
+            // If a requeue fails, the message returns when its lease ends.
+            frames.into_iter().for_each(|frame| drop(session.send("receive", frame.reply, b"", b"-NAK")));
+            return Err(fault);
+        }
+        let (puller, arrived_at) = (Arc::clone(puller), SystemClock.now());
+        let batch = Arc::new(Batch { puller, session: Arc::downgrade(session), arrived_at, epoch });
+        let mut messages = Vec::with_capacity(frames.len());
+        for frame in frames {
+            match self.convert(Api { session, operation: "receive" }, &batch, frame).await {
+                Ok(message) => messages.push(message),
+                Err(error) => tracing::warn!(
+                    target: LOG, queue = self.names.queue, error = %Escaped(Chain(&error)),
+                    "cannot read a message; it returns when its lease ends"
+                ),
+            }
+        }
+        Ok(messages)
+    }
+
+    async fn convert(&self, api: Api<'_>, batch: &Arc<Batch>, frame: Frame) -> Result<(Message, Token)> {
+        let numbers = Numbers::of(&frame)
+            .ok_or_else(|| api.error(ErrorKind::Other, "the subject for acks has an unknown form"))?;
+        let (message, parts) = self.read(api, &batch.puller.durable, &frame, numbers).await?;
+        let delivered =
+            Delivered { batch: Arc::clone(batch), frame, numbers, parts, is_copied: false.into() };
+        Ok((message, Arc::new(delivered)))
+    }
+
+    /// Returns the message of a delivery, and the sequences of its parts.
+    pub(super) async fn read(
+        &self,
+        api: Api<'_>,
+        durable: &Durable,
+        frame: &Frame,
+        Numbers { deliveries, position }: Numbers,
+    ) -> Result<(Message, Vec<u64>)> {
+        let place =
+            Place { queue: &self.names.queue, stream: &durable.stream, sequence: position.stream_seq };
+        let (subject, headers, body) = (frame.subject.clone(), frame.headers.clone(), frame.body.clone());
+        parts::read(api, Frame { subject, headers, body, ..Frame::default() }, &place, deliveries).await
+    }
+
+    /// Returns the error that names a deleted stream or consumer. `None` if both exist, or if that is unknown.
+    pub(super) async fn explain(&self, session: &Arc<Session>, puller: &Arc<Puller>) -> Option<Error> {
+        if puller.durable.read_briefly(session, "receive").await.ok()?.is_some() {
+            return None;
+        }
+        let (api, Names { queue, group, .. }) = (Api { session, operation: "receive" }, &self.names);
+        let found = match Arc::ptr_eq(puller, &self.main) {
+            true => Box::pin(Queue::get(api, queue, group)).await,
+            false => Box::pin(Queue::get(api, &redrive_queue(queue, group), DEFAULT_GROUP)).await,
+        };
+        found.err().filter(|cause| cause.kind() == ErrorKind::NotFound)
+    }
+
+    /// Waits until the main queue or the redrive queue may have a message. Returns at once if only fetching is safe.
+    pub(super) async fn watch(&self, session: &Arc<Session>) -> Result<()> {
+        let may_watch = session.server.is_at_least(WATCHING_SINCE)
+            && self.pullers().all(|puller| puller.may_watch())
+            && lock(&self.hazards).of_acks.is_none();
+        if !may_watch || self.could_reorder(session).await? {
+            return Ok(());
+        }
+        let redrive = async {
+            let Some(puller) = &self.redriven else { return pending().await };
+            if puller.watch(session).await? {
+                *lock(&self.redrive_due) = SystemClock.now();
+            }
+            Ok(())
+        };
+        tokio::select! {
+            watched = self.main.watch(session) => watched.map(drop),
+            watched = redrive => watched,
+        }
+    }
+
+    /// Returns true if watching could change an order that the caller depends on. If several messages return at once,
+    /// the server moves the one that ends the wait behind the others.
+    async fn could_reorder(&self, session: &Arc<Session>) -> Result<bool> {
+        if !self.is_ordered.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        if SystemClock.now() < *lock(&self.unacked_until) {
+            return Ok(true);
+        }
+        for puller in self.pullers() {
+            let found = puller.durable.read_briefly(session, "wait").await;
+            if !matches!(&found, Ok(Some(found)) if found.num_ack_pending == 0) {
+                *lock(&self.unacked_until) = after(SystemClock.now(), UNACKED_INTERVAL);
+                return found.map(|_| true);
+            }
+        }
+        Ok(false)
+    }
+}

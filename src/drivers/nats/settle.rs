@@ -1,0 +1,318 @@
+//! Sends acks and naks, and finds out what has become of those that the server does not confirm.
+
+use std::borrow::Cow;
+use std::future::pending;
+use std::ptr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures::future::{join, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+
+use super::LOG;
+use super::api::Api;
+use super::connection::Session;
+use super::message;
+use super::names::{self, Names};
+use super::parts;
+use super::pull::Puller;
+use super::receiver::{Delivered, Hazards, Receiver, Token, lock};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::engine::Action;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::queue::missing;
+use crate::source::{Cause, DeadLetter};
+
+/// The time for which commands are repeated, and the time limit for a copy.
+const LIMIT: Duration = Duration::from_secs(6);
+
+/// The shortest and the longest wait for confirmations, before the consumer is read.
+const FIRST_PATIENCE: Duration = Duration::from_millis(250);
+const LAST_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The time for which a delivery or a reply shows that the consumer has not been replaced.
+const TRUST: Duration = Duration::from_secs(1);
+
+const ACK: &[u8] = b"+ACK";
+const RENEWAL: &[u8] = b"+WPI";
+
+/// The cause of a dead letter whose requeue would have dropped it.
+const LAST_DELIVERY: &str = "max_deliver";
+
+/// A text for the subject for acks, with the index of its action.
+struct Command<'a> {
+    index: usize,
+    token: &'a Delivered,
+    text: Cow<'static, [u8]>,
+}
+
+impl Command<'_> {
+    /// Returns false for a nak. A second one could requeue the next delivery, which another handler has.
+    fn is_idempotent(&self) -> bool {
+        [ACK, RENEWAL].contains(&&*self.text)
+    }
+}
+
+/// The first step of an action.
+enum Step<'a> {
+    Send(Cow<'static, [u8]>),
+    /// Stores a dead letter, and then acks. Without one, the message is on its last delivery.
+    Copy(Option<&'a Message>),
+}
+
+/// Returns true if the action makes the server deliver the message again.
+pub(super) fn is_nak(action: &Action) -> bool {
+    match action {
+        Action::Retry { message, .. } => DeadLetter::pending(message).is_none(),
+        _ => matches!(action, Action::Requeue),
+    }
+}
+
+fn stale() -> Error {
+    Error::new(ErrorKind::Stale, "settle")
+}
+
+/// Carries out one batch of actions.
+pub(super) struct Settler<'a> {
+    pub(super) session: &'a Arc<Session>,
+    pub(super) receiver: &'a Receiver,
+    /// True if the consumer is read before a nak, because it may have got a `max_deliver`.
+    pub(super) checks_naks: bool,
+}
+
+impl Settler<'_> {
+    fn api(&self) -> Api<'_> {
+        Api { session: self.session, operation: "settle" }
+    }
+
+    /// The server gets all commands in the order of the batch, except the acks of dead letters.
+    pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let mut results: Vec<_> = batch.iter().map(|_| Ok(())).collect();
+        for puller in self.receiver.pullers() {
+            self.verify(puller, batch, &mut results).await?;
+        }
+        let (hazards, mut commands, mut copies) =
+            (lock(&self.receiver.hazards).clone(), Vec::new(), Vec::new());
+        for (index, (token, action)) in batch.iter().enumerate() {
+            match results[index].clone().and_then(|()| self.first_step(token, action, &hazards)) {
+                Ok(Step::Send(text)) => commands.push(Command { index, token, text }),
+                Ok(Step::Copy(letter)) => copies.push(Box::pin(self.dead_letter(index, token, letter))),
+                Err(error) => results[index] = Err(error),
+            }
+        }
+        let dead_letter = async {
+            let (mut acks, mut failed) = (Vec::new(), Vec::new());
+            for (index, copied) in join_all(copies).await {
+                match copied {
+                    Ok(()) => acks.push(Command { index, token: &batch[index].0, text: ACK.into() }),
+                    Err(error) => failed.push((index, Err(error))),
+                }
+            }
+            [failed, self.carry_out(&acks).await].concat()
+        };
+        let (sent, copied) = join(self.carry_out(&commands), dead_letter).await;
+        sent.into_iter().chain(copied).for_each(|(index, result)| results[index] = result);
+        // A delivery outlives its connection, so the engine can repeat the batch on a new one.
+        let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+        match errors.find(|error| error.kind() == ErrorKind::Disconnected) {
+            Some(error) => Err(error.clone()),
+            None => Ok(results),
+        }
+    }
+
+    /// Reads a consumer if a change of it could make an action harmful, and fails the deliveries that it has forgotten.
+    ///
+    /// A server that has crashed forgets its latest deliveries. At an ack for one of them, older versions skip all
+    /// messages before it. So the deliveries of an earlier connection wait until the position is known.
+    async fn verify(
+        &self,
+        puller: &Arc<Puller>,
+        batch: &[(Token, Action)],
+        results: &mut [Result<()>],
+    ) -> Result<()> {
+        let (durable, now) = (&puller.durable, SystemClock.now());
+        let is_ours = |token: &Token| Arc::ptr_eq(&token.batch.puller, puller) && !token.is_forgotten();
+        let is_earlier = |token: &Token| !ptr::eq(token.batch.session.as_ptr(), Arc::as_ptr(self.session));
+        let is_old = |time: Instant| after(time, TRUST) <= now;
+        let (mut ours, is_outdated) =
+            (batch.iter().filter(|(token, _)| is_ours(token)), is_old(durable.read_at()));
+        if !ours.clone().any(|(token, _)| is_earlier(token)) {
+            if ours.any(|(token, action)| {
+                self.checks_naks && is_nak(action) || is_outdated && is_old(token.batch.arrived_at)
+            }) {
+                durable.refresh(self.session, "settle").await;
+            }
+            return Ok(());
+        }
+        let last = match durable.read_briefly(self.session, "settle").await {
+            Ok(found) => found.map_or(0, |found| found.delivered.stream_seq),
+            Err(error) => return Err(Error::new(ErrorKind::Disconnected, "settle").with_source(error)),
+        };
+        for ((token, _), result) in batch.iter().zip(results) {
+            if is_ours(token) && is_earlier(token) && last < token.sequence() {
+                *result = Err(stale());
+            }
+        }
+        Ok(())
+    }
+
+    fn first_step<'a>(&self, token: &Delivered, action: &'a Action, hazards: &Hazards) -> Result<Step<'a>> {
+        let is_last_delivery = || {
+            (1..=i64::from(token.numbers.deliveries)).contains(&token.durable().known().config.max_deliver)
+        };
+        // The engine then keeps the message, and retries it in this process.
+        let keep = |text| Err(self.api().error(ErrorKind::Refused, text).with_transient(false));
+        let step = match action {
+            _ if token.is_forgotten() => return Err(stale()),
+            _ if token.is_copied.load(Ordering::Relaxed) => Step::Send(ACK.into()),
+            Action::Remove => Step::Send(ACK.into()),
+            Action::Extend => Step::Send(RENEWAL.into()),
+            Action::DeadLetter(letter) => Step::Copy(Some(letter)),
+            // A nak cannot carry the cause, so the handler would get the message again.
+            Action::Retry { message, .. } if DeadLetter::pending(message).is_some() => {
+                return keep("the dead-letter queue has refused the message");
+            }
+            Action::Retry { .. } if is_last_delivery() => {
+                return keep("the server would drop the message; set `max_deliver` of the consumer to -1");
+            }
+            Action::Requeue if is_last_delivery() => Step::Copy(None),
+            Action::Retry { delay, .. } if !delay.is_zero() => {
+                let nanoseconds = LONGEST_WAIT.min(*delay).as_nanos();
+                Step::Send(format!("-NAK {{\"delay\":{nanoseconds}}}").into_bytes().into())
+            }
+            Action::Retry { .. } | Action::Requeue => Step::Send(b"-NAK".into()),
+        };
+        let hazard = match &step {
+            Step::Copy(_) => hazards.of_acks.as_ref().or(hazards.of_dead_letters.as_ref()),
+            Step::Send(text) => hazards.of_acks.as_ref().filter(|_| *text == ACK),
+        };
+        hazard.map_or(Ok(step), |hazard| Err(hazard.clone()))
+    }
+
+    async fn dead_letter(
+        &self,
+        index: usize,
+        token: &Delivered,
+        letter: Option<&Message>,
+    ) -> (usize, Result<()>) {
+        let copy = async {
+            match letter {
+                Some(letter) => self.copy(letter).await,
+                None => self.copy(&self.last_delivery(token).await?).await,
+            }
+        };
+        let copied = self.session.unless_silent(LIMIT, copy).await;
+        let copied = copied.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "settle")));
+        (index, copied.inspect(|()| token.is_copied.store(true, Ordering::Relaxed)))
+    }
+
+    /// Returns the dead letter for a message that the server would not deliver again.
+    async fn last_delivery(&self, token: &Delivered) -> Result<Message> {
+        let (message, _) =
+            self.receiver.read(self.api(), token.durable(), &token.frame, token.numbers).await?;
+        let names = &self.receiver.names;
+        tracing::warn!(
+            target: LOG, queue = names.queue, id = message.id(),
+            "dead-lettering a message instead of a requeue, because `max_deliver` would drop it"
+        );
+        if names.is_dead_letter_queue() {
+            return Ok(message);
+        }
+        let cause = Cause::new(LAST_DELIVERY).with_detail("the server would have dropped it at a requeue");
+        let (attempts, queue) = (token.numbers.deliveries, names.queue.clone());
+        Ok(DeadLetter { cause, attempts, queue, at: SystemClock.wall() }.write_to(&message))
+    }
+
+    async fn copy(&self, letter: &Message) -> Result<()> {
+        let names @ Names { group, dead_letters, .. } = &self.receiver.names;
+        let group = if names.is_dead_letter_queue() { message::group(letter) } else { Some(group.as_str()) };
+        let stored = parts::store_copy(self.api(), &names::stream(dead_letters), letter, group).await;
+        stored.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => missing("dead-letter", dead_letters),
+            _ => error.with_context("dead_letter_queue", dead_letters),
+        })
+    }
+
+    /// Sends commands, and deletes the parts of the acked messages. Returns each result with the index of its action.
+    async fn carry_out(&self, commands: &[Command<'_>]) -> Vec<(usize, Result<()>)> {
+        let results = self.confirm(commands).await;
+        let acked = commands.iter().zip(&results).filter_map(|(Command { token, text, .. }, result)| {
+            let is_due = !token.parts.is_empty() && *text == ACK && matches!(result, Some(Ok(())));
+            is_due.then(|| Box::pin(parts::delete(self.api(), &token.durable().stream, &token.parts)))
+        });
+        join_all(Vec::from_iter(acked)).await;
+        let unconfirmed =
+            || Err(self.api().error(ErrorKind::Timeout, "the consumer has no leader, or does not reply"));
+        commands
+            .iter()
+            .zip(results)
+            .map(|(command, result)| (command.index, result.unwrap_or_else(unconfirmed)))
+            .collect()
+    }
+
+    /// Sends commands until each has a result, or the time is up.
+    ///
+    /// A command reaches no server during an election. And the server silently ignores an ack beyond the position of
+    /// its consumer, as after a reset. Only reading the consumer tells these cases from a slow reply.
+    async fn confirm(&self, commands: &[Command<'_>]) -> Vec<Option<Result<()>>> {
+        let (mut results, mut replies) = (vec![None; commands.len()], FuturesUnordered::new());
+        let (mut is_due, mut patience) = (vec![true; commands.len()], FIRST_PATIENCE);
+        let end = after(SystemClock.now(), LIMIT);
+        while results.iter().any(Option::is_none) && SystemClock.now() < end {
+            for (place, command) in commands.iter().enumerate() {
+                if is_due[place] && results[place].is_none() {
+                    let reply =
+                        self.session.send("settle", command.token.frame.reply.clone(), b"", &command.text);
+                    replies.push(reply.get().map(move |reply| (place, reply.map(drop))));
+                    is_due[place] = command.is_idempotent();
+                }
+            }
+            let mut open = results.iter().filter(|result| result.is_none()).count();
+            let collect = async {
+                while open > 0 {
+                    let Some((place, result)) = replies.next().await else { return pending().await };
+                    if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                        is_due[place] = true;
+                    } else if results[place].is_none() {
+                        (results[place], open) = (Some(result), open - 1);
+                    }
+                }
+            };
+            let inquire = async {
+                SystemClock.sleep(patience).await;
+                Box::pin(self.find_forgotten(commands)).await
+            };
+            let forgotten = tokio::select! {
+                biased;
+                () = collect => break,
+                forgotten = inquire => forgotten,
+            };
+            for place in forgotten {
+                results[place].get_or_insert_with(|| Err(stale()));
+            }
+            patience = LAST_PATIENCE.min(patience * 2);
+        }
+        results
+    }
+
+    /// Returns the places of the commands whose deliveries the server does not know.
+    async fn find_forgotten(&self, commands: &[Command<'_>]) -> Vec<usize> {
+        let mut forgotten = Vec::new();
+        for puller in self.receiver.pullers() {
+            let is_ours = |place: &usize| Arc::ptr_eq(&commands[*place].token.batch.puller, puller);
+            let ours: Vec<_> = (0..commands.len()).filter(is_ours).collect();
+            // After an error, the commands are repeated, and fail by themselves if it lasts.
+            if !ours.is_empty()
+                && let Ok(found) = puller.durable.read_briefly(self.session, "settle").await
+            {
+                let last = found.map_or(0, |found| found.delivered.stream_seq);
+                let is_unknown = |token: &Delivered| last < token.sequence() || token.is_forgotten();
+                forgotten.extend(ours.into_iter().filter(|place| is_unknown(commands[*place].token)));
+            }
+        }
+        forgotten
+    }
+}

@@ -1,0 +1,70 @@
+//! Finds a twin: a consumer with the same names in another domain of JetStream.
+//!
+//! The subject for acks names only the stream and the consumer, and leaf nodes pass it on. So each ack also reaches
+//! the twin, which deletes its own message with that sequence.
+
+use std::time::Duration;
+
+use super::LOG;
+use super::api::Api;
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The time for which a probe waits for the reply from another domain.
+const PATIENCE: Duration = Duration::from_millis(400);
+
+/// A sequence that no stream reaches.
+const NO_SEQUENCE: u64 = 1 << 60;
+
+/// Returns an error if a consumer that exists has a twin.
+pub(super) async fn check_existing(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
+    // While a leader changes, both the old and the new one can reply.
+    for _ in 0..2 {
+        if !is_answered(api, stream, consumer, 2).await {
+            return Ok(());
+        }
+    }
+    Err(refusal(api, stream, consumer))
+}
+
+/// Returns an error if a consumer that is about to be created would have a twin.
+pub(super) async fn check_new(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
+    for _ in 0..2 {
+        if !is_answered(api, stream, consumer, 1).await {
+            return Ok(());
+        }
+        // The reply can be from this domain: from a consumer that is being deleted, or that another process creates.
+        SystemClock.sleep(PATIENCE).await;
+        if api.consumer(stream, consumer).await?.is_some() {
+            return Ok(());
+        }
+    }
+    Err(refusal(api, stream, consumer))
+}
+
+/// Renews the lease of a message that does not exist, and returns true if `count` consumers confirm that.
+async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -> bool {
+    let subject = format!("$JS.ACK.{stream}.{consumer}.1.{NO_SEQUENCE}.{NO_SEQUENCE}.1.0");
+    let mut replies = api.session.send_for_many(api.operation, subject.into(), b"+WPI", count);
+    for _ in 0..count {
+        match replies.next(PATIENCE).await {
+            Ok(_) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Timeout) => return false,
+            // A user who only creates queues may not send acks. Each source checks again.
+            Err(error) => {
+                let error = Chain(&error);
+                tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check other domains");
+                return false;
+            }
+        }
+    }
+    true
+}
+
+fn refusal(api: Api<'_>, stream: &str, consumer: &str) -> Error {
+    let text = format!(
+        "another domain of JetStream also has a stream \"{stream}\" with a consumer \"{consumer}\", and the acks of \
+         each would delete messages of the other; choose another name, or set `domain` in the URL to use that queue"
+    );
+    api.error(ErrorKind::Unsupported, text)
+}
