@@ -9,6 +9,7 @@ mod distance;
 #[allow(clippy::disallowed_methods)] // some faults need real time
 mod faults;
 mod hooked;
+mod leases;
 mod outages;
 mod parallel;
 mod prefetch;
