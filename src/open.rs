@@ -146,7 +146,10 @@ impl Connector {
             #[cfg(feature = "kafka")]
             "kafka" => self.run(Dialect::STANDARD, crate::drivers::kafka::connect).await,
             #[cfg(feature = "nats")]
-            "nats" => self.run(Dialect::STANDARD, crate::drivers::nats::connect).await,
+            "nats" => {
+                let settings = crate::drivers::nats::join_urls(self.settings)?;
+                Self { settings, ..self }.run(Dialect::STANDARD, crate::drivers::nats::connect).await
+            }
             #[cfg(feature = "sqs")]
             "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,
             feature => {

@@ -112,7 +112,7 @@ pub(super) fn feature(scheme: &str) -> Option<&'static str> {
         "redis" | "rediss" | "valkey" | "valkeys" | "redis+sentinel" | "rediss+sentinel" => "redis",
         "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => "bullmq",
         "kafka" => "kafka",
-        "nats" => "nats",
+        "nats" | "tls" => "nats",
         "sqs" => "sqs",
         _ => return None,
     })

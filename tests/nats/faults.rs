@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use windlass::connection::{ConnectionEvent, Settings};
@@ -11,6 +13,7 @@ use windlass::{Broker, Connector, ErrorKind};
 
 use crate::steps::{ack_next, assert_error, fill, group, with_queue, with_stream};
 use crate::support::ledger::Ledger;
+use crate::support::nats::Nats;
 use crate::support::{Direction, Proxy, bounded, receive, until, until_some};
 
 fn url(proxy: &Proxy) -> String {
@@ -134,4 +137,43 @@ async fn an_ack_from_before_a_deletion_leaves_the_new_queue_alone() {
     assert_eq!(source.ack(old.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
     source.nack(new.receipt, Nack::requeue_now("test")).await.unwrap();
     assert_eq!(ack_next(&source).await.body(), "new");
+}
+
+/// The test answers for a JetStream whose stream exists, and takes no messages yet.
+#[tokio::test]
+async fn messages_wait_for_a_leader_in_their_order() {
+    let nats = Nats::start().await;
+    let plain = nats.plain().await;
+    let mut questions = plain.client.subscribe("far.STREAM.INFO.orders").await.unwrap();
+    plain.call("INFO", Value::Null).await;
+    let url = format!("{}?api_prefix=far&publish_timeout_ms=60000", nats.url());
+    let (broker, near) = (windlass::open(&url).await.unwrap(), nats.broker().await);
+    let publish = |numbers: std::ops::Range<u8>| {
+        try_join_all(numbers.map(|number| broker.publish("orders", vec![number])))
+    };
+    let elect = async {
+        let info = json!({ "config": { "name": "orders", "subjects": ["windlass.orders"] } }).to_string();
+        for _ in 0..20 {
+            let question = bounded("a message is refused", questions.next()).await.unwrap();
+            plain.client.publish(question.reply.unwrap(), info.clone().into()).await.unwrap();
+        }
+        near.create_queue("orders").await?;
+        publish(20..30).await
+    };
+    tokio::try_join!(publish(0..20), elect).unwrap();
+    let stored = near.browse("orders", 100).await.unwrap();
+    assert_eq!(Vec::from_iter(stored.iter().map(|message| message.body()[0])), Vec::from_iter(0..30));
+}
+
+#[tokio::test]
+async fn a_message_that_has_found_no_leader_in_time_is_refused() {
+    let (nats, _near) = with_queue().await;
+    let url = format!("{}?domain=far&publish_timeout_ms=1000&startup_timeout_ms=3000", nats.url());
+    let broker = windlass::open(&url).await.unwrap();
+    // The time can also end while the message is in flight.
+    let refused = until_some("the outcome is known", async || {
+        Some(broker.publish("remote", "").await)
+            .filter(|result| result.as_ref().unwrap_err().kind() != ErrorKind::Unconfirmed)
+    });
+    assert!(assert_error(refused.await, ErrorKind::Refused, "out of reach").is_transient());
 }

@@ -72,6 +72,9 @@ async fn a_server_without_encryption_gets_no_login() {
     let nats = Nats::start().await;
     let url = format!("nats://user:s3cr3t@{}?tls=true", nats.address());
     assert_refused(&url, ErrorKind::Disconnected, "does not offer TLS").await;
+    let url = format!("tls://user:s3cr3t@{}", nats.address());
+    assert_refused(&url, ErrorKind::Disconnected, "does not offer TLS").await;
+    assert_refused(&format!("{},{url}", nats.url()), ErrorKind::Disconnected, "does not offer TLS").await;
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! A private NATS server, and the programs that use it without windlass.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use async_nats::jetstream::{self, Context};
@@ -11,6 +12,7 @@ use windlass::Broker;
 use windlass::clock::{SystemClock, within};
 
 use super::ports::Ports;
+use super::processes::Process;
 use super::server::Server;
 use super::wait::{bounded, until, until_some};
 
@@ -41,10 +43,15 @@ impl Nats {
         for (name, content) in files.iter().chain([&("nats.conf", &*format!("debug: false\n{config}"))]) {
             std::fs::write(folder.join(name), content).unwrap();
         }
-        let file = folder.join("nats.conf");
+        let (file, pid) = (folder.join("nats.conf"), folder.join("pid"));
         Self {
             monitor_port: ports.management,
-            server: Server::start_on(ports, "NATS_SERVER", &["--config", file.to_str().unwrap()]).await,
+            server: Server::start_on(
+                ports,
+                "NATS_SERVER",
+                &["--config", file.to_str().unwrap(), "--pid", pid.to_str().unwrap()],
+            )
+            .await,
             folder,
         }
     }
@@ -68,6 +75,38 @@ impl Nats {
 
     pub(crate) async fn plain(&self) -> Plain {
         Plain::connect(vec![self.url()]).await
+    }
+
+    pub(crate) async fn plain_as(&self, user: &str, password: &str) -> Plain {
+        let options = async_nats::ConnectOptions::with_user_and_password(user.into(), password.into());
+        let client = bounded("a plain client connects", Box::pin(options.connect(self.url()))).await.unwrap();
+        Plain { jetstream: jetstream::new(client.clone()), client }
+    }
+
+    /// Sends a signal to the server, and returns its process id.
+    fn signal(&self, name: &str) -> u32 {
+        let pid = std::fs::read_to_string(self.file("pid")).unwrap();
+        assert!(
+            Command::new("sh").args(["-c", r#"kill -s "$0" "$1""#, name, &pid]).status().unwrap().success()
+        );
+        pid.parse().unwrap()
+    }
+
+    /// Replaces a text in the configuration of a node, and waits until the node has loaded it.
+    pub(crate) async fn edit_config(&self, old: &str, new: &str) {
+        let file = self.file("nats.conf");
+        let loaded_at = async || self.monitor("varz").await["config_load_time"].as_str().map(String::from);
+        let before = until_some("the node answers", loaded_at).await;
+        std::fs::write(&file, std::fs::read_to_string(&file).unwrap().replace(old, new)).unwrap();
+        self.signal("HUP");
+        until("the configuration is loaded", async || loaded_at().await.is_some_and(|time| time != before))
+            .await;
+    }
+
+    /// Starts the lame duck mode, and waits until the server has ended.
+    pub(crate) async fn retire(&self) {
+        let pid = self.signal("USR2");
+        until("the server has ended", async || Process::alive(pid).is_none()).await;
     }
 
     /// Returns a page of the monitoring of a node, such as `connz`. It is null while the node does not answer.

@@ -6,15 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::endpoint::{Endpoint, OnEvent};
+use super::endpoint::{Endpoint, OnEvent, STARTUP_LIMIT};
 use super::url::{Address, Clarity, invalid};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, within};
 use crate::connection::ConnectionEvent;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-
-/// The default time limit for the first connection. It is long, because services often start with their broker.
-const STARTUP_LIMIT: Duration = Duration::from_secs(30);
 
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(2));
 
@@ -157,7 +154,7 @@ impl Dialer {
 }
 
 /// Returns one error with the reason of each host.
-pub(super) fn combine(errors: &[(&Address, Error)]) -> Error {
+pub(crate) fn combine(errors: &[(&Address, Error)]) -> Error {
     let Some((_, first)) = errors.first() else { return invalid("there is no host; name at least one") };
     let explain = |(host, error): &(&Address, Error)| match (error.source(), error.message()) {
         (Some(cause), Some(text)) => format!("{host}: {}; {text}", Chain(cause)),

@@ -17,6 +17,9 @@ const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) type GetCredentials = Arc<dyn Fn() -> BoxFuture<'static, Result<Credentials>> + Send + Sync>;
 pub(crate) type OnEvent = Arc<dyn Fn(ConnectionEvent) + Send + Sync>;
 
+/// The default time limit for the first connection. It is long, because services often start with their broker.
+pub(crate) const STARTUP_LIMIT: Duration = Duration::from_secs(30);
+
 /// The input from which a driver connects. `None` stands for a default.
 #[derive(Clone, Default)]
 pub(crate) struct Endpoint {

@@ -61,7 +61,6 @@ impl<L: Link> Reconnecting<L> {
     }
 
     /// Returns the number of connections that the broker has lost, for any purpose.
-    #[cfg(feature = "nats")]
     pub(crate) fn lost_connections(&self) -> u64 {
         self.dialer.lost_connections()
     }

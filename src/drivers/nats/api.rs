@@ -6,17 +6,28 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::connection::{LIMIT, Session};
-use super::errors::Refusal;
+use super::errors::{Refusal, unready};
 use super::names;
 use super::wire::Frame;
-use crate::clock::{SystemClock, within};
+use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::common::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
+
+/// The time after which a question is asked again. During an election, no server answers it.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The pause before a message is sent again to a stream without a leader.
+pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
+
+/// The time for which [`Api::store`] waits for a leader. A planned change takes far less.
+const ELECTION_LIMIT: Duration = Duration::from_secs(2);
 
 /// The settings of a stream. A limit of 0 or less means no limit.
 #[derive(Default, Deserialize)]
@@ -158,12 +169,12 @@ impl Api<'_> {
     }
 
     /// Sends a request without a time limit, and reads the JSON of its reply.
-    async fn request<T: DeserializeOwned>(self, subject: String, headers: &[u8], body: &[u8]) -> Result<T> {
+    async fn request<T: DeserializeOwned>(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<T> {
         #[derive(Deserialize)]
         struct Outcome {
             error: Option<Refusal>,
         }
-        let reply = self.session.send(self.operation, subject.into(), headers, body).get().await?;
+        let reply = self.session.send(self.operation, subject, headers, body).get().await?;
         let unreadable =
             |error| self.error(ErrorKind::Other, "the reply is not from JetStream").with_source(error);
         match serde_json::from_slice::<Outcome>(&reply.body).map_err(unreadable)?.error {
@@ -172,8 +183,25 @@ impl Api<'_> {
         }
     }
 
-    /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
+    /// Like [`store_once`](Self::store_once), but also waits through a planned change of the leader.
     pub(super) async fn store(self, subject: String, headers: &[u8], body: &[u8]) -> Result<u64> {
+        let (subject, end) = (Bytes::from(subject), after(SystemClock.now(), ELECTION_LIMIT));
+        loop {
+            match self.store_once(subject.clone(), headers, body).await {
+                Err(error)
+                    if error.kind() == ErrorKind::NotFound
+                        && self.session.has_peers()
+                        && SystemClock.now() < end =>
+                {
+                    SystemClock.sleep(ELECTION_PAUSE).await;
+                }
+                stored => return stored,
+            }
+        }
+    }
+
+    /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
+    pub(super) async fn store_once(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<u64> {
         #[derive(Deserialize)]
         struct Confirmation {
             seq: u64,
@@ -192,14 +220,41 @@ impl Api<'_> {
     ) -> Result<Option<T>> {
         let subject = format!("{}.{endpoint}", self.session.options.api_prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        match within(&SystemClock, LIMIT, self.request(subject.clone(), b"", body.as_bytes())).await {
-            None => Err(self.error(ErrorKind::Timeout, format!("no reply to `{subject}`; check that JetStream runs"))),
-            Some(Err(error)) if Refusal::is(&error, expected) => Ok(None),
-            Some(Err(error)) if error.kind() == ErrorKind::NotFound && error.source().is_none() => Err(self.error(
+        let only_reads = [".INFO.", ".LIST.", ".GET."].iter().any(|verb| endpoint.contains(verb));
+        let may_repeat = self.session.has_peers() && (only_reads || endpoint == "STREAM.NAMES");
+        // Earlier requests stay open, because their replies may only be slow.
+        let (mut requests, rounds) = (FuturesUnordered::new(), LIMIT.div_duration_f32(ASK_AGAIN) as u32);
+        for round in 0..rounds {
+            if round == 0 || may_repeat {
+                requests.push(self.request(subject.clone().into(), b"", body.as_bytes()));
+            }
+            match self.session.unless_silent(ASK_AGAIN, requests.next()).await.flatten() {
+                Some(Err(error)) if Refusal::is(&error, expected) => return Ok(None),
+                Some(reply) => return reply.map(Some).map_err(|error| self.explain(error)),
+                None => {}
+            }
+        }
+        let text =
+            format!("no reply to `{subject}`; check that JetStream runs, on a majority of the servers");
+        Err(self.error(ErrorKind::Timeout, text))
+    }
+
+    fn explain(self, error: Error) -> Error {
+        if Refusal::is(&error, &[Refusal::UNAVAILABLE]) {
+            self.session.try_another_server();
+        }
+        if error.kind() != ErrorKind::NotFound || error.source().is_some() {
+            return error;
+        }
+        match self.session.has_peers() {
+            true => unready(
+                self.operation,
+                "JetStream is off or out of reach; check `domain` or `api_prefix` in the URL, and the links between the servers",
+            ),
+            false => self.error(
                 ErrorKind::Refused,
                 "JetStream is off; turn it on for the server and the account, or check `domain` in the URL",
-            )),
-            Some(reply) => reply.map(Some),
+            ),
         }
     }
 

@@ -10,6 +10,8 @@ use super::driver::NatsDriver;
 use super::names::{Names, check_length};
 use super::options::Options;
 use super::publisher::Publisher;
+use super::servers::Servers;
+use super::startup::Startup;
 use super::{browse, queues};
 use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, Routed, View};
@@ -22,35 +24,40 @@ use crate::queue::check_name;
 use crate::source::MessageSource;
 
 struct Nats {
-    options: Arc<Options>,
-    dialer: Arc<Dialer>,
+    servers: Arc<Servers>,
+    startup: Startup,
     /// Serves all calls except those of sources, which have a connection each.
     connection: Arc<Reconnecting<Session>>,
     publisher: Publisher,
 }
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
-    let (dialer, options) = (Dialer::new(&options.endpoint, log_events!(LOG, "NATS")), Arc::new(options));
-    let connection = Arc::new(connection::connection(&options, &dialer, "publish"));
-    dialer.start(|| connection.get()).await?;
-    let publisher = Publisher::new(Arc::clone(&connection), options.endpoint.publish_timeout);
-    Ok(Nats { options, dialer, connection, publisher }.into_broker())
+    let (dialer, startup) =
+        (Dialer::new(&options.endpoint, log_events!(LOG, "NATS")), Startup::begin(&options.endpoint));
+    let servers = Servers::new(options, dialer);
+    let connection = Arc::new(connection::connection(&servers, "publish"));
+    servers.dialer.start(|| connection.get()).await?;
+    let publisher = Publisher::new(Arc::clone(&connection), servers.options.endpoint.publish_timeout);
+    Ok(Nats { servers, startup, connection, publisher }.into_broker())
 }
 
 impl BuiltinBackend for Nats {
     const FACTS: BrokerFacts = BrokerFacts { has_delays: true, has_groups: true, ..BrokerFacts::new("nats") };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let names = Names::new("open", queue, options)?;
-        let driver =
-            NatsDriver::new(connection::connection(&self.options, &self.dialer, "consume"), names).await?;
-        driver.open().await
+        let connect = || async {
+            let names = Names::new("open", queue, options)?;
+            NatsDriver::new(connection::connection(&self.servers, "consume"), names).await
+        };
+        self.startup.repeat(connect).await?.open().await
     }
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
         match delay {
-            None => self.publisher.publish(queue, &message).await,
-            Some(delay) => self.publisher.publish_after(queue, &message, delay).await,
+            None => self.startup.if_first(|| self.publisher.publish(queue, &message)).await,
+            Some(delay) => {
+                Box::pin(self.startup.if_first(|| self.publisher.publish_after(queue, &message, delay))).await
+            }
         }
     }
 
@@ -63,19 +70,28 @@ impl BuiltinBackend for Nats {
     }
 
     async fn create_queue(&self, queue: &str) -> Result<()> {
-        let session = self.connection.get().await?;
-        queues::create(Api { session: &session, operation: "create queue" }, queue).await
+        let create = || async {
+            let session = self.connection.get().await?;
+            queues::create(Api { session: &session, operation: "create queue" }, queue).await
+        };
+        self.startup.repeat(create).await
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {
         check_name("delete queue", queue)?;
-        let session = self.connection.get().await?;
-        queues::delete(Api { session: &session, operation: "delete queue" }, queue).await
+        let delete = || async {
+            let session = self.connection.get().await?;
+            queues::delete(Api { session: &session, operation: "delete queue" }, queue).await
+        };
+        self.startup.if_first(delete).await
     }
 
     async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
-        let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-        browse::stats(Api { session: &session, operation: "stats" }, &names).await
+        let count = || async {
+            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+            browse::stats(Api { session: &session, operation: "stats" }, &names).await
+        };
+        self.startup.if_first(count).await
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
@@ -84,8 +100,11 @@ impl BuiltinBackend for Nats {
     }
 
     async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
-        let session = self.connection.get().await?;
-        browse::list(Api { session: &session, operation: "list queues" }).await
+        let list = || async {
+            let session = self.connection.get().await?;
+            browse::list(Api { session: &session, operation: "list queues" }).await
+        };
+        self.startup.if_first(list).await
     }
 
     async fn age_of_oldest(&self, View { queue, options }: View<'_>) -> Result<Option<Duration>> {
@@ -98,7 +117,7 @@ impl BuiltinBackend for Nats {
     }
 
     async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
-        self.publisher.publish_to(exchange, key, &message).await
+        self.startup.if_first(|| self.publisher.publish_to(exchange, key, &message)).await
     }
 
     async fn close(&self) {

@@ -13,17 +13,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::LOG;
 use super::errors::{denied, denied_subject, no_responders, of_io, of_server, socket_closed};
-use super::handshake::{self, Opened, REPLIES, ServerInfo};
-use super::options::Options;
+use super::handshake::{Opened, REPLIES, Server, ServerInfo};
+use super::options::{LOCAL_API, Options};
+use super::servers::Servers;
 use super::wire::{self, Frame, Operation};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::dialer::{Dialer, Watch};
+use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect::{Link, Reconnecting};
 use crate::drivers::common::socket::Socket;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
-/// The time limit for connecting to one host, and for one reply.
+/// The time limit for one reply.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
 
 /// After this time without a byte, the server gets a ping. After the same time again, the connection counts as lost.
@@ -32,13 +34,9 @@ const SILENCE: Duration = Duration::from_secs(4);
 const BUFFER: usize = 64 * 1024;
 
 /// Creates a connection that opens at its first use. `purpose` is a word for the log.
-pub(super) fn connection(
-    options: &Arc<Options>,
-    dialer: &Arc<Dialer>,
-    purpose: &'static str,
-) -> Reconnecting<Session> {
-    let (options, shared) = (Arc::clone(options), Arc::clone(dialer));
-    Reconnecting::new(dialer, move || Session::open(Arc::clone(&options), Arc::clone(&shared), purpose))
+pub(super) fn connection(servers: &Arc<Servers>, purpose: &'static str) -> Reconnecting<Session> {
+    let shared = Arc::clone(servers);
+    Reconnecting::new(&servers.dialer, move || Session::open(Arc::clone(&shared), purpose))
 }
 
 /// An open connection. Dropping it closes the socket.
@@ -52,8 +50,9 @@ pub(super) struct Session {
 }
 
 /// The state that a session shares with its task.
-#[derive(Default)]
 struct Shared {
+    servers: Arc<Servers>,
+    server: Server,
     state: Mutex<State>,
     has_output: Notify,
     /// The bytes of the reads that have brought a delivered message, or a part of a long operation.
@@ -66,6 +65,8 @@ struct State {
     /// The requests without their last reply, by number. Empty once there is an `end`.
     waiters: HashMap<u64, Waiter>,
     last_number: u64,
+    /// True if new calls need another server. Those that have begun go on.
+    is_leaving: bool,
     /// The reason for the end of the connection.
     end: Option<Error>,
 }
@@ -93,13 +94,27 @@ impl Sink {
 }
 
 impl Session {
-    async fn open(options: Arc<Options>, dialer: Arc<Dialer>, purpose: &'static str) -> Result<Self> {
-        let (opened, host) =
-            dialer.any(&options.hosts, LIMIT, |host| Box::pin(handshake::open(&options, host))).await?;
-        let Opened { socket, input, server, inbox } = opened;
-        let (shared, watch) = (Arc::<Shared>::default(), dialer.connected(purpose, &host));
+    async fn open(servers: Arc<Servers>, purpose: &'static str) -> Result<Self> {
+        let Opened { socket, input, server, info, inbox, .. } = servers.connect().await?;
+        let (options, watch) =
+            (Arc::clone(&servers.options), servers.dialer.connected(purpose, &server.address));
+        let (state, has_output, received) = Default::default();
+        let shared = Arc::new(Shared { servers, server, state, has_output, received });
         let task = tokio::spawn(Arc::clone(&shared).run(socket, input, watch.clone()));
-        Ok(Self { options, server, inbox, shared, watch, _task: AbortOnDropHandle::new(task) })
+        Ok(Self { options, server: info, inbox, shared, watch, _task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Returns true if other servers may hold the streams. Then a request can reach no receiver for a while, because
+    /// they elect a leader, or a link is down.
+    pub(super) fn has_peers(&self) -> bool {
+        !self.server.cluster.is_empty() || self.options.api_prefix != LOCAL_API
+    }
+
+    /// Moves later calls to another server, if there is one. This one may be cut off from its cluster.
+    pub(super) fn try_another_server(&self) {
+        if self.is_usable() && self.shared.servers.avoid(&self.shared.server.address) {
+            self.shared.leave("JetStream is unavailable");
+        }
     }
 
     /// Sends a request at once. The caller sets the time limit for its reply.
@@ -129,7 +144,7 @@ impl Session {
         Replies { request: Request { session: self, number, operation, is_open: true }, receiver }
     }
 
-    /// Waits for `work`. Returns `None` after a period of `limit` in which no message was under way.
+    /// Waits for `work`. Returns `None` after a period of `limit` in which no message has arrived, not even in part.
     ///
     /// On a slow link, a reply waits behind large messages. Pings and short replies do not prolong the wait.
     pub(super) async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
@@ -170,7 +185,8 @@ impl Session {
 
 impl Link for Session {
     fn is_usable(&self) -> bool {
-        self.shared.lock().end.is_none()
+        let state = self.shared.lock();
+        state.end.is_none() && !state.is_leaving
     }
 }
 
@@ -322,6 +338,11 @@ impl Shared {
         }
     }
 
+    fn leave(&self, reason: &'static str) {
+        self.lock().is_leaving = true;
+        tracing::info!(target: LOG, host = %Escaped(&self.server.address), reason, "NATS: moving to another server");
+    }
+
     fn put(&self, operation: &[u8]) {
         self.lock().output.put_slice(operation);
         self.has_output.notify_one();
@@ -350,7 +371,15 @@ impl Shared {
                 }
             }
             Operation::Ping => self.put(wire::PONG),
-            Operation::Info(_) | Operation::Pong | Operation::Ok => {}
+            Operation::Info(json) => {
+                let info = ServerInfo::read(&json)?;
+                self.servers.learn(&info.connect_urls, &self.server, self.server.certified.is_some());
+                // Such a server accepts no new connections, so the next one reaches another server.
+                if info.is_lame_duck {
+                    self.leave("the server is in lame duck mode");
+                }
+            }
+            Operation::Pong | Operation::Ok => {}
         }
         Ok(())
     }

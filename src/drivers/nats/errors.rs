@@ -62,6 +62,18 @@ pub(super) fn no_responders(operation: &'static str) -> Error {
     Error::new(ErrorKind::NotFound, operation).with_message(text)
 }
 
+/// Returns the error for a JetStream that cannot serve a call yet, and has done nothing.
+pub(super) fn unready(operation: &'static str, text: impl Into<String>) -> Error {
+    let cause =
+        Refusal { code: 503, err_code: Refusal::UNAVAILABLE, description: "JetStream is not ready".into() };
+    Error::new(ErrorKind::Refused, operation).with_message(text).with_source(cause)
+}
+
+/// Returns true if a call may succeed when all servers have started, and have elected their leaders.
+pub(super) fn is_unready(error: &Error) -> bool {
+    error.kind() == ErrorKind::Timeout || Refusal::is(error, &Refusal::UNREADY)
+}
+
 /// An error in a reply of JetStream.
 #[derive(Debug, Deserialize, thiserror::Error)]
 #[error("{description}")]
@@ -83,7 +95,13 @@ impl Refusal {
     pub(super) const OTHER_STREAM: u16 = 10060;
     pub(super) const STREAM_EXISTS: u16 = 10058;
     pub(super) const TOO_LARGE: [u16; 2] = [10054, 10097];
+    pub(super) const UNAVAILABLE: u16 = 10008;
     const NEEDS_MAX_BYTES: u16 = 10113;
+    const NO_PEERS: u16 = 10005;
+    const NOT_LEADER: u16 = 10009;
+    const OFFLINE: [u16; 2] = [10118, 10119];
+    const UNREADY: [u16; 5] =
+        [Self::UNAVAILABLE, Self::NO_PEERS, Self::NOT_LEADER, Self::OFFLINE[0], Self::OFFLINE[1]];
 
     /// Returns true if JetStream has caused this error, with one of these codes.
     pub(super) fn is(error: &Error, codes: &[u16]) -> bool {
@@ -95,6 +113,9 @@ impl Refusal {
         let kind = if self.code == 404 { ErrorKind::NotFound } else { ErrorKind::Refused };
         let fix = match self.err_code {
             Self::NEEDS_MAX_BYTES => "; set `max_bytes` in the URL",
+            Self::UNAVAILABLE => "; check that a majority of the servers runs",
+            Self::NO_PEERS => "; check that enough servers run for `replicas`, and that they have room",
+            code if Self::OFFLINE.contains(&code) => "; start the servers that hold it",
             code if Self::TOO_LARGE.contains(&code) => "; send less, or raise `max_msg_size` of the stream",
             _ => "",
         };

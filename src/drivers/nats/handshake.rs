@@ -36,6 +36,13 @@ pub(super) struct ServerInfo {
     tls_required: bool,
     tls_available: bool,
     nonce: String,
+    /// The name of the cluster. Empty for a single server.
+    pub(super) cluster: String,
+    /// The addresses of the servers of the cluster.
+    pub(super) connect_urls: Vec<String>,
+    /// True if the server is about to stop.
+    #[serde(rename = "ldm")]
+    pub(super) is_lame_duck: bool,
 }
 
 impl ServerInfo {
@@ -44,17 +51,17 @@ impl ServerInfo {
         self.version.split(['.', '-']).take(3).map(|number| number.parse().unwrap_or(0)).ge(version)
     }
 
-    fn read(json: &[u8]) -> Result<Self> {
+    pub(super) fn read(json: &[u8]) -> Result<Self> {
         serde_json::from_slice(json).map_err(|_| wire::not_nats())
     }
 }
 
 #[derive(Serialize)]
-struct Connect {
-    name: &'static str,
+struct Connect<'a> {
+    name: &'a str,
     lang: &'static str,
     version: &'static str,
-    /// With 1, the server sends a second greeting if the account has a lower `max_payload`.
+    /// With 1, the server sends more greetings: for a lower `max_payload` of the account, and when its cluster changes.
     protocol: u8,
     verbose: bool,
     headers: bool,
@@ -63,58 +70,92 @@ struct Connect {
     login: Login,
 }
 
+/// A server to connect to.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) address: Address,
+    /// If set, the connection is encrypted, and the certificate has this name unless `tls_server_name` is set.
+    pub(super) certified: Option<String>,
+}
+
+/// The current login and certificates. Load them for each connect, because they are replaced.
+pub(super) struct Access {
+    login: Login,
+    encryption: Option<Encryption>,
+}
+
+impl Access {
+    pub(super) async fn load(options: &Options) -> Result<Self> {
+        let load = |tls| Encryption::load(tls, Trust::FileAndSystem);
+        let encryption = options.endpoint.tls.as_ref().map(load).transpose()?;
+        Ok(Self { login: Login::load(options).await?, encryption })
+    }
+
+    async fn encrypt(&self, socket: Socket, name: &str) -> Result<Socket> {
+        let default = || Encryption::load(&Tls::default(), Trust::FileAndSystem);
+        let encryption = self.encryption.clone().map_or_else(default, Ok)?;
+        let name = encryption.server_name(name)?;
+        Ok(Box::new(TlsConnector::from(encryption.config).connect(name, socket).await.map_err(of_io)?))
+    }
+}
+
 /// A connection that is logged in.
 pub(super) struct Opened {
     pub(super) socket: Socket,
     /// The bytes that have arrived after the handshake.
     pub(super) input: BytesMut,
-    pub(super) server: ServerInfo,
+    /// Has a certified name if the connection is encrypted.
+    pub(super) server: Server,
+    pub(super) info: ServerInfo,
+    /// True if `info` has arrived through TLS.
+    pub(super) is_info_encrypted: bool,
     /// The start of the subjects for replies.
     pub(super) inbox: String,
 }
 
 /// Connects. The caller sets the time limit.
-pub(super) async fn open(options: &Options, host: Address) -> Result<Opened> {
-    let load = |tls| Encryption::load(tls, Trust::FileAndSystem);
-    let encryption = options.endpoint.tls.as_ref().map(load).transpose()?;
-    let login = Login::load(options).await?;
-    let mut socket = socket::open(&host, encryption.as_ref().filter(|_| options.tls_first)).await?;
+pub(super) async fn open(options: &Options, access: &Access, server: &Server) -> Result<Opened> {
+    let name = server.certified.as_ref().unwrap_or(&server.address.name);
+    let mut socket = socket::open(&server.address, None).await?;
+    if options.tls_first {
+        socket = access.encrypt(socket, name).await?;
+    }
     let mut input = BytesMut::new();
     let Operation::Info(json) = next(&mut socket, &mut input).await? else { return Err(wire::not_nats()) };
-    let mut server = ServerInfo::read(&json)?;
-    if !options.tls_first && (encryption.is_some() || server.tls_required) {
-        if !server.tls_required && !server.tls_available {
+    let (mut info, mut is_info_encrypted) = (ServerInfo::read(&json)?, options.tls_first);
+    let is_encrypted = access.encryption.is_some() || server.certified.is_some() || info.tls_required;
+    if is_encrypted && !options.tls_first {
+        if !info.tls_required && !info.tls_available {
             let text = "the server does not offer TLS; turn it on there, or remove the settings for TLS";
             return Err(Error::new(ErrorKind::Disconnected, "connect")
                 .with_message(text)
                 .with_transient(false));
         }
-        let encryption =
-            encryption.map_or_else(|| Encryption::load(&Tls::default(), Trust::FileAndSystem), Ok)?;
-        let name = encryption.server_name(&host.name)?;
-        socket = Box::new(TlsConnector::from(encryption.config).connect(name, socket).await.map_err(of_io)?);
+        socket = access.encrypt(socket, name).await?;
         // Bytes that arrived before the encryption must not count as a part of it.
         input.clear();
     }
     let inbox = format!("{}.{}", options.inbox_prefix, Uuid::new_v4().simple());
-    let sent = send(&mut socket, &introduction(login.sign(&server.nonce)?, &inbox)?).await;
+    let login = access.login.clone().sign(&info.nonce)?;
+    let sent = send(&mut socket, &introduction(&options.connection_name, login, &inbox)?).await;
     // Reads even after an error, because a server that has closed the socket may have sent its reason.
     let mut pongs = 0;
     while pongs < PINGS {
         match next(&mut socket, &mut input).await? {
             Operation::Pong => pongs += 1,
             Operation::Ping => send(&mut socket, wire::PONG).await.map_err(of_io)?,
-            Operation::Info(json) => server = ServerInfo::read(&json)?,
+            Operation::Info(json) => (info, is_info_encrypted) = (ServerInfo::read(&json)?, is_encrypted),
             _ => {}
         }
     }
-    sent.map(|()| Opened { socket, input, server, inbox }).map_err(of_io)
+    let server = Server { address: server.address.clone(), certified: is_encrypted.then(|| name.clone()) };
+    sent.map(|()| Opened { socket, input, server, info, is_info_encrypted, inbox }).map_err(of_io)
 }
 
 /// Returns the first operations of a client. The server answers the pings at the end if it accepts the others.
-fn introduction(login: Login, inbox: &str) -> Result<BytesMut> {
+fn introduction(name: &str, login: Login, inbox: &str) -> Result<BytesMut> {
     let connect = Connect {
-        name: "windlass",
+        name,
         lang: "rust",
         version: env!("CARGO_PKG_VERSION"),
         protocol: 1,

@@ -13,7 +13,7 @@ use crate::drivers::common::url::invalid;
 use crate::error::Result;
 
 /// A part of the operation `CONNECT`. The server takes an empty field for a missing one.
-#[derive(Default, Serialize)]
+#[derive(Clone, Default, Serialize)]
 pub(super) struct Login {
     user: String,
     pass: String,

@@ -6,13 +6,18 @@ use std::time::Duration;
 
 use super::names::is_literal_subject;
 use crate::clock::LONGEST_WAIT;
-use crate::connection::Tls;
+use crate::connection::{Settings, Tls};
 use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::{Address, Url, invalid, wrong_value};
+use crate::drivers::common::url::{Address, Url, invalid, split_scheme, wrong_value};
 use crate::error::Result;
 
 /// The shortest `ack_wait`. A fetch uses up a part of it.
 pub(super) const SHORTEST_LEASE: Duration = Duration::from_secs(1);
+
+pub(super) const DEFAULT_PORT: u16 = 4222;
+
+/// The start of the subjects of the API, in the account and the domain of the connection.
+pub(super) const LOCAL_API: &str = "$JS.API";
 
 const FORM: &str = "write `nats://[user:password@]host[:port]`";
 
@@ -20,6 +25,9 @@ const FORM: &str = "write `nats://[user:password@]host[:port]`";
 pub(super) struct Options {
     pub(super) endpoint: Endpoint,
     pub(super) hosts: Vec<Address>,
+    /// True if only the `hosts` are used, and no servers that they announce.
+    pub(super) ignores_discovered: bool,
+    pub(super) connection_name: String,
     pub(super) creds: Option<PathBuf>,
     /// True if the server starts TLS before it sends its greeting.
     pub(super) tls_first: bool,
@@ -37,7 +45,7 @@ impl Options {
             return Err(invalid(format!("the lease is {lease:?}; use at least 1 s")));
         }
         let url = &mut endpoint.url;
-        let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(4222)).collect();
+        let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(DEFAULT_PORT)).collect();
         if hosts.is_empty() {
             return Err(invalid(format!("there is no host; {FORM}")));
         }
@@ -47,23 +55,98 @@ impl Options {
         let creds = url.take("creds").map(Into::into);
         let tls_first = url.take_as("tls_first", "`true` or `false`")?.unwrap_or(false);
         let inbox_prefix = take_subject(url, "inbox_prefix")?.unwrap_or_else(|| "_INBOX".into());
-        let api_prefix =
-            take_subject(url, "domain")?.map_or("$JS.API".into(), |name| format!("$JS.{name}.API"));
+        let api_prefix = match (take_subject(url, "domain")?, take_subject(url, "api_prefix")?) {
+            (Some(_), Some(_)) => return Err(invalid("set either `domain` or `api_prefix`, and not both")),
+            (Some(domain), None) => format!("$JS.{domain}.API"),
+            (None, prefix) => prefix.unwrap_or_else(|| LOCAL_API.into()),
+        };
+        let ignores_discovered =
+            url.take_as("ignore_discovered_servers", "`true` or `false`")?.unwrap_or(false);
+        let connection_name = url.take("connection_name").unwrap_or_else(|| "windlass".into());
         let replicas = url.take_as("replicas", "a number from 1 to 5")?;
         let max_bytes = url.take_as("max_bytes", "a number above 0")?;
         url.refuse_unknown("windlass::nats")?;
-        if tls_first {
+        if tls_first || url.scheme == "tls" {
             endpoint.encrypt(Tls::default());
         }
-        Ok(Self { endpoint, hosts, creds, tls_first, inbox_prefix, api_prefix, replicas, max_bytes })
+        Ok(Self {
+            endpoint,
+            hosts,
+            ignores_discovered,
+            connection_name,
+            creds,
+            tls_first,
+            inbox_prefix,
+            api_prefix,
+            replicas,
+            max_bytes,
+        })
     }
 }
 
 fn take_subject(url: &mut Url, name: &str) -> Result<Option<String>> {
-    match url.take(name) {
+    // Other clients accept a prefix with its last dot.
+    match url.take(name).map(|text| text.strip_suffix('.').unwrap_or(&text).to_owned()) {
         Some(text) if !is_literal_subject(&text) => {
             Err(wrong_value(name, "a name without spaces and wildcards"))
         }
         text => Ok(text),
+    }
+}
+
+/// Turns a list of URLs, as other clients of NATS take it, into one URL with several hosts.
+///
+/// The login and the parameters apply to all servers. If one URL starts with `tls://`, all connections are encrypted.
+pub(crate) fn join_urls(mut settings: Settings) -> Result<Settings> {
+    let urls = split_urls(&settings.url);
+    if urls.len() == 1 {
+        return Ok(settings);
+    }
+    let (mut scheme, mut login, mut parameters, mut hosts) = ("nats", None, None, Vec::new());
+    for url in urls {
+        let (own_scheme, rest) = split_scheme(url);
+        if own_scheme == "tls" {
+            scheme = "tls";
+        }
+        let rest = rest.trim_start_matches('/');
+        let (rest, own_parameters) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
+        let (own_login, host) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+        for (shared, own) in [(&mut login, own_login), (&mut parameters, own_parameters)] {
+            if !own.is_empty() && *shared.get_or_insert(own) != own {
+                return Err(invalid(
+                    "the URLs differ in their logins or parameters; write these only in one URL",
+                ));
+            }
+        }
+        hosts.push(host.trim_end_matches('/'));
+    }
+    settings.url =
+        format!("{scheme}://{}{}{}", login.unwrap_or(""), hosts.join(","), parameters.unwrap_or(""));
+    Ok(settings)
+}
+
+/// Splits at each comma before a scheme. Other commas belong to a password, a parameter or a list of hosts.
+fn split_urls(text: &str) -> Vec<&str> {
+    let (mut urls, mut start) = (Vec::new(), 0);
+    for (comma, _) in text.match_indices(',') {
+        let (scheme, rest) = split_scheme(&text[comma + 1..]);
+        if matches!(&*scheme, "nats" | "tls") && rest.starts_with("//") {
+            urls.push(&text[start..comma]);
+            start = comma + 1;
+        }
+    }
+    urls.push(&text[start..]);
+    urls
+}
+
+#[test]
+fn a_list_of_urls_becomes_one_url() {
+    for (list, expected) in [
+        ("nats://u:a,b@one,two?creds=/a,b", "nats://u:a,b@one,two?creds=/a,b"),
+        ("nats://one:1/, NATS://two:2", "nats://one:1,two:2"),
+        ("nats://u:p@,@one,nats://u:p@,@two", "nats://u:p@,@one,two"),
+        ("nats://token@one,tls://[::1]:2?replicas=3", "tls://token@one,[::1]:2?replicas=3"),
+    ] {
+        assert_eq!(join_urls(Settings::new(list)).unwrap().url, expected);
     }
 }

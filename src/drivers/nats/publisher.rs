@@ -1,20 +1,24 @@
 //! Publishes messages: now, after a delay, to a subject, or again after they were dead-lettered.
 
 use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use futures::FutureExt;
 use uuid::Uuid;
 
-use super::api::{Api, Stream};
+use super::api::{Api, ELECTION_PAUSE, Stream};
 use super::connection::Session;
-use super::errors::Refusal;
+use super::errors::{Refusal, is_unready, unready};
+use super::line::Line;
 use super::message::{self, Block};
 use super::names::{self, Names, is_literal_subject, redrive_queue};
 use super::parts;
 use super::queues::is_private;
-use super::subjects::Subjects;
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
+use super::subjects::{Subjects, matches};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::drivers::common::window::Window;
 use crate::error::{Error, ErrorKind, Result};
@@ -27,6 +31,17 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(5);
 const PLACES: u32 = 1_024;
 const PLACE_BYTES: usize = 16 * 1024;
 
+/// The time for which the dead letters of a redrive share one question about their stream.
+const REUSE: Duration = Duration::from_secs(1);
+
+/// The destination of a message.
+struct Target<'a> {
+    stream: &'a str,
+    subject: Bytes,
+    /// Returns the error if the stream is missing, or does not take the subject.
+    unroutable: &'a (dyn Fn(Option<Stream>) -> Error + Sync),
+}
+
 pub(super) struct Publisher {
     connection: Arc<Reconnecting<Session>>,
     window: Window,
@@ -34,6 +49,9 @@ pub(super) struct Publisher {
     /// The streams that are known to allow schedules. The server cannot turn them off again.
     scheduling: Mutex<HashSet<String>>,
     subjects: Subjects,
+    line: Line,
+    /// The stream of the last redrive, and the end of its use. The lock is fair, so the copies keep their order.
+    redriven: tokio::sync::Mutex<Option<(Arc<Stream>, Instant)>>,
 }
 
 impl Publisher {
@@ -45,15 +63,16 @@ impl Publisher {
             limit,
             scheduling: Mutex::default(),
             subjects: Subjects::default(),
+            line: Line::default(),
+            redriven: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
         let stream = names::stream(queue);
-        let stored = self
-            .store(names::subject(&stream), Block::for_stream(&stream).with_route_of(message), message)
-            .await;
-        self.explain(queue, stored).await
+        let target =
+            Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
+        self.store(target, Block::for_stream(&stream).with_route_of(message), message).await
     }
 
     pub(super) async fn publish_after(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
@@ -78,8 +97,8 @@ impl Publisher {
             .with("Nats-Schedule-Target", &names::subject(&stream));
         // A schedule replaces an earlier one with the same subject.
         let subject = names::delayed(&stream, &Uuid::new_v4().simple().to_string());
-        let stored = self.store(subject, block, message).await;
-        self.explain(queue, stored).await
+        self.store(Target { stream: &stream, subject: subject.into(), unroutable: &no_queue }, block, message)
+            .await
     }
 
     pub(super) async fn publish_to(&self, stream: &str, subject: &str, message: &Message) -> Result<()> {
@@ -90,23 +109,21 @@ impl Publisher {
             return Err(error(ErrorKind::Invalid, format!("the subject {subject:?} is invalid; {text}")));
         }
         let stream = names::stream(stream);
-        let store = async {
-            let session = self.connection.get().await?;
-            if !Box::pin(self.subjects.takes(api(&session), &stream, subject)).await? {
-                return Err(Error::new(ErrorKind::NotFound, "publish"));
-            }
-            // A header that names the stream would make other streams refuse their copies of the message.
-            self.store(subject.into(), Block::new(), message).await
-        };
-        match store.await {
-            Err(cause) if found_no_stream(&cause) => Err(error(
+        let unroutable = |_| {
+            let text = "check its name and its subjects";
+            error(
                 ErrorKind::NotFound,
-                format!(
-                    "stream \"{stream}\" does not take the subject {subject:?}; check its name and its subjects"
-                ),
-            )),
-            stored => stored,
+                format!("stream \"{stream}\" does not take the subject {subject:?}; {text}"),
+            )
+        };
+        let session = self.connection.get().await?;
+        if !Box::pin(self.subjects.takes(api(&session), &stream, subject)).await? {
+            return Err(unroutable(None));
         }
+        drop(session);
+        let target = Target { stream: &stream, subject: subject.to_owned().into(), unroutable: &unroutable };
+        // A header that names the stream would make other streams refuse their copies of the message.
+        self.store(target, Block::new(), message).await
     }
 
     /// Publishes a dead letter again: to the end of its dead-letter queue, or for the consumer that it came from.
@@ -114,55 +131,145 @@ impl Publisher {
         let (origin, mut queue) = (message::group(message), names.queue.clone());
         if !names.is_dead_letter_queue() {
             let group = origin.unwrap_or(&names.group);
-            if !is_private(&self.stream(&queue).await?, group) {
+            if !is_private(&*self.redriven_stream(&queue).await?, group) {
                 queue = redrive_queue(&queue, group);
             }
         }
         let (stream, group) = (names::stream(&queue), origin.filter(|_| names.is_dead_letter_queue()));
-        let copy =
-            async |session: Arc<Session>, _| parts::store_copy(api(&session), &stream, message, group).await;
-        match self.window.publish(self.limit, weight(message), self.connection.get(), copy).await {
-            Err(error) if found_no_stream(&error) => Err(missing("publish", &queue)),
-            stored => stored,
+        let (stream, unroutable) = (&*stream, |_| missing("publish", &queue));
+        let target = Target { stream, subject: names::subject(stream).into(), unroutable: &unroutable };
+        let copy = |session: Arc<Session>| async move {
+            parts::store_copy(api(&session), stream, message, group).await
+        };
+        self.send(&target, message, copy).await
+    }
+
+    async fn redriven_stream(&self, queue: &str) -> Result<Arc<Stream>> {
+        let mut last = self.redriven.lock().await;
+        let is_current = |(stream, end): &&(Arc<Stream>, Instant)| {
+            stream.name == names::stream(queue) && SystemClock.now() < *end
+        };
+        if let Some((stream, _)) = last.as_ref().filter(is_current) {
+            return Ok(Arc::clone(stream));
+        }
+        let stream = Arc::new(self.stream(queue).await?);
+        *last = Some((Arc::clone(&stream), after(SystemClock.now(), REUSE)));
+        Ok(stream)
+    }
+
+    async fn store(&self, target: Target<'_>, block: Block, message: &Message) -> Result<()> {
+        let (subject, headers) = (&target.subject, &block.end_message(message)?);
+        let store = |session: Arc<Session>| async move {
+            api(&session).store_once(subject.clone(), headers, message.body()).await.map(drop)
+        };
+        self.send(&target, message, store).await
+    }
+
+    /// Sends a message within the time limit. Sends it again while its stream has no leader.
+    async fn send<F: Future<Output = Result<()>>>(
+        &self,
+        target: &Target<'_>,
+        message: &Message,
+        store: impl Fn(Arc<Session>) -> F,
+    ) -> Result<()> {
+        let mut obstacle = None;
+        let send = async |session, _| {
+            let ticket = self.line.ticket();
+            if self.line.is_empty(target.stream) {
+                match store(session).await {
+                    Err(error) if found_no_stream(&error) => {}
+                    stored => return stored,
+                }
+            } else {
+                drop(session);
+            }
+            Box::pin(self.wait_for_leader(target, ticket, &store, &mut obstacle)).await
+        };
+        let sent = self.window.publish(self.limit, weight(message), self.connection.get(), send).await;
+        // The message was not in flight when the time ended, so the outcome is known.
+        sent.map_err(|error| obstacle.filter(|_| error.kind() == ErrorKind::Unconfirmed).unwrap_or(error))
+    }
+
+    /// Repeats a message until it is stored, or has no stream. `obstacle` is set unless the message is in flight.
+    ///
+    /// Only the first message in the line is repeated. When it is stored, the others follow without waiting for each other.
+    async fn wait_for_leader<F: Future<Output = Result<()>>>(
+        &self,
+        target: &Target<'_>,
+        ticket: u64,
+        store: &impl Fn(Arc<Session>) -> F,
+        obstacle: &mut Option<Error>,
+    ) -> Result<()> {
+        let (mut asking, mut cause) = (pin!(self.find_obstacle(target).fuse()), no_leader(target.stream));
+        let mut spot = self.line.join(target.stream, ticket);
+        loop {
+            *obstacle = Some(cause.clone());
+            let leads = spot.is_first();
+            let turn = async {
+                if leads {
+                    SystemClock.sleep(ELECTION_PAUSE).await;
+                }
+                spot.until_first().await;
+                self.connection.get().await
+            };
+            let session = tokio::select! {
+                biased;
+                found = &mut asking => {
+                    cause = found?;
+                    continue;
+                }
+                session = turn => session?,
+            };
+            *obstacle = None;
+            let kept = leads.then_some(spot);
+            match store(session).await {
+                Err(error) if found_no_stream(&error) => {}
+                stored => return stored,
+            }
+            spot = kept.unwrap_or_else(|| self.line.join(target.stream, ticket));
         }
     }
 
-    async fn store(&self, subject: String, block: Block, message: &Message) -> Result<()> {
-        let headers = block.end_message(message)?;
-        let store = async |session: Arc<Session>, _| {
-            api(&session).store(subject, &headers, message.body()).await.map(drop)
-        };
-        self.window.publish(self.limit, weight(message), self.connection.get(), store).await
+    /// Returns the reason for which no stream takes a message: as `Ok` if it can pass, and as `Err` if it lasts.
+    async fn find_obstacle(&self, target: &Target<'_>) -> Result<Error> {
+        let Target { stream, subject, unroutable } = target;
+        let Ok(session) = self.connection.get().await else { return Ok(no_leader(stream)) };
+        let takes = |pattern: &String| matches(pattern, &String::from_utf8_lossy(subject));
+        match api(&session).stream(stream).await {
+            Ok(Some(found)) if found.subjects.iter().any(takes) => Ok(no_leader(stream)),
+            Ok(found) => Err(unroutable(found)),
+            // The user may only publish.
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => match session.has_peers() {
+                true => Ok(Error::new(ErrorKind::Refused, "publish").with_message(format!(
+                    "stream \"{stream}\" has no leader, does not exist, or has other subjects; try again, or check its name"
+                ))),
+                false => Err(unroutable(None)),
+            },
+            Err(error) if error.kind() == ErrorKind::Refused && is_unready(&error) => Ok(error),
+            Err(error) if error.kind() == ErrorKind::Refused => Err(error),
+            Err(_) => Ok(no_leader(stream)),
+        }
     }
 
     /// Returns the stream of a queue, or `Unroutable`.
     async fn stream(&self, queue: &str) -> Result<Stream> {
         let session = self.connection.get().await?;
         let stream = Box::pin(api(&session).stream(&names::stream(queue))).await?;
-        stream.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))
+        stream.ok_or_else(|| no_queue(None))
     }
+}
 
-    /// Finds the reason for which no stream has taken the subject of a queue.
-    async fn explain(&self, queue: &str, stored: Result<()>) -> Result<()> {
-        if !stored.as_ref().is_err_and(found_no_stream) {
-            return stored;
-        }
-        let error = |kind, text: String| Err(Error::new(kind, "publish").with_message(text));
-        match self.stream(queue).await {
-            Ok(stream) if stream.is_own() => {
-                error(ErrorKind::Refused, format!("the stream of queue \"{queue}\" has no leader; try again"))
-            }
-            Ok(Stream { name, .. }) => error(
-                ErrorKind::Invalid,
-                format!("stream \"{name}\" has subjects of its own; choose one with `publish_to`"),
-            ),
-            // The user may only publish.
-            Err(cause) if cause.kind() == ErrorKind::Refused && !cause.is_transient() => {
-                Err(Error::new(ErrorKind::Unroutable, "publish"))
-            }
-            Err(cause) => Err(cause),
-        }
-    }
+fn no_queue(found: Option<Stream>) -> Error {
+    let Some(Stream { name, .. }) = found else { return Error::new(ErrorKind::Unroutable, "publish") };
+    Error::new(ErrorKind::Invalid, "publish")
+        .with_message(format!("stream \"{name}\" has subjects of its own; choose one with `publish_to`"))
+}
+
+fn no_leader(stream: &str) -> Error {
+    unready(
+        "publish",
+        format!("stream \"{stream}\" has no leader; try again, and check that its servers run"),
+    )
 }
 
 fn api(session: &Session) -> Api<'_> {

@@ -33,7 +33,7 @@ impl Subjects {
     }
 }
 
-fn matches(pattern: &str, subject: &str) -> bool {
+pub(super) fn matches(pattern: &str, subject: &str) -> bool {
     let mut words = subject.split('.');
     for wanted in pattern.split('.') {
         match words.next() {

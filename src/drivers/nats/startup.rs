@@ -1,0 +1,58 @@
+//! Repeats the first calls of a broker whose server answers before its JetStream is ready.
+//!
+//! A cluster accepts connections before it has elected its leaders. A check while connecting would need a permission
+//! of its own, so the calls wait instead.
+
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use super::LOG;
+use super::errors::is_unready;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::endpoint::{Endpoint, STARTUP_LIMIT};
+use crate::error::{Chain, Escaped, Result};
+
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// The time between two warnings.
+const REMINDER: Duration = Duration::from_secs(60);
+
+pub(super) struct Startup {
+    /// The end of `startup_timeout_ms`. `None` stands for no limit.
+    end: Option<Instant>,
+    /// The time of the first call that JetStream has served.
+    served_at: OnceLock<Instant>,
+}
+
+impl Startup {
+    pub(super) fn begin(endpoint: &Endpoint) -> Self {
+        let limit = Some(endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT)).filter(|limit| !limit.is_zero());
+        Self { end: limit.map(|limit| after(SystemClock.now(), limit)), served_at: OnceLock::new() }
+    }
+
+    /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own time limit applies.
+    pub(super) async fn if_first<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        if self.served_at.get().is_some() { call().await } else { Box::pin(self.repeat(call)).await }
+    }
+
+    /// Repeats a call while JetStream is not ready, until the startup is over. Each stream has an election of its own.
+    pub(super) async fn repeat<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        let mut next_warning = SystemClock.now();
+        loop {
+            let error = match call().await {
+                Err(error) if is_unready(&error) && !self.is_over() => error,
+                result => return result.inspect(|_| _ = self.served_at.set(SystemClock.now())),
+            };
+            if next_warning <= SystemClock.now() {
+                next_warning = after(SystemClock.now(), REMINDER);
+                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "JetStream is not ready; trying again");
+            }
+            SystemClock.sleep(PAUSE).await;
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        let end = self.end.or_else(|| self.served_at.get().map(|time| after(*time, STARTUP_LIMIT)));
+        end.is_some_and(|end| end <= SystemClock.now())
+    }
+}
