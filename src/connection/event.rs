@@ -21,7 +21,7 @@ pub enum ConnectionEvent {
         error: Error,
     },
     /// The broker accepts no messages, because it is short of memory or disk space. Of the built-in drivers, only
-    /// the one for `amqp://` reports this.
+    /// those for RabbitMQ report this.
     #[non_exhaustive]
     Blocked {
         /// The text of the broker.

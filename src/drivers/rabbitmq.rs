@@ -3,6 +3,7 @@
 mod acks;
 mod backend;
 mod browse;
+mod channel;
 mod checks;
 mod client;
 mod config;
@@ -10,8 +11,10 @@ mod connection;
 mod driver;
 mod errors;
 mod guard;
+mod lanes;
 mod message;
 mod options;
+mod peer;
 mod profile;
 mod publisher;
 mod returns;

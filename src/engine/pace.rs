@@ -85,7 +85,13 @@ impl Pace {
 
     pub(super) fn measure(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.measured_at).max(Duration::from_micros(1));
-        let needed = self.received as f64 * self.horizon.as_secs_f64() / elapsed.as_secs_f64();
+        let mut needed = self.received as f64 * self.horizon.as_secs_f64() / elapsed.as_secs_f64();
+        // A short measurement says little: one late worker would empty the reserve, which takes several round trips to
+        // grow again. So the old pace stands for the rest of the horizon.
+        if elapsed < self.horizon {
+            let rest = 1.0 - elapsed.div_duration_f64(self.horizon);
+            needed = needed.max(self.received as f64 + self.ahead as f64 * rest);
+        }
         // Grows step by step, because even slow workers take their first messages at once. Acks prove more.
         let step = (self.ahead * 2 + 1).max(self.acked * GROWTH);
         self.ahead = (needed as usize).min(step).min(MAX_AHEAD);
@@ -113,6 +119,18 @@ mod tests {
             pace.ahead()
         });
         assert_eq!(found, [1, 3, 7, 10, 10, 2, 0]);
+    }
+
+    #[test]
+    fn a_short_gap_lowers_the_pace_only_by_its_share() {
+        let start = SystemClock.now();
+        let mut pace = Pace { ahead: 1_000, ..Pace::new(SECOND, start) };
+        let found = [SECOND / 8, SECOND * 9 / 8].map(|time| {
+            pace.count_received();
+            pace.measure(start + time);
+            pace.ahead()
+        });
+        assert_eq!(found, [876, 1]);
     }
 
     #[test]

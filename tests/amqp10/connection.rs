@@ -11,7 +11,7 @@ use crate::support::rabbit::Node;
 use crate::support::{Direction, Proxy, receive, until, until_at_most, until_some};
 
 /// Returns a broker, and a function that counts its events that start with a text.
-async fn observed(url: String) -> (Broker, impl Fn(&str) -> usize) {
+pub(crate) async fn observed(url: String) -> (Broker, impl Fn(&str) -> usize) {
     let events = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&events);
     let observe = move |event: ConnectionEvent| seen.lock().unwrap().push(event.to_string());

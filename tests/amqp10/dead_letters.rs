@@ -113,11 +113,11 @@ async fn the_first_dead_letter_creates_the_default_queue() {
     let _guard = log_to(logs.clone());
     foreign.quorum("bare", &[]).await;
     foreign.fill("bare", 1).await;
-    broker.source("bare").await.unwrap();
+    let _source = broker.source("bare").await.unwrap();
+    one_warning(&logs, "bare.dlq");
     assert_eq!(foreign.raw.count("bare.dlq").await, None);
     reject_next(&broker, "bare", &SourceOptions::default()).await;
     foreign.until_ready("bare.dlq", 1).await;
-    one_warning(&logs, "bare.dlq");
 }
 
 #[tokio::test]

@@ -132,7 +132,61 @@ async fn browsing_retrying_and_stopping_do_not_count_against_a_delivery_limit() 
     bounded("the browse takes messages", start).await;
     drop(cancelled);
     foreign.until_ready("limited", 600).await;
-    one_warning(&logs, "`x-delivery-limit`");
+    assert_eq!(logs.count("`x-delivery-limit`"), 3, "each source warns once");
+}
+
+#[tokio::test]
+async fn a_single_active_consumer_holds_no_more_than_it_can_handle_in_time() {
+    let ((foreign, broker), logs) = (Foreign::connect().await, Logs::default());
+    let _guard = log_to(logs.clone());
+    foreign
+        .quorum("timed", &[("x-single-active-consumer", true.into()), ("x-consumer-timeout", 4_000.into())])
+        .await;
+    foreign.fill("timed", 200).await;
+    let source = broker.source("timed").await.unwrap();
+    for id in 0..7 {
+        let delivery = receive(&source).await;
+        assert_eq!(delivery.message.id(), id.to_string());
+        SystemClock.sleep(Duration::from_secs(1)).await; // the handler
+        source.ack(delivery.receipt).await.unwrap();
+    }
+    source.close().await.unwrap();
+    foreign.until_ready("timed", 193).await;
+    assert_eq!(logs.count("consumer_timeout"), 0, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn a_queue_that_delays_requeues_is_neither_prefetched_nor_browsed() {
+    let (foreign, broker) = Foreign::connect().await;
+    for (queue, kind) in [("delays-all", "all"), ("delays-returned", "returned")] {
+        let arguments = [("x-delayed-retry-type", text(kind)), ("x-delayed-retry-min", 600_000.into())];
+        foreign.quorum(queue, &arguments).await;
+        foreign.fill(queue, 400).await;
+        assert_fails(broker.browse(queue, 10).await, ErrorKind::Unsupported, "`x-delayed-retry-type`");
+        let source = broker.source(queue).await.unwrap();
+        for _ in 0..100 {
+            source.ack(receive(&source).await.receipt).await.unwrap();
+        }
+        source.close().await.unwrap();
+        // The count of a queue can include delayed messages.
+        let (source, next) = (broker.source(queue).await.unwrap(), ["100", "101"]);
+        let first = receive(&source).await.message;
+        assert!(next.contains(&first.id()), "the messages before {} are delayed", first.id());
+    }
+}
+
+#[tokio::test]
+async fn opening_a_healthy_queue_logs_no_complaint() {
+    let ((foreign, broker), logs) = (Foreign::connect().await, Logs::default());
+    broker.create_queue("healthy").await.unwrap();
+    foreign.fill("healthy", 1).await;
+    let _guard = log_to(logs.clone());
+    for broker in [broker, foreign.user("healthy-reader", ["", "", "^healthy$"]).await] {
+        let source = broker.source("healthy").await.unwrap();
+        receive(&source).await;
+        source.close().await.unwrap();
+    }
+    assert_eq!((logs.count("ERROR"), logs.count("WARN")), (0, 0), "{}", logs.text());
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod alarms;
 mod broker;
+mod changes;
 mod conformance;
 mod connection;
 mod dead_letters;

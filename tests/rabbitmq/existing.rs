@@ -9,7 +9,7 @@ use windlass::source::{Nack, Prefetch};
 use windlass::{ErrorKind, MessageSource};
 
 use crate::foreign::{ALL, Foreign, Handled, NO_CONFIGURE, READ_ONLY};
-use crate::support::rabbit::Series;
+use crate::support::rabbit::{Node, Series};
 use crate::support::{Logs, log_to, receive, until};
 
 /// A user who can read the arguments of a queue, and one who cannot.
@@ -263,4 +263,38 @@ async fn the_logged_command_raises_the_delivery_limit_and_keeps_the_policy() {
         found.is_some_and(|found| found["effective_policy_definition"] == both)
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_queue_that_delays_requeues_is_not_browsed_and_a_stop_delays_few_messages() {
+    if Node::shared().await.series() < Series(4, 3) {
+        return;
+    }
+    let arguments = json!({"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000});
+    let (queue, logs) = (Foreign::new("delaying", arguments).await, Logs::default());
+    queue.fill(0..1_500, 10).await;
+    let (broker, _guard) = (queue.connect(ALL).await, log_to(logs.clone()));
+    assert_eq!(broker.browse(&queue.name, 10).await.unwrap_err().kind(), ErrorKind::Unsupported);
+    let source = broker.source(&queue.name).await.unwrap();
+    assert_eq!(logs.count("x-delayed-retry-type"), 1);
+    ack_in_order(&source, 0..500).await;
+    source.close().await.unwrap();
+    let ready = async || queue.raw.count(&queue.name).await.unwrap();
+    until("the consumer has ended", async || ready().await.1 == 0).await;
+    assert!(ready().await.0 >= 995, "{:?}", ready().await);
+}
+
+#[tokio::test]
+async fn browsing_warns_if_a_policy_has_delayed_the_messages() {
+    if Node::shared().await.series() < Series(4, 3) {
+        return;
+    }
+    let (queue, logs) = (Foreign::new("delayed-by-policy", json!({"x-queue-type": "quorum"})).await, Logs::default());
+    queue.fill(0..20, 10).await;
+    let (broker, _guard) = (queue.connect(ALL).await, log_to(logs.clone()));
+    broker.browse(&queue.name, 5).await.unwrap();
+    assert_eq!(logs.count("WARN"), 0);
+    queue.set_policy(json!({"delayed-retry-type": "returned", "delayed-retry-min": 600_000})).await;
+    broker.browse(&queue.name, 5).await.unwrap();
+    assert_eq!(logs.count("delayed-retry-type"), 1);
 }

@@ -20,24 +20,29 @@ pub(crate) const ALL: [&str; 3] = [".*"; 3];
 pub(crate) const NO_CONFIGURE: [&str; 3] = ["", ".*", ".*"];
 pub(crate) const READ_ONLY: [&str; 3] = ["", "", ".*"];
 
-/// A durable queue of another program on the shared node.
-pub(crate) struct Foreign {
-    pub(crate) node: &'static Node,
+/// A durable queue of another program, by default on the shared node.
+pub(crate) struct Foreign<'a> {
+    pub(crate) node: &'a Node,
     pub(crate) raw: Raw,
     pub(crate) name: String,
 }
 
-impl Foreign {
-    pub(crate) async fn new(name: &str, arguments: Value) -> Self {
-        Self::declare(name, arguments, false).await
-    }
-
+impl Foreign<'static> {
     pub(crate) async fn auto_delete(name: &str) -> Self {
-        Self::declare(name, json!({}), true).await
+        Self::declare(Node::shared().await, name, json!({}), true).await
     }
 
-    async fn declare(name: &str, arguments: Value, auto_delete: bool) -> Self {
-        let node = Node::shared().await;
+    pub(crate) async fn new(name: &str, arguments: Value) -> Self {
+        Self::on(Node::shared().await, name, arguments).await
+    }
+}
+
+impl<'a> Foreign<'a> {
+    pub(crate) async fn on(node: &'a Node, name: &str, arguments: Value) -> Self {
+        Self::declare(node, name, arguments, false).await
+    }
+
+    pub(crate) async fn declare(node: &'a Node, name: &str, arguments: Value, auto_delete: bool) -> Self {
         let (raw, mut table) = (Raw::connect(&node.uri()).await, FieldTable::default());
         for (name, value) in arguments.as_object().unwrap() {
             let value = match value {

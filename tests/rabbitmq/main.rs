@@ -6,7 +6,9 @@
 mod admin;
 #[cfg(feature = "admin")]
 mod admin_api;
+mod alarms;
 mod broker;
+mod changes;
 #[cfg(feature = "cli")]
 mod cli;
 mod conformance;
@@ -23,11 +25,13 @@ mod mixed;
 mod network;
 mod permissions;
 mod publishing;
+mod refusals;
 mod routing;
 mod settings;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
+mod timeouts;
 
 use std::sync::{Arc, Mutex};
 

@@ -191,3 +191,28 @@ async fn a_queue_that_confirms_nothing_leaves_room_for_others() {
     node.ctl(&["eval", "sys:resume('%2F_suspended')."]).await;
     published.unwrap();
 }
+
+#[tokio::test]
+async fn bulk_to_a_distant_broker_keeps_its_order_and_needs_few_round_trips() {
+    let queue = Foreign::new("far-bulk", json!({})).await;
+    let proxy = Proxy::start(queue.node.amqp_port());
+    let broker = windlass::open(&format!("{}?publish_timeout_ms=60000", queue.node.uri_at(proxy.port()))).await.unwrap();
+    proxy.delay(Direction::ToClient, Duration::from_millis(20));
+    let messages = |ids: Range<usize>| ids.map(|id| Message::new("").with_id(id.to_string()));
+    broker.publish_all(&queue.name, messages(0..6_000)).try_collect::<()>().await.unwrap();
+
+    // The first message goes alone. No confirmation arrives for the others.
+    let mut results = broker.publish_all(&queue.name, messages(6_000..8_000));
+    results.next().await.unwrap().unwrap();
+    proxy.stall(Direction::ToClient, true);
+    let resume = async {
+        queue.until_counts(7_601, 0).await;
+        proxy.stall(Direction::ToClient, false);
+    };
+    tokio::join!(results.try_collect::<()>(), resume).0.unwrap();
+
+    let handled = Handled::default();
+    let _consumer = handled.consume(queue.connect(ALL).await.source(&queue.name).await.unwrap());
+    handled.until(8_000).await;
+    assert!(handled.ids().is_sorted());
+}

@@ -1,17 +1,16 @@
 //! The methods of [`Broker`](crate::Broker).
 
-use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use tokio_util::task::TaskTracker;
 
 use super::browse;
-use super::checks::inspect_dead_letters;
-use super::connection::{LOG, Server};
+use super::checks::Checks;
+use super::connection::Server;
 use super::description::{DeadLetterTarget, Description};
 use super::driver::Amqp10Driver;
 use super::errors::is_forbidden;
-use super::management::{Access, Management};
+use super::management::Management;
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
 use crate::broker::{QueueStats, Visitor};
@@ -20,77 +19,53 @@ use crate::drivers::common::amqp::{InOrder, refuse_reserved_name};
 use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::common::driver::AsDriver;
 use crate::engine::Engine;
-use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions};
-
-/// The number of warnings that are remembered, so that they are not repeated.
-const MAX_WARNINGS: usize = 1_000;
 
 pub(super) struct Amqp10Backend {
     server: Arc<Server>,
     publisher: Arc<Publisher>,
     /// The tasks that close the links of cancelled calls of `browse`.
     closing: TaskTracker,
-    /// The logged warnings, each after the name of its queue.
-    warnings: Mutex<HashSet<(String, String)>>,
 }
 
 impl Amqp10Backend {
     pub(super) fn new(server: Server) -> Self {
         let server = Arc::new(server);
         let publisher = Arc::new(Publisher::new(Arc::clone(&server)));
-        Self { server, publisher, closing: TaskTracker::new(), warnings: Mutex::default() }
+        Self { server, publisher, closing: TaskTracker::new() }
     }
 
     fn manage(&self, operation: &'static str) -> Management<'_> {
         Management::new(&self.server, operation)
     }
 
-    fn driver(&self, queue: &str, options: &SourceOptions, purpose: Purpose) -> Amqp10Driver {
-        let subscription = Subscription {
+    fn subscription(&self, View { queue, options }: View<'_>, purpose: Purpose) -> Arc<Subscription> {
+        Arc::new(Subscription {
             server: Arc::clone(&self.server),
             queue: queue.to_owned(),
             options: options.clone(),
+            checks: Checks::default(),
             closing: if purpose == Purpose::Browse { self.closing.clone() } else { TaskTracker::new() },
             purpose,
-        };
+        })
+    }
+
+    fn driver(&self, subscription: Arc<Subscription>) -> Amqp10Driver {
         Amqp10Driver::new(subscription, Arc::clone(&self.publisher))
-    }
-
-    fn warn_once(&self, queue: &str, warning: Option<String>) {
-        let Some(warning) = warning else { return };
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        if warnings.len() >= MAX_WARNINGS {
-            warnings.clear();
-        }
-        if warnings.insert((queue.to_owned(), warning.clone())) {
-            tracing::warn!(target: LOG, queue, "{}", Escaped(&warning));
-        }
-    }
-
-    /// Refuses a queue of the wrong type, and warns about its delivery limit.
-    fn check(&self, queue: &Description, options: &SourceOptions) -> Result<()> {
-        queue.check_type(options)?;
-        self.warn_once(&queue.name, queue.delivery_limit_warning(&self.server.options.virtual_host));
-        Ok(())
     }
 }
 
 impl BuiltinBackend for Amqp10Backend {
     const FACTS: BrokerFacts = BrokerFacts { has_native_dead_letters: true, ..BrokerFacts::new("rabbitmq") };
 
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let mut node = self.manage("open");
-        let source =
-            || Engine::new(AsDriver(self.driver(queue, options, Purpose::Consume)), Arc::new(SystemClock));
-        let Some(found) = node.try_describe(queue).await? else { return Ok(Arc::new(source())) };
-        self.check(&found, options)?;
-        if let Access::Forbidden(error) = node.try_reading(queue).await? {
-            return Err(error);
-        }
-        self.warn_once(queue, inspect_dead_letters(&mut node, &found, options).await?);
-        Ok(if found.has_single_consumer() { Arc::new(InOrder::new(source())) } else { Arc::new(source()) })
+    async fn source(&self, view: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        let subscription = self.subscription(view, Purpose::Consume);
+        let driver = AsDriver(self.driver(Arc::clone(&subscription)));
+        let source = Engine::open(driver, Arc::new(SystemClock)).await?;
+        let is_single = subscription.checks.read(Description::has_single_consumer) == Some(true);
+        Ok(if is_single { Arc::new(InOrder::new(source)) } else { Arc::new(source) })
     }
 
     async fn publish(&self, Publish { queue, message, .. }: Publish<'_>) -> Result<()> {
@@ -107,7 +82,7 @@ impl BuiltinBackend for Amqp10Backend {
         let mut missing = Vec::new();
         for name in [&dead_letters, queue] {
             match node.describe(name).await {
-                Ok(found) => self.check(&found, &SourceOptions::default())?,
+                Ok(found) => found.check_type(&SourceOptions::default())?,
                 Err(error) if is_forbidden(&error) && node.exists(name).await? => {}
                 Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => {
                     missing.push(name)
@@ -131,7 +106,7 @@ impl BuiltinBackend for Amqp10Backend {
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
-        let driver = self.driver(queue, options, Purpose::Browse);
+        let driver = self.driver(self.subscription(View { queue, options }, Purpose::Browse));
         browse::scan(self.manage("browse"), driver, View { queue, options }, visitor).await
     }
 

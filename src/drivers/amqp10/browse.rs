@@ -23,6 +23,13 @@ pub(super) async fn scan(
 ) -> Result<()> {
     let described = node.describe(queue).await?;
     described.check_type(options)?;
+    if described.delays_requeues() {
+        let text = format!(
+            "queue \"{queue}\" would delay each message that was browsed; use `stats`, or set its \
+             `x-delayed-retry-type` to `failed`"
+        );
+        return Err(Error::new(ErrorKind::Unsupported, "browse").with_message(text));
+    }
     let Count { messages, has_consumers } = node.count(queue).await?;
     drop(node);
     let count = usize::try_from(messages).unwrap_or(usize::MAX).min(visitor.left());

@@ -1,14 +1,107 @@
-//! Finds out, when a source opens, if its dead letters would arrive.
+//! Finds out if a source can work, and if its dead letters would arrive.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::connection::{LOG, Server};
 use super::description::{DeadLetterTarget, Description};
 use super::management::{Access, Management};
 use super::names;
-use crate::error::{Error, ErrorKind, Result};
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::backend::View;
+use crate::engine::{Findings, Look};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::{missing, missing_exchange};
 use crate::source::SourceOptions;
 
+/// The time for which a forbidden test is not repeated, because the broker logs each refusal.
+const REFUSAL_TIME: Duration = Duration::from_secs(15 * 60);
+
+/// The result of the last look that the broker has answered.
+#[derive(Default)]
+pub(super) struct Checks(Mutex<Option<Seen>>);
+
+struct Seen {
+    queue: Description,
+    dead_letters: DeadLetterCheck,
+}
+
+#[derive(Clone)]
+struct DeadLetterCheck {
+    /// The warning, or the reason for which dead letters cannot arrive.
+    found: Result<Option<String>>,
+    /// The time before which the check is not repeated.
+    valid_until: Instant,
+}
+
+impl Checks {
+    fn lock(&self) -> MutexGuard<'_, Option<Seen>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a property of the queue, or `None` if the broker has had an alarm at each look.
+    pub(super) fn read<T>(&self, property: impl FnOnce(&Description) -> T) -> Option<T> {
+        self.lock().as_ref().map(|seen| property(&seen.queue))
+    }
+
+    /// Returns an error if the last look has found that the broker would drop the dead letters that it moves.
+    pub(super) fn check_native_dead_letters(&self) -> Result<()> {
+        self.lock().as_ref().map_or(Ok(()), |seen| seen.dead_letters.found.clone().map(drop))
+    }
+
+    /// Repeats the last warnings if the broker cannot be asked.
+    pub(super) async fn look(&self, request: Look, server: &Server, view: View<'_>) -> Result<Findings> {
+        let mut node = Management::new(server, request.operation);
+        match node.connect().await {
+            Ok(()) => self.inspect(&mut node, view, request.is_first).await?,
+            Err(error) if request.is_first => return Err(error),
+            // An open link outlasts a changed password and a limit for connections. Otherwise, its fetches fail.
+            Err(error) => {
+                let error = Chain(&error);
+                tracing::debug!(target: LOG, queue = view.queue, error = %Escaped(&error), "cannot check the queue");
+            }
+        }
+        let mut findings = Findings::default();
+        if let Some(Seen { queue, dead_letters }) = &*self.lock() {
+            if let Some(text) = queue.delivery_limit_warning(&server.options.virtual_host) {
+                findings.warn("delivery limit", text);
+            }
+            if let Some(text) = dead_letters.found.clone()? {
+                findings.warn("dead letters", text);
+            }
+        }
+        Ok(findings)
+    }
+
+    async fn inspect(&self, node: &mut Management<'_>, view: View<'_>, is_first: bool) -> Result<()> {
+        let Some(queue) = node.try_describe(view.queue).await? else { return Ok(()) };
+        queue.check_type(view.options)?;
+        // Later, the link of the source shows this, and a second consumer could disturb it.
+        if is_first && let Access::Forbidden(error) = node.try_reading(view.queue).await? {
+            return Err(error);
+        }
+        let last = self.lock().as_ref().map(|seen| seen.dead_letters.clone());
+        let dead_letters = match last.filter(|last| SystemClock.now() < last.valid_until) {
+            Some(last) => last,
+            None => {
+                let found = match inspect_dead_letters(node, &queue, view.options).await {
+                    Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
+                        return Err(error);
+                    }
+                    found => found,
+                };
+                let valid_for =
+                    if found.is_ok() && node.was_forbidden() { REFUSAL_TIME } else { Duration::ZERO };
+                DeadLetterCheck { found, valid_until: after(SystemClock.now(), valid_for) }
+            }
+        };
+        *self.lock() = Some(Seen { queue, dead_letters });
+        Ok(())
+    }
+}
+
 /// Returns an error if the options cannot work, and a warning if dead letters may be held up or dropped.
-pub(super) async fn inspect_dead_letters(
+async fn inspect_dead_letters(
     node: &mut Management<'_>,
     queue: &Description,
     options: &SourceOptions,
@@ -22,7 +115,7 @@ pub(super) async fn inspect_dead_letters(
     }
     let is_moved = queue.moves_dead_letters(options);
     Ok(match node.try_writing(names::queue(&name)).await? {
-        Access::Missing if is_chosen => return Err(missing("open", &name)),
+        Access::Missing if is_chosen => return Err(missing(node.operation, &name)),
         Access::Missing if is_moved => Some(format!(
             "the broker holds dead letters until queue \"{name}\" exists; create it with `create_queue`"
         )),
@@ -50,13 +143,13 @@ async fn inspect_native(
     let Some(target) = queue.dead_letter_target() else {
         let text = "the broker may drop dead letters, because no argument `x-dead-letter-exchange` leads to another \
                     queue; a policy is not visible over AMQP, so name its queue in `dead_letter_queue`";
-        return Err(Error::new(ErrorKind::Invalid, "open")
+        return Err(Error::new(ErrorKind::Invalid, node.operation)
             .with_message(text)
             .with_context("queue", &queue.name));
     };
     let (address, error) = match target {
-        DeadLetterTarget::Queue(name) => (names::queue(name), missing("open", name)),
-        DeadLetterTarget::Exchange(name) => (names::exchange(name), missing_exchange("open", name)),
+        DeadLetterTarget::Queue(name) => (names::queue(name), missing(node.operation, name)),
+        DeadLetterTarget::Exchange(name) => (names::exchange(name), missing_exchange(node.operation, name)),
     };
     if matches!(node.try_writing(address).await?, Access::Missing) {
         return Err(error.with_context("option", "native_dead_letters"));
@@ -64,7 +157,7 @@ async fn inspect_native(
     if let Some(name) = &options.dead_letter_queue
         && !node.exists(name).await?
     {
-        return Err(missing("open", name));
+        return Err(missing(node.operation, name));
     }
     let warning = "the broker may drop a dead letter that no queue accepts; add \"dead-letter-strategy\": \
                    \"at-least-once\" and \"overflow\": \"reject-publish\" to the policy of the queue";

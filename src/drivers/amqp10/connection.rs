@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::errors::unanswered;
 use super::options::{ANSWER_LIMIT, Options};
 use super::wire::Session;
 use crate::clock::{SystemClock, within};
@@ -42,6 +43,11 @@ impl Server {
         });
         opened.await.map_err(|error| self.dialer.reconsider(error))
     }
+
+    /// Lets the next connection begin with another host, because this one may be cut off from its cluster.
+    pub(super) fn pass_over(&self, host: &Address) {
+        self.dialer.pass_over(&self.options.hosts, host);
+    }
 }
 
 /// Reports the error that ends a connection, unless the broker has only refused a request.
@@ -55,4 +61,13 @@ pub(super) fn report_end(watch: &Watch, error: &Error) {
 pub(super) async fn in_time<T>(operation: &'static str, reply: impl Future<Output = Result<T>>) -> Result<T> {
     let reply = within(&SystemClock, ANSWER_LIMIT, reply).await;
     reply.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
+}
+
+/// Waits for a reply that the nodes of a queue must agree on, for at most 5 s.
+pub(super) async fn from_queue<T>(
+    operation: &'static str,
+    queue: &str,
+    reply: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    within(&SystemClock, ANSWER_LIMIT, reply).await.unwrap_or_else(|| Err(unanswered(operation, queue)))
 }

@@ -78,6 +78,11 @@ impl Description {
         self.arguments.get("x-single-active-consumer") == Some(&HeaderValue::Bool(true))
     }
 
+    /// Returns true if the broker delays each message that returns to the queue, even if no handler has seen it.
+    pub(super) fn delays_requeues(&self) -> bool {
+        matches!(self.text("x-delayed-retry-type"), Some("all" | "returned"))
+    }
+
     /// Returns an error if a source cannot work. Dead letters need no delays, so their queue can be a classic one.
     pub(super) fn check_type(&self, options: &SourceOptions) -> Result<()> {
         let Self { name, kind, .. } = self;

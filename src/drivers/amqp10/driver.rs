@@ -1,25 +1,34 @@
 //! Fetches and settles the messages of one queue.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
 use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
 
-use super::connection::in_time;
+use super::connection::from_queue;
 use super::description::Description;
+use super::errors::{ALARM, in_alarm, unanswered};
 use super::link::{Link, Token};
 use super::management::Management;
 use super::outcome;
 use super::publisher::Publisher;
-use super::receiver::{Receiver, Subscription};
+use super::receiver::{Purpose, Receiver, Subscription};
+use crate::drivers::common::backend::View;
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::common::reconnect::Reconnecting;
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
 use crate::source::Capabilities;
+
+/// After this time without the reply to a heartbeat, a source reports its queue as unavailable.
+const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+
+/// After this time, it tries another host. Not earlier, because a new link loses the acks that the queue has not stored.
+const HOST_LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) struct Amqp10Driver {
     subscription: Arc<Subscription>,
@@ -30,8 +39,7 @@ pub(super) struct Amqp10Driver {
 }
 
 impl Amqp10Driver {
-    pub(super) fn new(subscription: Subscription, publisher: Arc<Publisher>) -> Self {
-        let subscription = Arc::new(subscription);
+    pub(super) fn new(subscription: Arc<Subscription>, publisher: Arc<Publisher>) -> Self {
         let shared = Arc::clone(&subscription);
         let receiver =
             Reconnecting::new(&subscription.server.dialer, move || Receiver::open(Arc::clone(&shared)));
@@ -43,10 +51,8 @@ impl Amqp10Driver {
     }
 
     async fn connect(&self) -> Result<Arc<Receiver>> {
-        let receiver = self.receiver.get().await.map_err(|error| match error.kind() {
-            ErrorKind::Unsupported => error.with_transient(false),
-            _ => error,
-        })?;
+        // The queue or the host has worked before, or was not checked. Either can be replaced again.
+        let receiver = self.receiver.get().await.map_err(|error| error.with_transient(true))?;
         receiver.slot.set_released(false);
         Ok(receiver)
     }
@@ -67,13 +73,10 @@ impl Settling<'_> {
             Action::Remove => Accepted {}.into(),
             Action::Requeue => Released {}.into(),
             Action::Extend => return Ok(()),
-            Action::Retry { .. }
-                if self.receiver.description.get().is_some_and(|queue| !queue.is_quorum()) =>
-            {
-                let text = "only quorum queues can delay messages";
-                return Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false));
+            Action::Retry { message, delay } => {
+                self.check_delays()?;
+                outcome::retry(token, message, *delay).into()
             }
-            Action::Retry { message, delay } => outcome::retry(token, message, *delay).into(),
             // This future is large.
             Action::DeadLetter(message) => Box::pin(self.dead_letter(token, message)).await?,
         };
@@ -82,9 +85,22 @@ impl Settling<'_> {
         Ok(())
     }
 
+    /// Refuses a retry, so that it waits in the process, unless the queue is known to delay it. A classic queue would
+    /// deliver the message again at once, as the same attempt.
+    fn check_delays(&self) -> Result<()> {
+        let is_quorum = self.receiver.description.get().map(Description::is_quorum);
+        let text = match is_quorum.or_else(|| self.driver.subscription.checks.read(Description::is_quorum)) {
+            Some(true) => return Ok(()),
+            Some(false) => "only quorum queues can delay messages".to_owned(),
+            None => format!("the broker does not show if the queue can delay messages, because {ALARM}"),
+        };
+        Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))
+    }
+
     /// Returns the outcome for a dead letter. Publishes a copy first, unless the broker moves it.
     async fn dead_letter(&self, token: &Token, message: &Message) -> Result<DeliveryState> {
         if self.is_moved.get_or_init(|| self.broker_moves_dead_letters()).await.clone()? {
+            self.driver.subscription.checks.check_native_dead_letters()?;
             return Ok(outcome::dead_letter(token, message).into());
         }
         if token.returned.is_none() {
@@ -94,6 +110,10 @@ impl Settling<'_> {
         // The broker may have taken the message back, and delivers it again.
         if !self.receiver.slot.with(|link| link.read_arrived().map(|()| link.holds(token)))? {
             return Err(Error::new(ErrorKind::Stale, "settle"));
+        }
+        // The copy would wait for its time limit, and hold up the messages that could end the alarm.
+        if self.receiver.slot.with(|link| Ok(link.is_blocked()))? {
+            return Err(in_alarm("dead-letter"));
         }
         self.publish_copy(&message.clone().with_attempt(1).with_unsettled_deliveries(0)).await?;
         Ok(Accepted {}.into())
@@ -132,11 +152,33 @@ impl BuiltinDriver for Amqp10Driver {
     }
 
     fn facts(&self) -> SourceFacts {
-        SourceFacts::new("rabbitmq", Capabilities::new().with_retries_overtake(true))
+        let Subscription { server, checks, purpose, .. } = &*self.subscription;
+        let usual = SourceFacts::new("rabbitmq", Capabilities::new().with_retries_overtake(true));
+        // Each pause or stop would delay all prefetched messages.
+        let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
+        SourceFacts {
+            prefetch_time: if delays_requeues { Duration::ZERO } else { usual.prefetch_time },
+            looks: *purpose == Purpose::Consume,
+            lost_connections: server.dialer.lost_connections(),
+            ..usual
+        }
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        let Subscription { server, queue, options, checks, .. } = &*self.subscription;
+        checks.look(request, server, View { queue, options }).await
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        self.connected("receive")?.slot.with(|link| link.fetch(max, bytes))
+        let receiver = self.connected("receive")?;
+        let (messages, silence) = receiver.slot.with(|link| Ok((link.fetch(max, bytes)?, link.silence())))?;
+        if !messages.is_empty() || silence < SILENCE_LIMIT {
+            return Ok(messages);
+        }
+        if silence >= HOST_LIMIT {
+            receiver.leave_host(&self.subscription.server);
+        }
+        Err(unanswered("receive", self.queue_name()))
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
@@ -177,7 +219,7 @@ impl BuiltinDriver for Amqp10Driver {
         slot.flush()?;
         let Some(keep) = surplus else { return Ok(()) };
         // Messages may still be on their way.
-        in_time("receive", slot.wait_until(|link| link.confirmed)).await?;
+        from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
         if count == 0 || limits.ordered {
             return Ok(()); // `flush` requeues the surplus, after the older messages
         }
@@ -197,7 +239,8 @@ impl BuiltinDriver for Amqp10Driver {
         slot.flush()?;
         slot.with(Link::queue_echo)?;
         slot.flush()?;
-        let confirmed = in_time("release", slot.wait_until(|link| link.confirmed)).await;
+        let confirmed =
+            from_queue("release", self.queue_name(), slot.wait_until(|link| link.confirmed)).await;
         // A single active consumer must leave for the next one. Others stay, because an unused queue can expire.
         slot.set_released(description.get().is_none_or(Description::has_single_consumer));
         confirmed

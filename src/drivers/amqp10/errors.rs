@@ -49,6 +49,20 @@ pub(super) fn forbidden(text: &str) -> Error {
     Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false).for_missing_permission()
 }
 
+/// Returns the error for a queue that is silent, although its connection works.
+pub(super) fn unanswered(operation: &'static str, queue: &str) -> Error {
+    let text = format!("queue \"{queue}\" does not answer; check that the majority of its nodes is running");
+    Error::new(ErrorKind::Timeout, operation).with_message(text)
+}
+
+/// The reason for which the broker accepts neither messages nor requests during an alarm.
+pub(super) const ALARM: &str = "it is short of memory or disk space";
+
+pub(super) fn in_alarm(operation: &'static str) -> Error {
+    let text = format!("the broker accepts no messages or requests, because {ALARM}");
+    Error::new(ErrorKind::Refused, operation).with_message(text)
+}
+
 pub(super) fn is_forbidden(error: &Error) -> bool {
     error.kind() == ErrorKind::Refused && !error.is_transient()
 }

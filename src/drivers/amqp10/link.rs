@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use fe2o3_amqp::frames::amqp::FrameBody;
 use fe2o3_amqp::types::definitions::Role;
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, DistributionMode, Released};
-use fe2o3_amqp::types::performatives::{Disposition, Transfer};
+use fe2o3_amqp::types::performatives::{Disposition, Flow, Transfer};
 
 use super::connection::LOG;
 use super::decode::decode;
@@ -30,8 +30,11 @@ use crate::source::{Cause, DeadLetter, Prefetch};
 /// The time limit for closing. It is long, because the reply follows all messages that are on their way.
 const CLOSE_LIMIT: Duration = Duration::from_secs(20);
 
-/// The limit for messages that the broker sends before they are fetched.
-const MAX_AHEAD: usize = 500;
+/// The limit for messages that the broker sends before they are fetched. At most this many arrive in a round trip.
+const MAX_AHEAD: usize = 1_000;
+
+/// The credit is renewed when one in this many messages is missing. Used credit is idle until a round trip after that.
+const RENEWALS: usize = 8;
 
 /// After this time without a fetch, surplus messages are requeued.
 const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
@@ -71,6 +74,8 @@ pub(super) struct Link {
     pub(super) credit: u32,
     /// The broker has confirmed the credit.
     pub(super) confirmed: bool,
+    /// The time of the oldest heartbeat since which the queue has sent nothing.
+    asked_at: Option<Instant>,
     reads_dead_letters: bool,
     /// The link closes as soon as its messages are settled.
     pub(super) released: bool,
@@ -103,6 +108,7 @@ impl Link {
             delivery_count: attached.initial_delivery_count.unwrap_or(0),
             credit: 0,
             confirmed: true,
+            asked_at: None,
             reads_dead_letters,
             released: false,
             waker: Waker::noop().clone(),
@@ -115,6 +121,16 @@ impl Link {
 
     pub(super) fn is_settled(&self) -> bool {
         self.fetched.is_empty()
+    }
+
+    /// Returns true if the broker accepts no messages, on any connection.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.session.is_blocked()
+    }
+
+    /// Returns the time for which the queue has owed a reply.
+    pub(super) fn silence(&self) -> Duration {
+        self.asked_at.map_or(Duration::ZERO, |time| SystemClock.now().saturating_duration_since(time))
     }
 
     pub(super) fn fetch(&mut self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
@@ -138,7 +154,7 @@ impl Link {
             self.queue_credit(0)?;
             return Ok(Some(wanted));
         }
-        if falls || wanted > coming && coming <= wanted / 2 {
+        if falls || wanted.saturating_sub(coming) > wanted / RENEWALS {
             self.queue_credit(wanted.saturating_sub(self.arrived.len()))?;
         }
         Ok(falls.then_some(wanted))
@@ -150,8 +166,14 @@ impl Link {
         self.session.queue_flow(0, self.delivery_count, self.credit, true)
     }
 
+    /// Keeps the connection open. While messages are wanted, it also asks the queue for a reply, because a queue without a
+    /// majority of its nodes looks like an empty one.
     pub(super) fn queue_heartbeat(&mut self) -> Result<()> {
-        self.session.queue(FrameBody::Empty)
+        if self.credit == 0 {
+            return self.session.queue(FrameBody::Empty);
+        }
+        self.asked_at.get_or_insert_with(|| SystemClock.now());
+        self.session.queue_flow(0, self.delivery_count, self.credit, true)
     }
 
     /// Sets the number of messages that may arrive.
@@ -159,7 +181,9 @@ impl Link {
         let credit = u32::try_from(credit).unwrap_or(u32::MAX);
         self.confirmed = credit >= self.credit;
         self.credit = credit;
-        self.session.queue_flow(0, self.delivery_count, credit, !self.confirmed)
+        // The broker may skip an earlier frame in favor of this one.
+        let wants_reply = !self.confirmed || self.asked_at.is_some();
+        self.session.queue_flow(0, self.delivery_count, credit, wants_reply)
     }
 
     /// Reads frames until `is_done`.
@@ -177,8 +201,14 @@ impl Link {
 
     fn handle(&mut self, frame: FrameBody) -> Result<()> {
         match frame {
-            FrameBody::Transfer { performative, payload } => self.receive(&performative, &payload),
-            FrameBody::Flow(flow) if flow.link_credit == Some(self.credit) => self.confirmed = true,
+            FrameBody::Transfer { performative, payload } => {
+                self.asked_at = None;
+                self.receive(&performative, &payload);
+            }
+            FrameBody::Flow(Flow { link_credit: Some(credit), .. }) => {
+                self.asked_at = None;
+                self.confirmed |= credit == self.credit;
+            }
             // The broker takes back messages that were not settled within its `consumer_timeout`. It sends no others
             // until this is confirmed.
             FrameBody::Disposition(Disposition {
@@ -187,15 +217,17 @@ impl Link {
                 state: Some(DeliveryState::Released(_)),
                 ..
             }) => {
-                let taken = first..=last.unwrap_or(first);
+                // The numbers wrap around.
+                let span = last.unwrap_or(first).wrapping_sub(first);
+                let stays = |delivery: &u32| delivery.wrapping_sub(first) > span;
                 tracing::warn!(
-                    target: LOG, queue = self.queue, messages = taken.clone().count(),
+                    target: LOG, queue = self.queue, messages = u64::from(span) + 1,
                     "the broker has taken back messages that were not settled within its `consumer_timeout`"
                 );
-                self.fetched.retain(|delivery| !taken.contains(delivery));
-                self.arrived.retain(|token| !taken.contains(&token.delivery));
+                self.fetched.retain(stays);
+                self.arrived.retain(|token| stays(&token.delivery));
                 // `Accepted` does not delete the message. After `Released`, an idle queue would not deliver it again.
-                self.queue_outcome(taken.collect(), Accepted {}.into())?;
+                self.queue_range(first, last, Accepted {}.into())?;
             }
             FrameBody::Detach(detach) => return Err(ended(detach.error.as_ref())),
             _ => {}
@@ -267,16 +299,15 @@ impl Link {
     fn queue_outcome(&mut self, mut deliveries: Vec<u32>, outcome: DeliveryState) -> Result<()> {
         deliveries.sort_unstable();
         for range in deliveries.chunk_by(|one, next| one.wrapping_add(1) == *next) {
-            self.session.queue(FrameBody::Disposition(Disposition {
-                role: Role::Receiver,
-                first: range[0],
-                last: range.last().copied(),
-                settled: true,
-                state: Some(outcome.clone()),
-                batchable: false,
-            }))?;
+            self.queue_range(range[0], range.last().copied(), outcome.clone())?;
         }
         Ok(())
+    }
+
+    fn queue_range(&mut self, first: u32, last: Option<u32>, outcome: DeliveryState) -> Result<()> {
+        let (role, state) = (Role::Receiver, Some(outcome));
+        let settled = Disposition { role, first, last, settled: true, state, batchable: false };
+        self.session.queue(FrameBody::Disposition(settled))
     }
 
     /// Requeues the messages that were not fetched, except the first `keep` within the limit in bytes.

@@ -13,7 +13,7 @@ use serde_amqp::read::SliceReader;
 
 use super::connection::{Server, in_time};
 use super::description::{Description, arguments_for};
-use super::errors::{ended, forbidden, is_forbidden, lost};
+use super::errors::{ended, forbidden, in_alarm, is_forbidden, lost, unanswered};
 use super::names;
 use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
@@ -37,14 +37,26 @@ pub(super) enum Access {
 /// A connection for the requests of one call. It reports no events.
 pub(super) struct Management<'a> {
     server: &'a Server,
-    operation: &'static str,
+    pub(super) operation: &'static str,
+    was_forbidden: bool,
     /// `None` at first and after an error, because the broker ends a session at a missing permission.
     session: Option<Session>,
 }
 
 impl<'a> Management<'a> {
     pub(super) fn new(server: &'a Server, operation: &'static str) -> Self {
-        Self { server, operation, session: None }
+        Self { server, operation, was_forbidden: false, session: None }
+    }
+
+    /// Returns true if a test of a permission has ended with [`Access::Forbidden`].
+    pub(super) fn was_forbidden(&self) -> bool {
+        self.was_forbidden
+    }
+
+    /// Connects now, and not with the first request.
+    pub(super) async fn connect(&mut self) -> Result<()> {
+        self.session = Some(self.take_session().await?);
+        Ok(())
     }
 
     pub(super) async fn describe(&mut self, queue: &str) -> Result<Description> {
@@ -61,7 +73,7 @@ impl<'a> Management<'a> {
 
     /// Counts the waiting messages. Asks again if the queue is slow.
     pub(super) async fn count(&mut self, queue: &str) -> Result<Count> {
-        self.session = Some(self.take_session().await?); // so that connecting is not timed
+        self.connect().await?; // so that connecting is not timed
         let counted = count_reliably(self, self.operation, queue).await;
         counted.map_err(|error| match error.kind() {
             ErrorKind::Timeout => error.with_context("queue", queue),
@@ -134,7 +146,11 @@ impl<'a> Management<'a> {
 
     /// Opens a link from a queue, and takes no message. This would delete an auto-delete queue.
     pub(super) async fn try_reading(&mut self, queue: &str) -> Result<Access> {
-        self.probe(receiving(PROBE, names::queue(queue))).await
+        self.connect().await?;
+        self.probe(receiving(PROBE, names::queue(queue))).await.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => unanswered(self.operation, queue),
+            _ => error,
+        })
     }
 
     async fn probe(&mut self, link: Attach) -> Result<Access> {
@@ -149,7 +165,10 @@ impl<'a> Management<'a> {
                 Ok(Access::Granted)
             }
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Access::Missing),
-            Err(error) if is_forbidden(&error) => Ok(Access::Forbidden(error)),
+            Err(error) if is_forbidden(&error) => {
+                self.was_forbidden = true;
+                Ok(Access::Forbidden(error))
+            }
             Err(error) => Err(error),
         }
     }
@@ -161,8 +180,7 @@ impl<'a> Management<'a> {
     async fn request(&mut self, method: &str, address: String, body: Value) -> Result<Response> {
         let mut session = self.take_session().await?;
         if !session.accepts_transfers() {
-            let text = "the broker is short of memory or disk space, and accepts no requests";
-            return Err(Error::new(ErrorKind::Refused, self.operation).with_message(text));
+            return Err(in_alarm(self.operation));
         }
         let properties = Properties {
             message_id: Some(MessageId::Ulong(0)),

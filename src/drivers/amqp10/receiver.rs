@@ -5,17 +5,20 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures::future::try_join;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use super::connection::{LOG, Server, in_time, report_end};
+use super::checks::Checks;
+use super::connection::{LOG, Server, from_queue, report_end};
 use super::description::Description;
 use super::link::Link;
 use super::management::Management;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect;
+use crate::drivers::common::url::Address;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::SourceOptions;
 
@@ -38,6 +41,7 @@ pub(super) struct Subscription {
     pub(super) queue: String,
     pub(super) options: SourceOptions,
     pub(super) purpose: Purpose,
+    pub(super) checks: Checks,
     /// The tasks that close links in the background.
     pub(super) closing: TaskTracker,
 }
@@ -47,6 +51,7 @@ pub(super) struct Receiver {
     pub(super) slot: Arc<Slot>,
     /// Empty if the broker has refused to describe the queue so far.
     pub(super) description: OnceLock<Description>,
+    host: Address,
     _writing: AbortOnDropHandle<()>,
 }
 
@@ -64,15 +69,23 @@ impl Drop for Receiver {
 
 impl Receiver {
     pub(super) async fn open(subscription: Arc<Subscription>) -> Result<Self> {
-        let Subscription { server, queue, options, purpose, closing } = &*subscription;
-        let (session, host) = server.open().await.map_err(|error| error.with_context("queue", queue))?;
+        let Subscription { server, queue, options, purpose, closing, .. } = &*subscription;
+        let mut node = Management::new(server, "receive");
+        // Both connections open at once, because each takes several round trips.
+        let asking = async { if *purpose == Purpose::Consume { node.connect().await } else { Ok(()) } };
+        let ((session, host), ()) =
+            try_join(server.open(), asking).await.map_err(|error| error.with_context("queue", queue))?;
         let heartbeat = session.heartbeat;
-        let link = in_time("receive", Link::attach(session, queue, options.dead_letters_of(queue) == *queue))
-            .await?;
+        let link = Link::attach(session, queue, options.dead_letters_of(queue) == *queue);
+        let link = from_queue("receive", queue, link).await.inspect_err(|error| {
+            if error.kind() == ErrorKind::Timeout {
+                server.pass_over(&host);
+            }
+        })?;
         let (mut description, mut watch) = (None, None);
         if *purpose == Purpose::Consume {
             // Asks after attaching, because the link ends if the queue is deleted and created again.
-            description = Management::new(server, "receive").try_describe(queue).await?;
+            description = node.try_describe(queue).await?;
             description.iter().try_for_each(|found| found.check_type(options))?;
             watch = Some(server.dialer.connected("consume", &host));
         }
@@ -84,7 +97,14 @@ impl Receiver {
             runtime: Handle::current(),
         });
         let writing = AbortOnDropHandle::new(tokio::spawn(write_in_background(Arc::clone(&slot), heartbeat)));
-        Ok(Self { slot, description: description.map(OnceLock::from).unwrap_or_default(), _writing: writing })
+        let description = description.map(OnceLock::from).unwrap_or_default();
+        Ok(Self { slot, description, host, _writing: writing })
+    }
+
+    /// Closes the link unless it has messages in flight, so that the next one tries another host.
+    pub(super) fn leave_host(&self, server: &Server) {
+        server.pass_over(&self.host);
+        self.slot.close_if(|link| link.is_settled());
     }
 }
 

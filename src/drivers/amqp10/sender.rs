@@ -10,13 +10,14 @@ use bytes::Bytes;
 use fe2o3_amqp::frames::amqp::FrameBody;
 use fe2o3_amqp::types::messaging::DeliveryState;
 use fe2o3_amqp::types::performatives::{Disposition, Flow};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{Server, in_time, report_end};
-use super::errors::{ended, is_forbidden, lost};
+use super::errors::{ALARM, ended, is_forbidden, lost};
 use super::wire::{Session, sending};
 use crate::clock::{SystemClock, within};
+use crate::connection::ConnectionEvent;
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect;
 use crate::drivers::common::size::check_size;
@@ -45,6 +46,9 @@ impl Outgoing {
 pub(super) struct Sender {
     messages: mpsc::Sender<Outgoing>,
     max_size: usize,
+    is_blocked: watch::Receiver<bool>,
+    /// Keeps the order of the callers that wait for the end of an alarm.
+    turn: Mutex<()>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -59,8 +63,11 @@ impl Sender {
         let (mut session, host) = server.open().await?;
         let attached = in_time("publish", session.attach(sending(0, None))).await?;
         let (messages, waiting) = mpsc::channel(MAX_UNCONFIRMED as usize);
+        let (blocked, is_blocked) = watch::channel(false);
         let transfers = Transfers {
             session,
+            watch: server.dialer.connected("publish", &host),
+            blocked,
             waiting,
             partial: None,
             unconfirmed: VecDeque::new(),
@@ -68,26 +75,38 @@ impl Sender {
             credit_end: 0,
             is_permitted: false,
         };
-        let task = tokio::spawn(transfers.run(server.dialer.connected("publish", &host)));
+        transfers.report_alarm();
+        let task = tokio::spawn(transfers.run());
         let max_size = attached.max_message_size.filter(|size| *size > 0);
         let max_size = max_size.and_then(|size| size.try_into().ok()).unwrap_or(usize::MAX);
-        Ok(Self { messages, max_size, _task: AbortOnDropHandle::new(task) })
+        Ok(Self {
+            messages,
+            max_size,
+            is_blocked,
+            turn: Mutex::default(),
+            _task: AbortOnDropHandle::new(task),
+        })
     }
 
     /// Returns the permit to send a message of this size.
     pub(super) async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
         check_size("publish", size, self.max_size, "send less, or raise `max_message_size` of the broker")?;
-        self.messages
-            .clone()
-            .reserve_owned()
-            .await
-            .map_err(|_| Error::new(ErrorKind::Disconnected, "publish"))
+        let ended = || Error::new(ErrorKind::Disconnected, "publish");
+        // A message that waits here is certainly not stored when its time is over.
+        if *self.is_blocked.borrow() {
+            let _turn = self.turn.lock().await;
+            self.is_blocked.clone().wait_for(|is_blocked| !is_blocked).await.map_err(|_| ended())?;
+        }
+        self.messages.clone().reserve_owned().await.map_err(|_| ended())
     }
 }
 
 /// The state of the task. A message moves from `waiting` over `partial` to `unconfirmed`.
 struct Transfers {
     session: Session,
+    watch: Watch,
+    /// True during an alarm of the broker.
+    blocked: watch::Sender<bool>,
     waiting: mpsc::Receiver<Outgoing>,
     partial: Option<Outgoing>,
     unconfirmed: VecDeque<(u32, Outgoing)>,
@@ -100,10 +119,10 @@ struct Transfers {
 }
 
 impl Transfers {
-    async fn run(mut self, watch: Watch) {
+    async fn run(mut self) {
         let Err(error) = self.exchange_frames().await;
         self.waiting.close();
-        report_end(&watch, &error);
+        report_end(&self.watch, &error);
         let is_known = is_forbidden(&error) && self.unconfirmed.len() == 1;
         let forbidden = self.unconfirmed.front().filter(|_| is_known).map(|(_, sent)| sent.address.clone());
         for (_, sent) in self.unconfirmed {
@@ -132,6 +151,7 @@ impl Transfers {
         while let Poll::Ready(frame) = self.session.poll_next(context) {
             self.handle(frame?)?;
         }
+        self.report_alarm();
         while self.session.accepts_transfers()
             && let Some(mut message) = self.partial.take().or_else(|| self.next_message(context))
         {
@@ -145,6 +165,19 @@ impl Transfers {
         }
         std::task::ready!(self.session.poll_flush(context))?;
         Poll::Pending
+    }
+
+    /// Reports the beginning or the end of an alarm.
+    fn report_alarm(&self) {
+        let is_blocked = self.session.is_blocked();
+        if *self.blocked.borrow() != is_blocked {
+            self.blocked.send_replace(is_blocked);
+            self.watch.report(if is_blocked {
+                ConnectionEvent::blocked(ALARM)
+            } else {
+                ConnectionEvent::Unblocked
+            });
+        }
     }
 
     /// Returns the next message whose caller still waits, if one may be sent.

@@ -41,13 +41,16 @@ pub(super) const REPLY_TO: &str = "$me";
 
 /// A connection with one session. Dropping it closes the connection.
 ///
-/// Replaces the links of `fe2o3-amqp`, which cannot take back credit, and cannot share a name.
+/// Replaces the links of `fe2o3-amqp`. They fail at a message that crosses a lower credit, and do not report the messages
+/// that the broker takes back. They also cannot share a name, as the two links to the management node must.
 pub(super) struct Session {
     transport: Box<Transport<Socket, Frame>>,
     next_incoming_id: u32,
     next_outgoing_id: u32,
     /// The number of the first transfer frame that the broker does not accept yet.
     outgoing_end: u32,
+    /// True during an alarm. Otherwise, the broker opens its window again before it is used up.
+    is_blocked: bool,
     frame_size: usize,
     /// The longest time that the owner may let pass without sending a frame.
     pub(super) heartbeat: Duration,
@@ -83,15 +86,19 @@ impl Session {
             next_incoming_id: 0,
             next_outgoing_id: 0,
             outgoing_end: 0,
+            is_blocked: false,
             frame_size: MAX_FRAME_SIZE as usize,
             heartbeat: HEARTBEAT,
         };
-        session.enter_virtual_host(options).await?;
-        session.begin().await?;
+        // One round trip serves both.
+        session.queue_open(options)?;
+        session.queue_begin()?;
+        session.read_open(options).await?;
+        session.read_begin().await?;
         Ok(session)
     }
 
-    async fn enter_virtual_host(&mut self, options: &Options) -> Result<()> {
+    fn queue_open(&mut self, options: &Options) -> Result<()> {
         let name = (Symbol::from("connection_name"), Value::from(options.name.as_str()));
         let open = Open {
             container_id: options.name.clone(),
@@ -108,7 +115,10 @@ impl Session {
         self.transport
             .set_decoder_max_frame_size(self.frame_size)
             .set_encoder_max_frame_size(self.frame_size);
-        self.queue(FrameBody::Open(open))?;
+        self.queue(FrameBody::Open(open))
+    }
+
+    async fn read_open(&mut self, options: &Options) -> Result<()> {
         // The broker hangs up if it refuses the virtual host.
         let Ok(FrameBody::Open(open)) = self.next().await else {
             let name = options.virtual_host.escape_debug();
@@ -125,7 +135,7 @@ impl Session {
         }
     }
 
-    async fn begin(&mut self) -> Result<()> {
+    fn queue_begin(&mut self) -> Result<()> {
         let begin = Begin {
             remote_channel: None,
             next_outgoing_id: 0,
@@ -136,11 +146,14 @@ impl Session {
             desired_capabilities: None,
             properties: None,
         };
-        self.queue(FrameBody::Begin(begin))?;
+        self.queue(FrameBody::Begin(begin))
+    }
+
+    async fn read_begin(&mut self) -> Result<()> {
         match self.next().await? {
             FrameBody::Begin(begin) => {
                 self.next_incoming_id = begin.next_outgoing_id;
-                self.outgoing_end = begin.incoming_window;
+                self.set_window(0, begin.incoming_window);
                 Ok(())
             }
             _ => Err(Error::new(ErrorKind::Disconnected, "connect")),
@@ -173,6 +186,15 @@ impl Session {
                 return detach.error.map_or(Ok(()), |reason| Err(ended(Some(&reason))));
             }
         }
+    }
+
+    fn set_window(&mut self, start: u32, size: u32) {
+        (self.outgoing_end, self.is_blocked) = (start.wrapping_add(size), size == 0);
+    }
+
+    /// Returns true if the broker is short of memory or disk space.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked
     }
 
     /// Returns false if the broker is behind, or short of memory or disk space.
@@ -241,7 +263,7 @@ impl Session {
             FrameBody::End(end) => return Poll::Ready(Err(ended(end.error.as_ref()))),
             FrameBody::Transfer { .. } => self.next_incoming_id = self.next_incoming_id.wrapping_add(1),
             FrameBody::Flow(flow) => {
-                self.outgoing_end = flow.next_incoming_id.unwrap_or(0).wrapping_add(flow.incoming_window);
+                self.set_window(flow.next_incoming_id.unwrap_or(0), flow.incoming_window);
             }
             _ => {}
         }

@@ -36,6 +36,12 @@ impl Window {
         self.places.available_permits() == self.size as usize
     }
 
+    /// Returns true if the next message must wait.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn is_full(&self) -> bool {
+        self.places.available_permits() == 0
+    }
+
     /// Publishes a message that needs `weight` places.
     ///
     /// `prepare` connects, and must not send the message. `send` sends it and waits for the broker. Its errors

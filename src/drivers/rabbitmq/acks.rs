@@ -1,6 +1,6 @@
 //! Keeps track of the settlements of a channel.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The number of unanswered commands that a channel sends to a quorum queue. It holds back further settlements, and
@@ -69,8 +69,13 @@ impl Turnover {
 /// gap needs its own frame, unless it waits until the gap has closed.
 #[derive(Debug, Default)]
 pub(super) struct Acks {
-    /// The tags of the deliveries that are not settled. The broker closes the channel if one is settled twice.
-    pub(super) unsettled: BTreeSet<u64>,
+    /// The tags of the deliveries that are not settled, each with the value of `acked` at its arrival. The broker closes the
+    /// channel if one is settled twice.
+    pub(super) unsettled: BTreeMap<u64, usize>,
+    /// The number of acks so far.
+    acked: usize,
+    /// The unsettled tags whose retry or dead letter waits in this process.
+    held: BTreeSet<u64>,
     /// Acked tags whose frame is not sent, with the time of the ack. Oldest first.
     unsent: Vec<(u64, Instant)>,
     /// True while no frames may be sent, because the broker would push further messages.
@@ -78,9 +83,32 @@ pub(super) struct Acks {
 }
 
 impl Acks {
+    pub(super) fn deliver(&mut self, tag: u64) {
+        self.unsettled.insert(tag, self.acked);
+    }
+
     pub(super) fn ack(&mut self, tag: u64, now: Instant) {
-        self.unsettled.remove(&tag);
+        self.forget(tag);
+        self.acked = self.acked.wrapping_add(1);
         self.unsent.push((tag, now));
+    }
+
+    pub(super) fn forget(&mut self, tag: u64) {
+        self.unsettled.remove(&tag);
+        self.held.remove(&tag);
+    }
+
+    pub(super) fn hold(&mut self, tag: u64) {
+        self.held.insert(tag);
+    }
+
+    pub(super) fn held(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Returns the number of acks for which the oldest unsettled delivery has waited.
+    pub(super) fn acks_since_oldest(&self) -> Option<usize> {
+        self.unsettled.first_key_value().map(|(_, before)| self.acked.wrapping_sub(*before))
     }
 
     pub(super) fn unsent(&self) -> usize {
@@ -95,12 +123,12 @@ impl Acks {
     /// Returns the number of deliveries after `tag` that are unsettled for the broker.
     pub(super) fn open_after(&self, tag: u64) -> usize {
         let unsent = self.unsent.iter().map(|(tag, _)| tag);
-        self.unsettled.iter().chain(unsent).filter(|other| **other > tag).count()
+        self.unsettled.keys().chain(unsent).filter(|other| **other > tag).count()
     }
 
     /// Takes the acks before the first gap. Returns their frame, as a tag and AMQP's `multiple`.
     pub(super) fn frame_before_gap(&mut self) -> Option<(u64, bool)> {
-        let gap = self.unsettled.first().copied().unwrap_or(u64::MAX);
+        let gap = self.unsettled.keys().next().copied().unwrap_or(u64::MAX);
         if self.are_withheld {
             return None;
         }
@@ -124,7 +152,7 @@ mod tests {
 
     #[test]
     fn one_frame_acks_all_tags_below_the_first_gap() {
-        let mut acks = Acks { unsettled: (1..=8).collect(), ..Acks::default() };
+        let mut acks = Acks { unsettled: (1..=8).map(|tag| (tag, 0)).collect(), ..Acks::default() };
         let mut ack = |tags: &[u64]| {
             tags.iter().for_each(|tag| acks.ack(*tag, SystemClock.now()));
             acks.frames().collect::<Vec<_>>()
@@ -137,7 +165,7 @@ mod tests {
 
     #[test]
     fn acks_that_wait_behind_a_gap_share_the_frame_that_closes_it() {
-        let (mut acks, start) = (Acks { unsettled: (1..=5).collect(), ..Acks::default() }, SystemClock.now());
+        let (mut acks, start) = (Acks { unsettled: (1..=5).map(|tag| (tag, 0)).collect(), ..Acks::default() }, SystemClock.now());
         acks.ack(1, start);
         [4, 3].into_iter().for_each(|tag| acks.ack(tag, start + PERIOD));
         assert_eq!((acks.frame_before_gap(), acks.waiting_since()), (Some((1, true)), Some(start + PERIOD)));

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use lapin::{Channel, ExchangeKind};
+use lapin::ExchangeKind;
 use uuid::Uuid;
 
 use super::LOG;
 use super::browse::scan;
+use super::channel::Channel;
 use super::checks::inspect;
 use super::client::Client;
 use super::connection::Connection;
@@ -19,7 +20,7 @@ use crate::broker::{Broker, QueueStats, Visitor};
 use crate::drivers::common::amqp::{delivery_limit_advice, refuse_reserved_name};
 use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::common::driver::BuiltinDriver;
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing_exchange};
 use crate::source::{MessageSource, SourceOptions};
@@ -31,9 +32,9 @@ const LONGEST_NAME: usize = 251;
 /// 255 bytes, because it counts characters.
 const LONGEST_UNICODE: usize = 100;
 
-/// Creates a broker on its two connections.
-pub(super) fn broker(consuming: Connection, publishing: Connection) -> Broker {
-    let client = Client { consuming, publisher: Publisher::new(publishing) };
+/// Creates a broker on its connections.
+pub(super) fn broker(consuming: Connection, publisher: Publisher) -> Broker {
+    let client = Client { consuming, publisher };
     RabbitBackend { client: Arc::new(client) }.into_broker()
 }
 
@@ -45,12 +46,11 @@ impl RabbitBackend {
     /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.
     async fn open_exclusive(
         &self,
-        name: &str,
         queue: String,
         access: Access,
     ) -> Result<Arc<dyn MessageSource>> {
-        let (client, dead_letters) = (Arc::clone(&self.client), DeadLetterPlan::standard(name));
-        let driver = RabbitDriver::new(client, queue, access, Profile::exclusive(), dead_letters);
+        let (client, options) = (Arc::clone(&self.client), SourceOptions::default());
+        let driver = RabbitDriver::new(client, queue, access, options, Profile::exclusive());
         driver.occupy().await?;
         driver.open().await
     }
@@ -82,18 +82,8 @@ impl BuiltinBackend for RabbitBackend {
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         check_source("open", queue, options)?;
         let profile = inspect(&self.client, "open", queue).await?;
-        let dead_letters = DeadLetterPlan::new(queue, options, &profile);
-        dead_letters.check(&self.client).await?;
-        if let Some(argument) = profile.deleting_argument() {
-            tracing::warn!(
-                target: LOG,
-                queue,
-                "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
-                 requeued; to keep them, set a dead-letter exchange, unless a policy has one", argument = Escaped(&argument)
-            );
-        }
         let client = Arc::clone(&self.client);
-        let driver = RabbitDriver::new(client, queue.to_owned(), Access::Shared, profile, dead_letters);
+        let driver = RabbitDriver::new(client, queue.to_owned(), Access::Shared, options.clone(), profile);
         driver.open().await
     }
 
@@ -197,12 +187,12 @@ impl BuiltinBackend for RabbitBackend {
     async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
         check("subscribe", topic)?;
         let queue = format!("{topic}.{}", &Uuid::new_v4().simple().to_string()[..12]);
-        self.open_exclusive(topic, queue, Access::Subscribed(topic.to_owned())).await
+        self.open_exclusive(queue, Access::Subscribed(topic.to_owned())).await
     }
 
     async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         check("claim", queue)?;
-        self.open_exclusive(queue, queue.to_owned(), Access::Claimed).await
+        self.open_exclusive(queue.to_owned(), Access::Claimed).await
     }
 
     async fn close(&self) {

@@ -6,10 +6,11 @@ use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
-use lapin::{Channel, Consumer};
+use lapin::Consumer;
 
 use super::LOG;
 use super::acks::SETTLING_TIME;
+use super::channel::Channel;
 use super::checks::inspect;
 use super::client::{Client, count, count_until};
 use super::errors::{classify, lacks_permission};
@@ -37,6 +38,10 @@ pub(super) async fn scan(
     mut visitor: Visitor<'_>,
 ) -> Result<()> {
     let profile = inspect(client, "browse", queue).await?;
+    if profile.delays_requeues() {
+        let text = "browsing requeues each message, which this queue delays because of `x-delayed-retry-type`; use `stats`";
+        return Err(Error::new(ErrorKind::Unsupported, "browse").with_message(text).with_context("queue", queue));
+    }
     if profile.counts_requeues && !profile.is_unlimited() {
         check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;
     }
@@ -80,7 +85,17 @@ pub(super) async fn scan(
     };
     if seen > 0 {
         let limit = SETTLING_TIME * 5 + REQUEUE_TIME * u32::try_from(seen).unwrap_or(u32::MAX);
-        count_until(&reader.channel, queue, limit, are_back).await;
+        let found = count_until(&reader.channel, queue, limit, are_back).await;
+        // Only quorum queues that do not count requeues can delay them.
+        if !profile.counts_requeues
+            && found.is_some_and(|found| found.consumer_count() == 0 && found.message_count() as usize + seen <= total)
+        {
+            tracing::warn!(
+                target: LOG, queue,
+                "the browsed messages are not ready again; if the queue has the setting `delayed-retry-type`, browsing has \
+                 delayed them"
+            );
+        }
     }
     let _ = reader.answer(reader.channel.close(200, "".into())).await;
     Ok(())
@@ -94,7 +109,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     async fn answer<T>(&self, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
-        self.client.consuming.answer("browse", command).await
+        self.channel.answer("browse", command).await
     }
 
     /// Takes up to `count` messages. Returns none only if the queue is empty.

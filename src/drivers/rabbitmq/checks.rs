@@ -3,15 +3,14 @@
 //! AMQP 0-9-1 has no command for this, but the broker's errors name them. Each command here has an invalid argument, so
 //! it can create neither a queue nor a consumer.
 
-use std::collections::BTreeMap;
-
-use lapin::Channel;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
+use super::channel::Channel;
 use super::client::{Client, standard_arguments};
-use super::message::{read_table, table, text};
+use super::message::{table, text};
 use super::profile::{Declaration, Kind, Profile};
+use crate::engine::Findings;
 use crate::error::{Chain, Error, ErrorKind, Result};
 
 /// A value that is no number, no age and no offset. The broker's parser for ages needs a digit at the start.
@@ -29,9 +28,35 @@ const LONGEST_UNICODE: usize = 32;
 
 /// Returns the facts about a queue. Fails if it is missing, or a stream.
 pub(super) async fn inspect(client: &Client, operation: &'static str, queue: &str) -> Result<Profile> {
+    inspect_again(client, operation, queue, None).await
+}
+
+/// Like [`inspect`]. If the queue still has the `known` declaration, the broker refuses no command.
+pub(super) async fn inspect_again(
+    client: &Client,
+    operation: &'static str,
+    queue: &str,
+    known: Option<&Profile>,
+) -> Result<Profile> {
     client.look_up(operation, queue).await?;
     let inspector = Inspector { client, operation, queue };
-    Box::pin(inspector.profile()).await.map_err(|error| error.with_context("queue", queue))
+    Box::pin(inspector.profile(known)).await.map_err(|error| error.with_context("queue", queue))
+}
+
+/// Warns about the arguments that delete or delay healthy messages.
+pub(super) fn warn_about(profile: &Profile, findings: &mut Findings) {
+    if let Some(argument) = profile.deleting_argument() {
+        let text = format!(
+            "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
+             requeued; to keep them, set a dead-letter exchange, unless a policy has one"
+        );
+        findings.warn(argument, text);
+    }
+    if profile.delays_requeues() {
+        let text = "the queue delays each requeued message because of `x-delayed-retry-type`, so the source prefetches \
+                    only one for each worker, and a stop can delay those; to avoid both, use the type `failed`";
+        findings.warn("x-delayed-retry-type", text);
+    }
 }
 
 struct Inspector<'a> {
@@ -41,9 +66,16 @@ struct Inspector<'a> {
 }
 
 impl Inspector<'_> {
-    async fn profile(&self) -> Result<Profile> {
-        let mut profile =
-            Profile { kind: Kind::Unknown, counts_requeues: true, declaration: self.declaration().await? };
+    async fn profile(&self, known: Option<&Profile>) -> Result<Profile> {
+        let declaration = self.declaration(known.and_then(|known| known.declaration.as_ref())).await?;
+        let version = self.client.consuming.version();
+        if let Some(known) = known
+            && declaration.is_some()
+            && (&known.declaration, known.version) == (&declaration, version)
+        {
+            return Ok(known.clone());
+        }
+        let mut profile = Profile { kind: Kind::Unknown, counts_requeues: true, declaration, version };
         match profile.text("x-queue-type") {
             Some("classic") => profile.kind = Kind::Classic,
             Some("quorum") => profile.kind = Kind::Quorum,
@@ -66,23 +98,28 @@ impl Inspector<'_> {
     }
 
     /// Declares the queue again and again, and adopts each difference that the broker reports.
-    async fn declaration(&self) -> Result<Option<Declaration>> {
+    async fn declaration(&self, mut known: Option<&Declaration>) -> Result<Option<Declaration>> {
         if !self.queue.is_ascii() && self.queue.len() > LONGEST_UNICODE {
             return Ok(None);
         }
-        let mut guess = Guess::new();
+        let mut guess = known.cloned().unwrap_or_else(Declaration::standard);
         for _ in 0..MAX_DIFFERENCES {
-            let (options, arguments) = (guess.options, FieldTable::from(guess.arguments.clone()));
+            let Declaration { durable, auto_delete, mut arguments } = guess.clone();
+            arguments.insert(GUARD.into(), text(INVALID));
+            let options = QueueDeclareOptions { durable, auto_delete, ..QueueDeclareOptions::default() };
+            let arguments = FieldTable::from(arguments);
             let declare =
                 async |channel: &Channel| channel.queue_declare(self.queue.into(), options, arguments).await;
             let Some(refusal) = refusal_of(self.client.on_channel(self.operation, declare).await)? else {
-                let arguments = read_table(&guess.arguments.into());
-                return Ok(Some(Declaration { auto_delete: options.auto_delete, arguments }));
+                return Ok(Some(guess));
             };
             if refusal.contains(&format!("inequivalent arg '{GUARD}'")) {
                 return Err(self.stream());
             }
-            if guess.correct(&refusal).is_none() {
+            if known.take().is_some() {
+                // The new queue may be of a type that does not compare some of the known arguments.
+                guess = Declaration::standard();
+            } else if guess.correct(&refusal).is_none() {
                 break;
             }
         }
@@ -127,27 +164,18 @@ fn refusal_of<T>(result: Result<T>) -> Result<Option<String>> {
     }
 }
 
-/// A declaration that may equal that of the queue.
-struct Guess {
-    options: QueueDeclareOptions,
-    arguments: BTreeMap<ShortString, AMQPValue>,
-}
-
-impl Guess {
-    fn new() -> Self {
-        let arguments = standard_arguments().into_iter().chain([(GUARD, text(INVALID))]);
-        Self {
-            options: QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() },
-            arguments: arguments.map(|(name, value)| (name.into(), value)).collect(),
-        }
+impl Declaration {
+    fn standard() -> Self {
+        let arguments = standard_arguments().into_iter().map(|(name, value)| (name.into(), value)).collect();
+        Self { durable: true, auto_delete: false, arguments }
     }
 
     /// Adopts the difference in a refusal. Returns `None` if there is none, or if the broker has cut the text.
     fn correct(&mut self, refusal: &str) -> Option<()> {
         let (name, rest) = refusal.split_once("inequivalent arg '")?.1.split_once('\'')?;
         match (name, rest.rsplit_once(" but current is ").map(|(_, current)| current)) {
-            ("durable", _) => self.options.durable = false,
-            ("auto_delete", _) => self.options.auto_delete = true,
+            ("durable", _) => self.durable = !self.durable,
+            ("auto_delete", _) => self.auto_delete = !self.auto_delete,
             ("x-queue-type", Some("none")) => drop(self.arguments.insert(name.into(), text("classic"))),
             (_, Some("none")) => drop(self.arguments.remove(name)?),
             (_, current) => drop(self.arguments.insert(ShortString::try_new(name).ok()?, parse(current?)?)),

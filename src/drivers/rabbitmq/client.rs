@@ -1,11 +1,12 @@
-//! The two connections of a broker, and the commands for queues and exchanges.
+//! The connections of a broker, and the commands for queues and exchanges.
 
 use std::time::Duration;
 
 use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Channel, ExchangeKind, Queue};
+use lapin::{ExchangeKind, Queue};
 
+use super::channel::Channel;
 use super::connection::Connection;
 use super::errors::{classify, lacks_permission};
 use super::message::{short, table, text};
@@ -98,7 +99,7 @@ impl Client {
     ) -> Result<T> {
         let work = async {
             let channel = self.consuming.channel().await?;
-            let result = command(&channel).await;
+            let result = channel.run(command(&channel)).await;
             let _ = channel.close(200, "".into()).await;
             result.map_err(|error| classify(operation, &error))
         };
@@ -114,7 +115,7 @@ fn name_queue(error: Error, operation: &'static str, queue: &str) -> Error {
     }
 }
 
-fn count_of(found: &Queue) -> Count {
+pub(super) fn count_of(found: &Queue) -> Count {
     Count { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 }
 }
 
@@ -125,13 +126,14 @@ struct ChannelCounter<'a> {
 
 impl Counter for ChannelCounter<'_> {
     async fn ask(&mut self, queue: &str) -> Result<Count> {
-        let found = count(self.channel, queue).await.map_err(|error| classify(self.operation, &error))?;
+        let found = self.channel.run(count(self.channel, queue)).await;
+let found = found.map_err(|error| classify(self.operation, &error))?;
         Ok(count_of(&found))
     }
 
     async fn round_trip(&mut self) -> Result<Duration> {
         let start = SystemClock.now();
-        let reply = self.channel.basic_qos(1, BasicQosOptions::default()).await;
+        let reply = self.channel.run(self.channel.basic_qos(1, BasicQosOptions::default())).await;
         reply.map_err(|error| classify(self.operation, &error))?;
         Ok(SystemClock.now() - start)
     }

@@ -6,17 +6,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_compat::Compat;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use lapin::ConnectionProperties;
 use lapin::tcp::AsyncTcpStream;
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo, SASLMechanism};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::channel::{ANSWER_LIMIT, Channel};
 use super::config::Config;
-use super::errors::{classify, is_forbidden, is_soft};
+use super::errors::classify;
 use super::guard::{self, Guarded};
+use super::peer::{Peer, Version};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::connection::ConnectionEvent;
 use crate::drivers::common::dialer::{Dialer, Watch};
@@ -26,9 +28,6 @@ use crate::drivers::common::tls::{self, Encryption, Trust};
 use crate::drivers::common::url::Address;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-
 /// The time limit for each step of closing.
 pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
@@ -36,6 +35,7 @@ pub(super) type GetConfig = Arc<dyn Fn() -> BoxFuture<'static, Result<Config>> +
 
 /// A connection that opens when it is needed, and again after it was lost.
 pub(super) struct Connection {
+    dialer: Arc<Dialer>,
     config: GetConfig,
     link: Reconnecting<Open>,
     closed: CancellationToken,
@@ -48,8 +48,7 @@ pub(super) struct Open {
     pub(super) connection: lapin::Connection,
     config: Config,
     opened_at: Instant,
-    /// The broker has refused a command. Perhaps the login has expired.
-    is_refused: Arc<AtomicBool>,
+    peer: Arc<Peer>,
     /// New channels need a new connection. This one closes with its last channel.
     is_retired: AtomicBool,
     watch: Watch,
@@ -63,13 +62,14 @@ impl Link for Open {
 }
 
 impl Connection {
-    /// `purpose` is `consume` or `publish`, for the management UI.
+    /// `purpose` is a word such as `consume`, for the management UI.
     pub(super) fn new(dialer: &Arc<Dialer>, config: &GetConfig, purpose: &'static str) -> Self {
         let connect = {
             let (dialer, config) = (Arc::clone(dialer), Arc::clone(config));
             move || Open::connect(Arc::clone(&dialer), Arc::clone(&config), purpose)
         };
         Self {
+            dialer: Arc::clone(dialer),
             config: Arc::clone(config),
             link: Reconnecting::new(dialer, connect),
             closed: CancellationToken::new(),
@@ -82,32 +82,40 @@ impl Connection {
         self.link.current()
     }
 
+    /// Returns true if the broker accepts no messages, because it is short of memory or disk space.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.current().is_some_and(|open| open.connection.status().blocked())
+    }
+
+    pub(super) fn version(&self) -> Option<Version> {
+        self.current()?.peer.version()
+    }
+
+    /// Returns the number of connections that the broker has lost, also those for other purposes.
+    pub(super) fn lost_connections(&self) -> u64 {
+        self.dialer.lost_connections()
+    }
+
+    /// Begins to connect, and does not wait for the result.
+    pub(super) fn prepare(&self) {
+        let _ = self.link.get().now_or_never();
+    }
+
     /// Opens a channel. Connects first if necessary.
-    pub(super) async fn channel(&self) -> Result<lapin::Channel> {
+    pub(super) async fn channel(&self) -> Result<Channel> {
         let opened = self.closed.run_until_cancelled(async {
             let open = self.open().await?;
-            let opened = self.answer("open channel", open.connection.create_channel()).await;
+            let opened = Channel::open(&open.connection, &open.peer).await;
             let lost = [ErrorKind::Disconnected, ErrorKind::Timeout];
             if opened.as_ref().err().is_none_or(|error| lost.contains(&error.kind())) {
                 return opened;
             }
             // A connection has 2,047 channel numbers, and lapin never reuses one that the broker closed.
             open.is_retired.store(true, Ordering::Relaxed);
-            self.answer("open channel", self.open().await?.connection.create_channel()).await
+            let open = self.open().await?;
+ Channel::open(&open.connection, &open.peer).await
         });
         opened.await.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "open channel")))
-    }
-
-    /// Waits for an answer of the broker, for at most 10 s.
-    pub(super) async fn answer<T>(
-        &self,
-        operation: &'static str,
-        answer: impl Future<Output = lapin::Result<T>>,
-    ) -> Result<T> {
-        match within(&SystemClock, ANSWER_LIMIT, answer).await {
-            Some(answer) => answer.map_err(|error| classify(operation, &error)),
-            None => Err(Error::new(ErrorKind::Timeout, operation)),
-        }
     }
 
     /// Closes the connection for good.
@@ -123,7 +131,7 @@ impl Connection {
     async fn open(&self) -> Result<Arc<Open>> {
         if let Some(open) = self.current()
             && after(open.opened_at, ANSWER_LIMIT) <= SystemClock.now()
-            && open.is_refused.swap(false, Ordering::Relaxed)
+            && open.peer.take_forbidden()
             && settings(&self.config).await.is_ok_and(|config| config != open.config)
         {
             open.is_retired.store(true, Ordering::Relaxed);
@@ -161,12 +169,12 @@ impl Open {
                 .any(&config.hosts()?, limit, |host| Box::pin(log_in(&config, tls.as_ref(), host, purpose)))
                 .await
         };
-        let (connection, host) = connecting.await.map_err(|error| config.clarity.conceal(error))?;
-        let (watch, is_refused) = (dialer.connected(purpose, &host), Arc::default());
-        let events = report(connection.events_listener(), watch.clone(), Arc::clone(&is_refused));
+        let ((connection, peer), host) = connecting.await.map_err(|error| config.clarity.conceal(error))?;
+        let watch = dialer.connected(purpose, &host);
+        let events = report(connection.events_listener(), watch.clone());
         let _events = AbortOnDropHandle::new(tokio::spawn(events));
         let (opened_at, is_retired) = (SystemClock.now(), AtomicBool::new(false));
-        Ok(Self { connection, config, opened_at, is_refused, is_retired, watch, _events })
+        Ok(Self { connection, config, opened_at, peer, is_retired, watch, _events })
     }
 }
 
@@ -184,13 +192,16 @@ async fn log_in(
     tls: Option<&Encryption>,
     host: Address,
     purpose: &str,
-) -> Result<lapin::Connection> {
+) -> Result<(lapin::Connection, Arc<Peer>)> {
     // lapin takes a function that opens a stream, and calls it once.
-    let stream = Mutex::new(Some(socket::open(&host, tls).await?));
+    let (socket, peer) = (socket::open(&host, tls).await?, Arc::<Peer>::default());
+    let reader = Arc::clone(&peer);
+    let stream = Guarded::new(Compat::new(socket)).with_filter(move |frame| reader.filter(frame));
+    let stream = Mutex::new(Some(stream));
     let dial = async move |_, _| {
         let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
         let stream = stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
-        Ok(AsyncTcpStream::Plain(Guarded::new(Compat::new(stream))))
+        Ok(AsyncTcpStream::Plain(stream))
     };
     let userinfo = AMQPUserInfo { username: config.user.clone(), password: config.password.clone() };
     let uri = AMQPUri {
@@ -209,23 +220,33 @@ async fn log_in(
         .with_client_property("product".into(), "windlass".into())
         .with_client_property("version".into(), env!("CARGO_PKG_VERSION").into());
     let connected = lapin::Connection::connector(uri, guard::runtime(), dial, properties).await;
-    connected.map_err(|error| tls::explain(&error).unwrap_or_else(|| classify("connect", &error)))
+    let connection = connected.map_err(|error| {
+        let known = tls::explain(&error).or_else(|| refuse_mechanism(config, &peer.mechanisms()?));
+        known.unwrap_or_else(|| classify("connect", &error))
+    })?;
+    Ok((connection, peer))
+}
+
+/// Returns an error unless the mechanism of the login is `offered`. The broker would only hang up.
+fn refuse_mechanism(config: &Config, offered: &str) -> Option<Error> {
+    let (mechanism, fix) = match config.certificate_login {
+        true => ("EXTERNAL", " and enable the plugin `rabbitmq_auth_mechanism_ssl`, or log in with a password"),
+        false => ("PLAIN", ", or log in with a certificate and `auth_mechanism=external`"),
+    };
+    let text = format!(
+        "the broker does not offer the mechanism {mechanism}, only {offered:?}; add it to `auth_mechanisms`{fix}"
+    );
+    let is_offered = offered.split_whitespace().any(|other| other == mechanism);
+    (!is_offered).then(|| Error::new(ErrorKind::Unauthorized, "connect").with_message(text))
 }
 
 /// Reports the events of a connection until it ends.
-async fn report(
-    events: impl futures::Stream<Item = lapin::Event>,
-    watch: Watch,
-    is_refused: Arc<AtomicBool>,
-) {
+async fn report(events: impl futures::Stream<Item = lapin::Event>, watch: Watch) {
     let mut events = std::pin::pin!(events);
     while let Some(event) = events.next().await {
         match event {
             lapin::Event::ConnectionBlocked(reason) => watch.report(ConnectionEvent::Blocked { reason }),
             lapin::Event::ConnectionUnblocked => watch.report(ConnectionEvent::Unblocked),
-            lapin::Event::Error(error) if is_forbidden(&error) => is_refused.store(true, Ordering::Relaxed),
-            // A refused command ends only its channel.
-            lapin::Event::Error(error) if is_soft(&error) => {}
             lapin::Event::Error(error) => return watch.lose(classify("connection", &error)),
             _ => {}
         }

@@ -3,6 +3,8 @@
 mod consumers;
 mod copies;
 mod dead_letters;
+mod fixed;
+mod look;
 mod prefetch;
 mod settle;
 
@@ -11,20 +13,22 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
+use std::time::Duration;
 
 use lapin::options::BasicQosOptions;
 
 use self::copies::Copies;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
+use self::look::Setup;
 use super::client::Client;
 use super::profile::{Profile, Tenure};
-use super::subscription::{Subscription, Token};
+use super::subscription::{Ceiling, Subscription, Token};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::Capabilities;
+use crate::source::{Capabilities, SourceOptions};
 
 /// The consumers that may use a queue.
 pub(super) enum Access {
@@ -43,8 +47,13 @@ pub(super) struct RabbitDriver {
     /// The number of names that a subscription has given up.
     renamed: AtomicU64,
     access: Access,
-    profile: Profile,
-    dead_letters: DeadLetterPlan,
+    options: SourceOptions,
+    setup: Mutex<Arc<Setup>>,
+    /// True if the queue may have been replaced by the time that the next channel opens.
+    is_outdated: AtomicBool,
+    /// True if the last inspection has found the arguments of the queue.
+    sees_arguments: AtomicBool,
+    ceiling: Ceiling,
     copies: Copies,
     /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
     /// the queue for the lost connection.
@@ -60,14 +69,18 @@ impl RabbitDriver {
         client: Arc<Client>,
         queue: String,
         access: Access,
+        options: SourceOptions,
         profile: Profile,
-        dead_letters: DeadLetterPlan,
     ) -> Self {
         let is_claiming = AtomicBool::new(matches!(access, Access::Claimed));
+        let name = if let Access::Subscribed(topic) = &access { topic } else { &queue };
         Self {
             client,
-            profile,
-            dead_letters,
+            is_outdated: AtomicBool::new(false),
+            sees_arguments: AtomicBool::new(profile.declaration.is_some()),
+            setup: Mutex::new(Setup::new(name, &options, profile)),
+            options,
+            ceiling: Ceiling::default(),
             copies: Copies::default(),
             queue,
             renamed: AtomicU64::new(0),
@@ -77,6 +90,10 @@ impl RabbitDriver {
             changing: tokio::sync::Mutex::default(),
             closed: AtomicBool::new(false),
         }
+    }
+
+    fn setup(&self) -> Arc<Setup> {
+        Arc::clone(&self.setup.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the current name of the queue.
@@ -129,7 +146,19 @@ impl BuiltinDriver for RabbitDriver {
     }
 
     fn facts(&self) -> SourceFacts {
-        SourceFacts::new("rabbitmq", Capabilities::new())
+        let facts = SourceFacts::new("rabbitmq", Capabilities::new());
+        SourceFacts {
+            // Each stop would delay all prefetched messages.
+            prefetch_time: if self.setup().profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
+            // No other program can replace an exclusive queue.
+            looks: matches!(self.access, Access::Shared),
+            lost_connections: self.client.consuming.lost_connections(),
+            ..facts
+        }
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        self.check(request).await
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
@@ -187,7 +216,7 @@ impl BuiltinDriver for RabbitDriver {
         });
         let Some(channel) = channel else { return Ok(()) };
         // The reply comes after the broker has processed all earlier frames. Each consumer sets this limit again.
-        self.client.consuming.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await
+        channel.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await
     }
 
     async fn close(&self) -> Result<()> {

@@ -4,13 +4,18 @@ use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 
 use crate::error::{Chain, Error, ErrorKind};
 
+/// The words with which the broker reports a queue as missing that exists, but does not run.
+const UNAVAILABLE: [&str; 4] =
+    [" is down or inaccessible", " process is stopped", " has crashed and ", "- failed to perform operation"];
+
 /// Returns true if the broker has refused a command because of the permissions of the user.
 pub(super) fn lacks_permission(error: &Error) -> bool {
     error.kind() == ErrorKind::Refused && Chain(error).to_string().contains("ACCESS_REFUSED")
 }
 
-pub(super) fn is_soft(error: &lapin::Error) -> bool {
-    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if matches!(error.kind(), AMQPErrorKind::Soft(_)))
+/// Returns true if the broker creates no more queues, because of a limit of the virtual host or the cluster.
+pub(super) fn is_at_queue_limit(error: &Error) -> bool {
+    error.kind() == ErrorKind::Refused && Chain(error).to_string().contains("queue limit")
 }
 
 /// Returns true if the user lacks a permission.
@@ -25,6 +30,9 @@ pub(super) fn classify(operation: &'static str, error: &lapin::Error) -> Error {
     let kind = match error.kind() {
         lapin::ErrorKind::ProtocolError(error) => match error.kind() {
             AMQPErrorKind::Soft(AMQPSoftError::CONTENTTOOLARGE) => ErrorKind::Invalid,
+            AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) if UNAVAILABLE.iter().any(|sign| text.contains(sign)) => {
+                ErrorKind::Disconnected
+            }
             AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => ErrorKind::NotFound,
             AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) if operation == "connect" => {
                 ErrorKind::Unauthorized

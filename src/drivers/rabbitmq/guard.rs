@@ -1,8 +1,8 @@
 //! Repairs frames that lapin cannot read. Otherwise, lapin closes the connection, and the broker delivers the same
 //! message on the next one.
 //!
-//! lapin refuses headers and routing keys that are not UTF-8, and headers that are nested too deeply or exceed a frame.
-//! It also refuses errors whose text RabbitMQ has cut in the middle of a character.
+//! lapin refuses headers and routing keys that are not UTF-8, and headers that are nested too deeply. It also refuses
+//! errors whose text RabbitMQ has cut in the middle of a character.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -16,7 +16,6 @@ use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
 use futures::io::{AsyncRead, AsyncWrite};
 
-use crate::drivers::common::amqp::is_reserved;
 use crate::drivers::common::socket::Socket;
 
 /// The smallest size of a read.
@@ -127,40 +126,6 @@ fn size(kind: u8, value: &[u8]) -> Option<usize> {
     })
 }
 
-/// This header is added if others are missing.
-const DROPPED: &[u8] = b"\x18windlass-headers-droppedt\x01";
-
-/// Returns the frame without the headers that the broker added, and without others that exceed `limit` bytes.
-fn shrunk(frame: &[u8], limit: usize) -> Option<Vec<u8>> {
-    let flags = u16::from_be_bytes(*frame.get(HEAD + 12..)?.first_chunk()?);
-    let before = (0..2).filter(|index| flags >> (15 - index) & 1 == 1);
-    let table = before.fold(HEAD + 14, |at, _| at + 1 + usize::from(frame.get(at).copied().unwrap_or(0)));
-    let end = table + size(b'F', frame.get(table..)?)?;
-    let mut made = frame[..table + 4].to_vec();
-    let mut left = frame.get(table + 4..end)?;
-    let (limit, mut is_complete) = (limit.saturating_sub(frame.len() - end + DROPPED.len()), true);
-    while let Some((&len, rest)) = left.split_first() {
-        let (name, rest) = rest.split_at_checked(usize::from(len))?;
-        let entry = 2 + name.len() + size(*rest.first()?, &rest[1..])?;
-        if !std::str::from_utf8(name).is_ok_and(is_reserved) {
-            match made.len() + entry <= limit {
-                true => made.extend_from_slice(left.get(..entry)?),
-                false => is_complete = false,
-            }
-        }
-        left = left.get(entry..)?;
-    }
-    if !is_complete {
-        made.extend_from_slice(DROPPED);
-    }
-    let len = (made.len() - table - 4) as u32;
-    made[table..table + 4].copy_from_slice(&len.to_be_bytes());
-    made.extend_from_slice(&frame[end..]);
-    let len = (made.len() - HEAD - 1) as u32;
-    made[3..HEAD].copy_from_slice(&len.to_be_bytes());
-    Some(made)
-}
-
 type Filter = Box<dyn Fn(&mut [u8]) -> bool + Send + Sync>;
 
 /// A stream that repairs frames as they are read.
@@ -173,15 +138,13 @@ pub(super) struct Guarded<S> {
     whole: usize,
     /// The end of the bytes that lapin has.
     given: usize,
-    /// The largest frame that lapin accepts, as the broker has offered. 0 means no limit.
-    frame_max: usize,
     /// Sees each repaired method frame, and may change it. Returns false to hide the frame from lapin.
     filter: Option<Filter>,
 }
 
 impl<S> Guarded<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, read: vec![0; 2 * PIECE], filled: 0, whole: 0, given: 0, frame_max: 0, filter: None }
+        Self { stream, read: vec![0; 2 * PIECE], filled: 0, whole: 0, given: 0, filter: None }
     }
 
     pub(super) fn with_filter(self, filter: impl Fn(&mut [u8]) -> bool + Send + Sync + 'static) -> Self {
@@ -197,24 +160,12 @@ impl<S> Guarded<S> {
                 return;
             }
             let frame = &mut self.read[self.whole..self.whole + len];
-            // `connection.tune` has the largest frame.
-            if let [1, _, _, _, _, _, _, 0, 10, 0, 30, _, _, a, b, c, d, ..] = *frame {
-                self.frame_max = u32::from_be_bytes([a, b, c, d]) as usize;
-            }
             let _ = repair(frame);
             if frame[0] == 1 && self.filter.as_ref().is_some_and(|filter| !filter(frame)) {
                 self.read.copy_within(self.whole + len..self.filled, self.whole);
                 self.filled -= len;
-                continue;
-            }
-            let large = frame[0] == 2 && self.frame_max > 0 && len > self.frame_max;
-            match large.then(|| shrunk(frame, self.frame_max)).flatten() {
-                Some(made) => {
-                    self.read.splice(self.whole..self.whole + len, made.iter().copied());
-                    self.whole += made.len();
-                    self.filled -= len - made.len();
-                }
-                None => self.whole += len,
+            } else {
+                self.whole += len;
             }
         }
     }
@@ -355,10 +306,5 @@ mod tests {
         let mut frame = [&[1, 0, 1, 0, 0, 0, payload.len() as u8][..], &payload, &[0xCE]].concat();
         repair(&mut frame).expect("valid AMQP");
         assert!(frame.ends_with(b"\x04logs\x03a?b\xCE"));
-    }
-
-    #[test]
-    fn a_large_frame_loses_the_headers_of_the_broker() {
-        assert_eq!(shrunk(&frame(b"\x07x-deathV\x01aV"), 1_000), Some(frame(b"\x01aV")));
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::config::Config;
 use super::connection::{Connection, GetConfig};
+use super::publisher::Publisher;
 use crate::broker::Broker;
 use crate::connection::ConnectionEvent;
 use crate::drivers::common::dialer::{Dialer, log_events};
@@ -51,7 +52,7 @@ impl RabbitMq {
         Self { config: Arc::new(move || Box::pin(config())), endpoint: Endpoint::default() }
     }
 
-    /// Calls a function when one of the two connections opens, is lost or is blocked. These events are also logged.
+    /// Calls a function when one of the connections opens, is lost or is blocked. These events are also logged.
     pub fn on_event(mut self, observe: impl Fn(ConnectionEvent) + Send + Sync + 'static) -> Self {
         self.endpoint.on_event = Some(Arc::new(observe));
         self
@@ -71,12 +72,12 @@ impl RabbitMq {
         Box::pin(async move {
             let dialer =
                 Dialer::new(&self.endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
-            let [consuming, publishing] =
-                ["consume", "publish"].map(|purpose| Connection::new(&dialer, &self.config, purpose));
+            let [consuming, publishing, bulk] =
+                ["consume", "publish", "bulk"].map(|purpose| Connection::new(&dialer, &self.config, purpose));
             let channel = dialer.start(|| consuming.channel()).await?;
             let _ = channel.close(200, "".into()).await;
             publishing.set_publish_timeout(consuming.publish_timeout());
-            Ok(super::broker(consuming, publishing))
+            Ok(super::broker(consuming, Publisher::new(publishing, bulk)))
         })
     }
 }

@@ -1,7 +1,12 @@
 //! The known facts about a queue, and their consequences for a consumer.
 
+use std::collections::BTreeMap;
+
+use lapin::types::{AMQPValue, ShortString};
+
+use super::peer::Version;
 use crate::drivers::common::amqp::DELIVERY_LIMIT;
-use crate::message::{Headers, Message};
+use crate::message::Message;
 
 /// The delivery limit of RabbitMQ 4 for a queue that sets none.
 const DEFAULT_DELIVERY_LIMIT: i64 = 20;
@@ -10,12 +15,14 @@ const DEFAULT_DELIVERY_LIMIT: i64 = 20;
 const SAFE_REQUEUES: i64 = 5;
 
 /// The facts that [`inspect`](super::checks::inspect) has found. They never include policies.
+#[derive(Clone, PartialEq)]
 pub(super) struct Profile {
     pub(super) kind: Kind,
     /// False if a requeue is known not to count towards a delivery limit.
     pub(super) counts_requeues: bool,
     /// `None` if the broker does not reveal it, as to a user who may not configure the queue.
     pub(super) declaration: Option<Declaration>,
+    pub(super) version: Option<Version>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,10 +33,11 @@ pub(super) enum Kind {
 }
 
 /// The settings with which a queue was created.
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Declaration {
+    pub(super) durable: bool,
     pub(super) auto_delete: bool,
-    pub(super) arguments: Headers,
+    pub(super) arguments: BTreeMap<ShortString, AMQPValue>,
 }
 
 /// The freedom to end the consumer of a queue. AMQP needs a new consumer for each new prefetch.
@@ -40,7 +48,7 @@ pub(super) enum Tenure {
     /// The queue is deleted without consumers. So an anchor, with a prefetch of 1 and the lowest priority, starts before
     /// the consumer ends.
     Anchored,
-    /// The consumer must stay active. Its prefetch never changes, and requeued messages stay in the process.
+    /// The consumer must stay active. Its prefetch only grows, and requeued messages stay in the process.
     Fixed,
     /// A quorum queue that may have a single active consumer. The first fetch decides.
     FreeOrFixed,
@@ -51,15 +59,19 @@ pub(super) enum Tenure {
 impl Profile {
     /// Returns the profile of a queue that a source creates for itself.
     pub(super) fn exclusive() -> Self {
-        Self { kind: Kind::Classic, counts_requeues: false, declaration: Some(Declaration::default()) }
+        Self { kind: Kind::Classic, counts_requeues: false, declaration: Some(Declaration::default()), version: None }
+    }
+
+    fn argument(&self, name: &str) -> Option<&AMQPValue> {
+        self.declaration.as_ref()?.arguments.get(name)
     }
 
     pub(super) fn text(&self, argument: &str) -> Option<&str> {
-        self.declaration.as_ref()?.arguments.get(argument)?.as_str()
+        std::str::from_utf8(self.argument(argument)?.as_long_string()?.as_bytes()).ok()
     }
 
     fn number(&self, argument: &str) -> Option<i64> {
-        self.declaration.as_ref()?.arguments.get(argument)?.as_i64()
+        self.argument(argument)?.as_long_long_int()
     }
 
     /// Returns the argument `x-delivery-limit`. A negative one stands for no limit.
@@ -72,23 +84,61 @@ impl Profile {
     }
 
     pub(super) fn tenure(&self, is_ordered: bool) -> Tenure {
-        let Some(Declaration { auto_delete, arguments }) = &self.declaration else {
+        let Some(Declaration { auto_delete, .. }) = &self.declaration else {
             return match self.kind {
                 Kind::Classic => Tenure::AnchoredOrFixed,
                 Kind::Quorum => Tenure::FreeOrFixed,
                 Kind::Unknown => Tenure::Fixed,
             };
         };
-        let is_single = arguments.get("x-single-active-consumer") == Some(&true.into());
-        let needs_consumer = *auto_delete || arguments.get("x-expires").is_some();
-        // A quorum queue delivers messages in the order of their return, which an anchor disturbs.
-        if is_single || needs_consumer && is_ordered && self.kind != Kind::Classic {
+        let needs_consumer = *auto_delete || self.argument("x-expires").is_some();
+        // An anchor requeues messages. A quorum queue delivers them in the order of their return, and may delay them.
+        let minds_anchor = is_ordered && self.kind != Kind::Classic || self.delays_requeues();
+        if self.may_be_single() || needs_consumer && minds_anchor {
             Tenure::Fixed
         } else if needs_consumer {
             Tenure::Anchored
         } else {
             Tenure::Free
         }
+    }
+
+    /// Returns false if the queue is known to have no single active consumer.
+    fn may_be_single(&self) -> bool {
+        self.declaration.is_none() || self.argument("x-single-active-consumer") == Some(&true.into())
+    }
+
+    /// Returns true if a [fixed](Tenure::Fixed) consumer can choose its successor.
+    pub(super) fn can_hand_over(&self) -> bool {
+        let version = self.version.unwrap_or_default();
+        match self.kind {
+            _ if !self.may_be_single() => true,
+            // In earlier releases, the change can crash the queue.
+            Kind::Classic => version >= [3, 11, 5] || ([3, 10, 13]..[3, 11, 0]).contains(&version),
+            // Earlier releases ignore the priority.
+            Kind::Quorum => version >= [4, 0, 0],
+            Kind::Unknown => false,
+        }
+    }
+
+    /// Returns the priority with which a successor passes the consumers that wait.
+    pub(super) fn successor_priority(&self) -> i32 {
+        match self.kind {
+            _ if !self.may_be_single() => 0,
+            Kind::Classic => i32::MAX,
+            // In a quorum queue, a consumer with a higher priority takes over. That must stay possible.
+            _ => 1,
+        }
+    }
+
+    /// Returns true if the queue delays a message that is requeued.
+    pub(super) fn delays_requeues(&self) -> bool {
+        matches!(self.text("x-delayed-retry-type"), Some("all" | "returned"))
+    }
+
+    /// Returns true if the queue delays the messages of a closed channel, but not those that are requeued.
+    pub(super) fn delays_only_failures(&self) -> bool {
+        self.text("x-delayed-retry-type") == Some("failed")
     }
 
     /// Returns the part of the delivery limit that a source may use up by itself.

@@ -1,31 +1,34 @@
 //! Publishes messages, and waits for their confirmation.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
-use lapin::{BasicProperties, Channel, Confirmation};
+use lapin::{BasicProperties, Confirmation};
 use tokio_util::task::TaskTracker;
 
+use super::channel::Channel;
 use super::connection::{CLOSE_LIMIT, Connection};
 use super::errors::{classify, is_forbidden};
+use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
 use super::message::{frame_size, invalid, properties, short};
 use super::returns::Returns;
-use crate::clock::{Clock, SystemClock, within};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::size::check_size;
-use crate::drivers::common::window::{Place, Window};
+use crate::drivers::common::window::Place;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
-/// The limit for unconfirmed messages to one target. A large message counts as one for each [`UNIT`] of bytes.
-///
-/// RabbitMQ stops reading from the connection after 400 messages to a queue that cannot store them.
-const MAX_UNCONFIRMED: u32 = 200;
-const UNIT: usize = 40 * 1_024;
+/// The round trip from which a connection for bulk is worth opening.
+const FAR: Duration = Duration::from_millis(5);
+
+/// The time between two attempts to open it. If the broker allows no further connection, publishing is only slower.
+const BULK_PAUSE: Duration = Duration::from_secs(30);
 
 /// A message of this size gets its own channel. If it exceeds the limit of the broker, the broker closes the channel,
 /// and other messages there would stay unconfirmed.
@@ -72,15 +75,6 @@ impl<'a> Target<'a> {
     }
 }
 
-/// The messages that share a channel and a window.
-#[derive(Clone, PartialEq, Eq, Hash)]
-enum Lane {
-    Queue(ShortString),
-    Exchange(ShortString),
-    Topic(ShortString),
-    Replies,
-}
-
 /// The channel of a lane.
 struct Outlet {
     channel: Channel,
@@ -91,23 +85,30 @@ struct Outlet {
 /// Publishes messages and waits for their confirmation.
 pub(super) struct Publisher {
     connection: Connection,
+    bulk: Connection,
+    /// The time from which `bulk` may be opened.
+    bulk_due: Mutex<Instant>,
+    /// True if the last round trip took at least [`FAR`].
+    is_far: AtomicBool,
     /// One channel for each lane, so that an error ends only the publishes of that lane.
     channels: Mutex<HashMap<Lane, Arc<Outlet>>>,
     /// Held while a channel opens, so that concurrent publishes share it.
     opening: tokio::sync::Mutex<()>,
-    /// The window of each lane with unconfirmed messages.
-    windows: Mutex<HashMap<Lane, Arc<Window>>>,
+    lanes: Mutex<Lanes>,
     /// Publishes whose caller has given up. lapin would keep a dropped confirmation until the channel closes.
     given_up: TaskTracker,
 }
 
 impl Publisher {
-    pub(super) fn new(connection: Connection) -> Self {
+    pub(super) fn new(connection: Connection, bulk: Connection) -> Self {
         Self {
             connection,
+bulk,
+bulk_due: Mutex::new(SystemClock.now()),
+is_far: AtomicBool::new(false),
             channels: Mutex::default(),
             opening: tokio::sync::Mutex::default(),
-            windows: Mutex::default(),
+            lanes: Mutex::default(),
             given_up: TaskTracker::new(),
         }
     }
@@ -126,6 +127,8 @@ impl Publisher {
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
         let mandatory = matches!(lane, Lane::Queue(_) | Lane::Exchange(_));
+        let Passage { lane, window, weight } =
+            self.lanes.lock().unwrap_or_else(PoisonError::into_inner).pass(lane, size, |helps| self.has_bulk(helps));
         let ready = self.ready(&lane, frame_size(&properties), size);
         let outgoing = Outgoing { route, mandatory, properties, message: message.clone() };
         let send = |outlet, place| async move {
@@ -143,9 +146,24 @@ impl Publisher {
                 Err(error) => Err(explain(&error, key, size)),
             }
         };
-        let (limit, weight) =
-            (self.connection.publish_timeout(), u32::try_from(size / UNIT).unwrap_or(u32::MAX));
-        self.window(&lane).publish(limit, weight, ready, send).await.map_err(name_target)
+        window.publish(self.connection.publish_timeout(), weight, ready, send).await.map_err(name_target)
+    }
+
+    /// Returns true if the connection for bulk is open. Otherwise, begins to open it if it `helps`.
+    fn has_bulk(&self, helps: bool) -> bool {
+        let is_open = self.bulk.current().is_some();
+        if !is_open && helps && self.is_far.load(Ordering::Relaxed) {
+            let (mut due, now) = (self.bulk_due.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
+            if *due <= now {
+                *due = after(now, BULK_PAUSE);
+                self.bulk.prepare();
+            }
+        }
+        is_open
+    }
+
+    fn connection_of(&self, lane: &Lane) -> &Connection {
+        if matches!(lane, Lane::Bulk(_)) { &self.bulk } else { &self.connection }
     }
 
     /// Waits until a message with headers and a body of these sizes can be sent. Returns its channel.
@@ -154,7 +172,7 @@ impl Publisher {
             Some(channel) => channel,
             None => Box::pin(self.channel(lane, size)).await?,
         };
-        while let Some(open) = self.connection.current() {
+        while let Some(open) = self.connection_of(lane).current() {
             let limit = open.connection.configuration().frame_max();
             if headers > u64::from(limit) {
                 return Err(invalid(format!("the headers need {headers} bytes; the broker accepts {limit}")));
@@ -168,18 +186,9 @@ impl Publisher {
         Ok(channel)
     }
 
-    fn window(&self, lane: &Lane) -> Arc<Window> {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(window) = windows.get(lane) {
-            return Arc::clone(window);
-        }
-        windows.retain(|_, window| Arc::strong_count(window) > 1 || !window.is_empty());
-        Arc::clone(windows.entry(lane.clone()).or_insert(Arc::new(Window::new(MAX_UNCONFIRMED))))
-    }
-
     /// Returns true if the broker accepts no messages, because it is short of memory or disk space.
     pub(super) fn is_blocked(&self) -> bool {
-        self.connection.current().is_some_and(|open| open.connection.status().blocked())
+        self.connection.is_blocked() || self.bulk.is_blocked()
     }
 
     fn known_channel(&self, lane: &Lane) -> Option<Arc<Outlet>> {
@@ -208,9 +217,10 @@ impl Publisher {
     }
 
     async fn open_channel(&self, lane: &Lane) -> Result<Arc<Outlet>> {
-        let channel = self.connection.channel().await?;
+        let (channel, start) = (self.connection_of(lane).channel().await?, SystemClock.now());
         let selected = channel.confirm_select(ConfirmSelectOptions::default());
-        self.connection.answer("publish", selected).await?;
+        channel.answer("publish", selected).await?;
+self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
         let returns = matches!(lane, Lane::Exchange(_)).then(|| Returns::new(MAX_UNCONFIRMED as usize));
         Ok(Arc::new(Outlet { channel, returns }))
     }
@@ -219,7 +229,7 @@ impl Publisher {
     pub(super) async fn close(&self) {
         self.given_up.close();
         let _ = within(&SystemClock, CLOSE_LIMIT, self.given_up.wait()).await;
-        self.connection.close().await;
+        futures::join!(self.connection.close(), self.bulk.close());
     }
 }
 
@@ -243,7 +253,9 @@ impl Outgoing {
     async fn send_on(self, channel: &Channel) -> lapin::Result<Confirmation> {
         let Self { route: [exchange, key], mandatory, properties, message } = self;
         let options = BasicPublishOptions { mandatory, immediate: false };
-        channel.basic_publish(exchange, key, options, message.body(), properties).await?.await
+        let sent = channel.basic_publish(exchange, key, options, message.body(), properties);
+        let confirmed = async { sent.await?.await }.await;
+        confirmed.map_err(|error| channel.refusal().unwrap_or(error))
     }
 }
 

@@ -1,6 +1,6 @@
 //! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
@@ -10,12 +10,13 @@ use futures::{FutureExt, StreamExt};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions};
 use lapin::types::ShortString;
-use lapin::{Channel, Consumer};
+use lapin::Consumer;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
 use super::acks::{Acks, Burst, Turnover};
+use super::channel::Channel;
 use super::errors::classify;
 use super::message::received;
 use super::profile::{Tenure, is_requeued_as_copy};
@@ -52,6 +53,25 @@ pub(super) struct Reading {
     /// See [`is_requeued_as_copy`].
     pub(super) safe_requeues: u32,
     pub(super) has_dead_letters: bool,
+    /// True if the queue may report an exceeded `consumer_timeout` by ending the consumer, without a reason.
+    pub(super) cancels_late_consumers: bool,
+}
+
+/// The number of messages that a source may hold after it has exceeded `consumer_timeout`. 0 stands for no limit.
+///
+/// It outlives the channel, and ends with the last message that the broker has taken back. Without it, the same messages
+/// would time out again and again, until their delivery limit deletes them.
+#[derive(Clone, Default)]
+pub(super) struct Ceiling(Arc<AtomicUsize>);
+
+impl Ceiling {
+    pub(super) fn get(&self) -> Option<usize> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|messages| *messages > 0)
+    }
+
+    fn set(&self, messages: Option<usize>) {
+        self.0.store(messages.map_or(0, |messages| messages.max(1)), Ordering::Relaxed);
+    }
 }
 
 struct Deliveries {
@@ -89,6 +109,15 @@ pub(super) struct Subscription {
     pub(super) is_ordered: bool,
     /// False if the last message was a first delivery. The queue delivers returned messages before those.
     pub(super) may_have_returns: bool,
+    /// True after a fixed consumer has tried to get all returned messages.
+    pub(super) has_sought_returns: bool,
+    /// The time from which the prefetch of a fixed consumer may grow. `None` while it is high enough.
+    pub(super) grows_at: Option<Instant>,
+    /// The number of messages that have arrived and of consumers that have started.
+    events: u64,
+    /// True if the broker has ended a consumer without a reason.
+    is_cancelled: bool,
+    ceiling: Ceiling,
     signals: Arc<Signals>,
     _tending: AbortOnDropHandle<()>,
 }
@@ -111,7 +140,7 @@ impl Wake for Signals {
 }
 
 impl Subscription {
-    pub(super) fn new(channel: Channel, reading: Reading, place: &Arc<Mutex<Option<Self>>>) -> Self {
+    pub(super) fn new(channel: Channel, reading: Reading, ceiling: Ceiling, place: &Arc<Mutex<Option<Self>>>) -> Self {
         static GENERATIONS: AtomicU64 = AtomicU64::new(1);
         let signals = Arc::<Signals>::default();
         let tending = tend(Arc::downgrade(place), Arc::clone(&signals));
@@ -132,6 +161,11 @@ impl Subscription {
             is_starting: false,
             is_ordered: false,
             may_have_returns: true,
+has_sought_returns: false,
+grows_at: None,
+events: 0,
+is_cancelled: false,
+ceiling,
             signals,
             _tending: AbortOnDropHandle::new(tokio::spawn(tending)),
         }
@@ -139,7 +173,8 @@ impl Subscription {
 
     pub(super) fn add(&mut self, consumer: Consumer) {
         self.send_acks();
-        self.before = self.acks.unsettled.last().copied().unwrap_or(0);
+        self.before = self.acks.unsettled.keys().next_back().copied().unwrap_or(0);
+ self.events += 1;
         self.consumers.push(Deliveries { consumer, is_cancelled: false, has_delivered: false });
         self.is_starting = false;
         self.signals.wake_by_ref();
@@ -181,6 +216,20 @@ impl Subscription {
         self.consumers.last().is_some_and(|newest| newest.has_delivered)
     }
 
+    pub(super) fn has_received(&mut self) -> bool {
+        !self.has_ended() && self.last_failures.is_some()
+    }
+
+    /// Returns a number that changes when a message arrives or the consumer changes. `None` if there is no consumer.
+    pub(super) fn progress(&mut self) -> Option<(u64, u64)> {
+        (!self.has_ended() && self.is_consuming() && !self.consumers.is_empty()).then_some((self.generation, self.events))
+    }
+
+    /// Returns true if at least a quarter of the prefetch is in use.
+    pub(super) fn is_busy(&self) -> bool {
+        self.credit() * 4 <= self.limit * 3
+    }
+
     /// Returns the highest possible number of unsettled messages.
     pub(super) fn total_limit(&self) -> usize {
         match self.is_consuming() {
@@ -196,6 +245,9 @@ impl Subscription {
 
     /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
     pub(super) fn collect(&mut self) -> Option<&Error> {
+        if let Some(refusal) = self.channel.refusal() {
+            return Some(self.ended.insert(classify("receive", &refusal)));
+        }
         if !self.is_starting && self.signals.has_news.swap(false, Ordering::SeqCst) {
             let mut arrived = Vec::new();
             // With several consumers, only a round that finds nothing shows that no earlier tag is missing.
@@ -220,6 +272,7 @@ impl Subscription {
                     Poll::Ready(Some(Err(error))) => break classify("receive", &error),
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
+ self.is_cancelled = true;
                         let text = "the broker ended the consumer, because a message was not settled within \
                                     `consumer_timeout`, or because the queue was deleted or is unavailable";
                         break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
@@ -239,7 +292,11 @@ impl Subscription {
     }
 
     pub(super) fn accept(&mut self, delivery: Delivery) {
-        let Reading { tenure, safe_requeues, has_dead_letters } = self.reading;
+        let Reading { tenure, safe_requeues, has_dead_letters, .. } = self.reading;
+self.events += 1;
+if !delivery.redelivered {
+self.ceiling.set(None);
+}
         self.may_have_returns = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let mut message = received(delivery, has_dead_letters);
@@ -251,7 +308,7 @@ impl Subscription {
         let is_kept = matches!(tenure, Tenure::Fixed | Tenure::AnchoredOrFixed)
             || is_requeued_as_copy(&message, safe_requeues);
         let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
-        self.acks.unsettled.insert(tag);
+        self.acks.deliver(tag);
         self.pushed.push(message, Token { generation: self.generation, tag, kept, is_rerouted });
     }
 
@@ -266,7 +323,7 @@ impl Subscription {
     }
 
     pub(super) fn has(&self, token: &Token) -> bool {
-        self.generation == token.generation && self.acks.unsettled.contains(&token.tag)
+        self.generation == token.generation && self.acks.unsettled.contains_key(&token.tag)
     }
 
     /// Sends the acks that wait, after [`ACK_DELAY`] or earlier.
@@ -334,7 +391,7 @@ impl Subscription {
 
     fn nack(&mut self, tag: u64, requeue: bool) {
         let _ = self.channel.basic_nack(tag, BasicNackOptions { requeue, multiple: false }).now_or_never();
-        self.acks.unsettled.remove(&tag);
+        self.acks.forget(tag);
         self.burst.add(1, SystemClock.now());
     }
 
@@ -363,8 +420,11 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         // The engine subscribes again without an error, so only this line has the broker's reason.
         let messages = self.acks.unsettled.len();
-        if let Some(error) = self.collect().filter(|_| messages > 0) {
-            let error = Chain(error);
+        if let Some(error) = self.collect().filter(|_| messages > 0).cloned() {
+            let error = Chain(&error);
+            if self.is_cancelled && self.reading.cancels_late_consumers || error.to_string().contains(" timed out") {
+                self.ceiling.set(self.acks.acks_since_oldest().map(|acks| acks / 2));
+            }
             tracing::warn!(target: LOG, messages, error = %Escaped(error), "the broker has taken back unsettled messages");
         }
         self.resume_acks();

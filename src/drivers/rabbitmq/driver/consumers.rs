@@ -4,12 +4,13 @@ use std::sync::atomic::Ordering;
 
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Consumer, ExchangeKind};
+use lapin::{Consumer, ExchangeKind};
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::rabbitmq::acks::SETTLING_TIME;
+use crate::rabbitmq::channel::Channel;
 use crate::rabbitmq::client::count_until;
 use crate::rabbitmq::errors::classify;
 use crate::rabbitmq::message::table;
@@ -23,10 +24,15 @@ impl RabbitDriver {
             let declared = self.client.declare_exchange("receive", topic, ExchangeKind::Fanout).await;
             declared.map_err(|error| self.explain(error))?;
         }
-        let has_dead_letters = self.dead_letters.queue == self.queue;
-        let reading = Reading { tenure, safe_requeues: self.profile.safe_requeues(), has_dead_letters };
+        let setup = self.setup();
+        let reading = Reading {
+            tenure,
+            safe_requeues: setup.profile.safe_requeues(),
+            has_dead_letters: setup.dead_letters.queue == self.queue,
+            cancels_late_consumers: setup.profile.kind != Kind::Classic,
+        };
         let channel = self.client.consuming.channel().await?;
-        *self.lock() = Some(Subscription::new(channel, reading, &self.subscription));
+        *self.lock() = Some(Subscription::new(channel, reading, self.ceiling.clone(), &self.subscription));
         Ok(())
     }
 
@@ -68,7 +74,7 @@ impl RabbitDriver {
             open.channel.clone()
         })?;
         let operation = if self.is_claiming.load(Ordering::Relaxed) { "claim" } else { "receive" };
-        let consumer = self.client.consuming.answer(operation, self.consume(&channel, limit, priority)).await;
+        let consumer = channel.answer(operation, self.consume(&channel, limit, priority)).await;
         let consumer = consumer.map_err(|error| {
             if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
                 // The name belongs to the lost connection for as long as a node of the cluster is down.
@@ -77,6 +83,7 @@ impl RabbitDriver {
             self.explain(error)
         })?;
         self.is_claiming.store(false, Ordering::Relaxed);
+        self.is_outdated.store(true, Ordering::Relaxed);
         let tag = consumer.tag();
         self.on_open(|open| open.add(consumer))?;
         Ok(tag)
@@ -84,8 +91,10 @@ impl RabbitDriver {
 
     /// Completes an error of subscribing. A source that has opened tries again after each of them.
     pub(super) fn explain(&self, error: Error) -> Error {
+        self.is_outdated.fetch_or(error.kind() == ErrorKind::NotFound, Ordering::Relaxed);
         let is_transient = error.is_transient() || !self.is_claiming.load(Ordering::Relaxed);
-        error.with_context("queue", &self.queue).with_transient(is_transient)
+        let is_named = error.has_context("queue", &self.queue);
+        if is_named { error } else { error.with_context("queue", &self.queue) }.with_transient(is_transient)
     }
 
     async fn consume(&self, channel: &Channel, limit: usize, priority: i32) -> lapin::Result<Consumer> {
@@ -121,7 +130,7 @@ impl RabbitDriver {
             self.wait_until(|open| open.consumers() <= usize::from(stays.is_some())).await;
             Ok(())
         };
-        self.client.consuming.answer("release", cancelled).await?;
+        channel.answer("release", cancelled).await?;
         self.on_open(|open| open.set_limit(limit))
     }
 
@@ -131,7 +140,7 @@ impl RabbitDriver {
         if exclusive && self.lock().is_none() && self.client.consuming.current().is_some() {
             let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
         }
-        if self.profile.kind != Kind::Classic {
+        if self.setup().profile.kind != Kind::Classic {
             // A failure or a silent broker also shows when the channel closes.
             let _ = within(&SystemClock, SETTLING_TIME * 2, self.leave_quorum_queue()).await;
         }
@@ -148,7 +157,7 @@ impl RabbitDriver {
             let _ = channel.queue_delete((&*queue).into(), Default::default()).await;
         }
         // The reply comes after the broker has processed all earlier acks.
-        channel.close(200, "".into()).await.map_err(|error| classify("close", &error))
+        channel.run(channel.close(200, "".into())).await.map_err(|error| classify("close", &error))
     }
 
     /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
@@ -159,8 +168,10 @@ impl RabbitDriver {
         })?;
         // After a cancel, the next active consumer would overtake the pushed messages. Closing returns them first, so a
         // fixed consumer does that while the delivery limit allows it.
+        let setup = self.setup();
         if tenure != Tenure::Fixed
-            || failures.is_none_or(|failures| failures >= self.profile.spare_deliveries())
+ || setup.profile.delays_only_failures()
+            || failures.is_none_or(|failures| failures >= setup.profile.spare_deliveries())
         {
             self.cancel_except(None, 0).await?;
             self.on_open(|open| open.reading.tenure = Tenure::Free)?;

@@ -10,13 +10,16 @@ use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::rabbitmq::errors::lacks_permission;
+use crate::rabbitmq::errors::{is_at_queue_limit, lacks_permission};
 use crate::rabbitmq::publisher::Target;
 use crate::rabbitmq::subscription::Token;
 use crate::rabbitmq::wait::Wait;
 
 /// The time for which a refused command is not sent again.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
+
+/// The time after which a copy that is not confirmed looks for an alarm.
+const ALARM_POLL: Duration = Duration::from_millis(250);
 
 /// The state that the copies of a source share.
 #[derive(Default)]
@@ -39,14 +42,13 @@ impl Refusal {
         if let Some((_, error)) = last().as_ref().filter(|(end, _)| SystemClock.now() < *end) {
             return Err(error.clone());
         }
-        match command.await {
-            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => {
-                let error = error.with_transient(false);
-                *last() = Some((after(SystemClock.now(), REFUSAL_TIME), error.clone()));
-                Err(error)
-            }
-            done => done,
-        }
+        let error = match command.await {
+            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => error.with_transient(false),
+            Err(error) if is_at_queue_limit(&error) => error,
+            done => return done,
+        };
+        *last() = Some((after(SystemClock.now(), REFUSAL_TIME), error.clone()));
+        Err(error)
     }
 }
 
@@ -77,7 +79,7 @@ impl RabbitDriver {
         if wait.is_some_and(Wait::is_temporary) {
             self.declare(queue, wait).await?;
         }
-        let is_ours = wait.is_some() || queue != self.queue() && !self.dead_letters.is_chosen;
+        let is_ours = wait.is_some() || queue != self.queue() && !self.setup().dead_letters.is_chosen;
         match self.publish_copy(Target::Queue(queue), copy).await {
             Err(error) if error.kind() == ErrorKind::Unroutable && is_ours => {
                 self.declare(queue, wait).await?;
@@ -88,15 +90,24 @@ impl RabbitDriver {
     }
 
     pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {
-        if self.client.publisher.is_blocked() {
-            let text = "the broker is short of memory or disk space";
-            return Err(Error::new(ErrorKind::Refused, "settle").with_message(text));
-        }
         let refusal = match target {
             Target::Queue(_) => &self.copies.publishing_to_queues,
             _ => &self.copies.publishing_to_exchange,
         };
-        refusal.guard(Box::pin(self.client.publisher.publish(target, copy))).await
+        // The broker reports an alarm only after a publish, whose confirmation comes when the alarm has ended.
+        let blocked = async {
+            while !self.client.publisher.is_blocked() {
+                SystemClock.sleep(ALARM_POLL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = blocked => {
+                let text = "the broker is short of memory or disk space";
+                Err(Error::new(ErrorKind::Refused, "settle").with_message(text))
+            }
+            published = refusal.guard(Box::pin(self.client.publisher.publish(target, copy))) => published,
+        }
     }
 
     async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {

@@ -41,10 +41,6 @@ struct Native {
 }
 
 impl DeadLetterPlan {
-    pub(in crate::drivers::rabbitmq) fn standard(queue: &str) -> Self {
-        Self { queue: dead_letter_queue(queue), is_chosen: false, native: None }
-    }
-
     pub(in crate::drivers::rabbitmq) fn new(queue: &str, options: &SourceOptions, profile: &Profile) -> Self {
         let (exchange, key) =
             (profile.text("x-dead-letter-exchange"), profile.text("x-dead-letter-routing-key"));
@@ -66,16 +62,16 @@ impl DeadLetterPlan {
     }
 
     /// Returns an error if the dead letters have no known destination.
-    pub(in crate::drivers::rabbitmq) async fn check(&self, client: &Client) -> Result<()> {
+    pub(super) async fn check(&self, client: &Client, operation: &'static str) -> Result<()> {
         if self.is_chosen {
-            let exists = client.may_exist("open", &self.queue).await?;
-            return if exists { Ok(()) } else { Err(missing("open", &self.queue)) };
+            let exists = client.may_exist(operation, &self.queue).await?;
+            return if exists { Ok(()) } else { Err(missing(operation, &self.queue)) };
         }
         if self.native.as_ref().is_none_or(|native| native.exchange.is_some()) {
             return Ok(());
         }
-        match client.look_up("open", &self.queue).await {
-            Err(error) if is_out_of_reach(&error) => Err(unknown_destination("open")),
+        match client.look_up(operation, &self.queue).await {
+            Err(error) if is_out_of_reach(&error) => Err(unknown_destination(operation)),
             found => found.map(drop),
         }
     }
@@ -95,10 +91,11 @@ impl RabbitDriver {
     /// Moves a dead letter. Drops the largest headers of a copy until it fits into a frame.
     pub(super) async fn dead_letter(&self, token: &Token, copy: Message) -> Result<()> {
         let mut copy = copy.with_attempt(1).with_unsettled_deliveries(0);
+        let plan = &self.setup().dead_letters;
         loop {
-            let moved = match &self.dead_letters.native {
-                Some(native) => Box::pin(self.follow_rule(native, token, &copy)).await,
-                None => self.replace(token, &self.dead_letters.queue, None, &copy).await,
+            let moved = match &plan.native {
+                Some(native) => Box::pin(self.follow_rule(plan, native, token, &copy)).await,
+                None => self.replace(token, &plan.queue, None, &copy).await,
             };
             if moved.as_ref().err().is_none_or(|error| error.kind() != ErrorKind::Invalid) {
                 return moved;
@@ -113,9 +110,9 @@ impl RabbitDriver {
         }
     }
 
-    async fn follow_rule(&self, native: &Native, token: &Token, copy: &Message) -> Result<()> {
+    async fn follow_rule(&self, plan: &DeadLetterPlan, native: &Native, token: &Token, copy: &Message) -> Result<()> {
         self.with(token, |_| ())?;
-        let refusal = match self.publish_by_rule(native, copy).await {
+        let refusal = match self.publish_by_rule(plan, native, copy).await {
             // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
             Err(error) if lacks_permission(&error) && (!token.is_rerouted || native.key.is_some()) => error,
             published => return published.and_then(|()| self.ack_original(token)),
@@ -123,7 +120,7 @@ impl RabbitDriver {
         let mut is_first = false;
         let works = native.rejecting_works.get_or_try_init(|| {
             is_first = true;
-            self.reject_first(token, copy)
+            self.reject_first(&plan.queue, token, copy)
         });
         match (*works.await?, is_first) {
             (false, _) => Err(refusal),
@@ -133,8 +130,7 @@ impl RabbitDriver {
     }
 
     /// Rejects a message if its arrival can be checked. Returns true if further messages may be rejected.
-    async fn reject_first(&self, token: &Token, copy: &Message) -> Result<bool> {
-        let queue = &self.dead_letters.queue;
+    async fn reject_first(&self, queue: &str, token: &Token, copy: &Message) -> Result<bool> {
         let before = match self.client.count("settle", queue).await {
             Err(error) if is_out_of_reach(&error) => return Ok(false),
             found => found?,
@@ -156,26 +152,26 @@ impl RabbitDriver {
     }
 
     /// Publishes a dead letter as the broker would, or else to the dead-letter queue.
-    async fn publish_by_rule(&self, native: &Native, copy: &Message) -> Result<()> {
+    async fn publish_by_rule(&self, plan: &DeadLetterPlan, native: &Native, copy: &Message) -> Result<()> {
         if let Some(exchange) = &native.exchange {
             let key = native.key.as_ref().or(copy.route().map(|route| &route.key)).unwrap_or(&self.queue);
             match self.publish_copy(Target::Exchange { exchange, key }, copy).await {
-                Err(error) if lacks_permission(&error) && self.dead_letters.is_chosen => {}
-                Err(error) if is_out_of_reach(&error) => self.warn_about_rule(native),
+                Err(error) if lacks_permission(&error) && plan.is_chosen => {}
+                Err(error) if is_out_of_reach(&error) => self.warn_about_rule(plan, native),
                 published => return published,
             }
         }
-        self.store(&self.dead_letters.queue, None, copy).await
+        self.store(&plan.queue, None, copy).await
     }
 
-    fn warn_about_rule(&self, native: &Native) {
+    fn warn_about_rule(&self, plan: &DeadLetterPlan, native: &Native) {
         native.warning.call_once(|| {
             tracing::warn!(
                 target: LOG,
                 queue = self.queue,
                 "the dead-letter exchange did not take a message, so copies go to {:?}; check the exchange, \
                  its bindings, and the option `dead_letter_queue`",
-                self.dead_letters.queue
+                plan.queue
             );
         });
     }

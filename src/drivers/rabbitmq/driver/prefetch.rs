@@ -18,30 +18,36 @@ use crate::source::Prefetch;
 const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
 
 /// A queue that pushes nothing for this time, although it may, is taken to be empty.
-const QUIET: Duration = Duration::from_millis(250);
-
-/// The prefetch of a fixed consumer, unless its source allows fewer messages.
-const FIXED_PREFETCH: usize = 250;
+pub(super) const QUIET: Duration = Duration::from_millis(250);
 
 impl RabbitDriver {
-    pub(super) async fn adapt(&self, wanted: usize, limits: Prefetch) -> Result<()> {
-        let fixed = limits.messages.min(FIXED_PREFETCH).max(wanted).min(u16::MAX.into());
+    pub(super) async fn adapt(&self, mut wanted: usize, mut limits: Prefetch) -> Result<()> {
+        let held = self.lock().as_ref().map_or(0, |open| open.acks.held());
+        if let Some(ceiling) = self.ceiling.get() {
+            wanted = wanted.min(ceiling + held);
+            limits.messages = limits.messages.min(ceiling).max(wanted);
+        }
         if wanted > 0 && self.lock().is_none() {
-            self.start(self.profile.tenure(limits.ordered), fixed).await?;
+            self.inspect_if_outdated().await?;
+            let tenure = self.setup().profile.tenure(limits.ordered);
+            self.start(tenure, self.first_fixed_limit(wanted, limits)).await?;
         }
         if wanted > 0
             && self
                 .on_open(|open| open.reading.tenure == Tenure::AnchoredOrFixed && !open.pushed.is_empty())?
         {
-            self.test_classic_queue(fixed).await?;
+            self.test_classic_queue(self.first_fixed_limit(wanted, limits)).await?;
         }
-        let is_adaptable = self.lock().as_mut().is_some_and(|open| {
-            let is_adaptable = matches!(open.reading.tenure, Tenure::Free | Tenure::Anchored);
-            open.is_ordered = limits.ordered || !is_adaptable;
+        let tenure = self.lock().as_mut().map(|open| {
+            open.is_ordered = limits.ordered || !matches!(open.reading.tenure, Tenure::Free | Tenure::Anchored);
             open.pushed.set_limit(limits.with_ordered(open.is_ordered));
-            is_adaptable
+            open.reading.tenure
         });
-        if is_adaptable { self.change_limit(wanted, limits).await } else { Ok(()) }
+        match tenure {
+            Some(Tenure::Free | Tenure::Anchored) => self.change_limit(wanted, limits).await,
+            Some(Tenure::Fixed) if wanted > 0 => self.raise_fixed_limit(wanted, limits).await,
+            _ => Ok(()),
+        }
     }
 
     async fn start(&self, tenure: Tenure, fixed: usize) -> Result<()> {
@@ -58,7 +64,7 @@ impl RabbitDriver {
     async fn test_quorum_queue(&self, fixed: usize) -> Result<()> {
         let channel = self.on_open(|open| open.channel.clone())?;
         let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
-        match self.client.consuming.answer("receive", got).await {
+        match channel.answer("receive", got).await {
             Ok(got) => self.on_open(|open| {
                 open.reading.tenure = Tenure::Free;
                 got.into_iter().for_each(|got| open.accept(got.delivery));
@@ -87,12 +93,7 @@ impl RabbitDriver {
             (false, true) => self.cancel_except(first.as_ref(), 0).await,
             (false, false) => {
                 self.on_open(|open| open.reading.tenure = Tenure::Fixed)?;
-                // The waiting consumer with the highest priority becomes active.
-                let successor = self.add_consumer(fixed, i32::MAX).await?;
-                self.cancel_except(Some(&successor), fixed).await?;
-                // The queue delivers nothing to it until the next event, such as a new consumer.
-                self.add_consumer(1, i32::MIN).await?;
-                self.cancel_except(Some(&successor), fixed).await
+                self.hand_over(fixed).await
             }
         }
     }
@@ -114,10 +115,12 @@ impl RabbitDriver {
         if wanted <= limit && !shrinks && !overflows {
             return Ok(());
         }
-        self.use_up_credit(|open| limits.ordered && open.may_have_returns).await;
+        // If the queue delays requeued messages, the source takes no more than it needs, and keeps those that it has.
+        let is_frugal = self.setup().profile.delays_requeues();
+        self.use_up_credit(|open| is_frugal || limits.ordered && open.may_have_returns).await;
         self.unsubscribe().await?;
-        self.requeue_pushed(if shrinks && !limits.ordered { 0 } else { usize::MAX }).await?;
-        let grows = (1..wanted).contains(&limit);
+        self.requeue_pushed(if shrinks && !limits.ordered && !is_frugal { 0 } else { usize::MAX }).await?;
+        let grows = (1..wanted).contains(&limit) && !is_frugal;
         let total = if grows { wanted * 2 - limit } else { wanted };
         let (earlier, soon_settles) = self.lock().as_mut().map_or((0, false), |open| {
             let earlier = open.acks.unsettled.len();
@@ -162,8 +165,8 @@ impl RabbitDriver {
         self.requeue_beyond(keep).await?;
         let Some(channel) = anchored else { return Ok(()) };
         // A later message can be on its way to the anchor. It has arrived after a reply of the queue and one of the channel.
-        self.client.consuming.answer("release", count(&channel, &self.queue)).await?;
-        self.client.consuming.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await?;
+        channel.answer("release", count(&channel, &self.queue)).await?;
+        channel.answer("release", channel.basic_qos(1, BasicQosOptions::default())).await?;
         self.requeue_beyond(0).await
     }
 

@@ -100,7 +100,7 @@ impl RabbitDriver {
             if is_requeued_as_copy(message, reading.safe_requeues) {
                 match self.replace(token, &self.queue(), None, message).await {
                     Ok(()) => return Ok(()),
-                    Err(_) if self.profile.is_unlimited() => {}
+                    Err(_) if self.setup().profile.is_unlimited() => {}
                     Err(_) => return self.with(token, |open| open.restore(message, token)),
                 }
             }
@@ -125,6 +125,9 @@ impl RabbitDriver {
                 let (attempts, at) = (copy.attempt().saturating_sub(1), SystemClock.wall());
                 let letter = DeadLetter { cause, attempts, queue: self.queue_name().to_owned(), at };
                 self.dead_letter(token, letter.write_to(&copy)).await
+            }
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                self.with(token, |open| open.acks.hold(token.tag)).and(Err(error))
             }
             replaced => replaced,
         }

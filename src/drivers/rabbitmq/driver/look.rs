@@ -1,0 +1,152 @@
+//! Checks an open source again, with commands that a healthy queue does not refuse.
+//!
+//! The type and the arguments of a queue change only if it is replaced. AMQP never shows policies, and shows a changed
+//! permission only when a command is refused.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use super::{Access, DeadLetterPlan, RabbitDriver};
+use crate::clock::{Clock, SystemClock, within};
+use crate::engine::{Findings, Look};
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::rabbitmq::LOG;
+use crate::rabbitmq::checks::{inspect_again, warn_about};
+use crate::rabbitmq::client::count_of;
+use crate::rabbitmq::errors::lacks_permission;
+use crate::rabbitmq::profile::{Kind, Profile, Tenure};
+use crate::rabbitmq::subscription::Subscription;
+use crate::source::SourceOptions;
+
+/// The time limit for an inspection. The engine starts another fetch after 10 s.
+const INSPECTION_LIMIT: Duration = Duration::from_secs(9);
+
+/// The time for which a fault must last. It leaves room for the election of a leader.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The facts about the queue of a source, and the way of its dead letters.
+pub(super) struct Setup {
+    pub(super) profile: Profile,
+    pub(super) dead_letters: DeadLetterPlan,
+}
+
+impl Setup {
+    pub(super) fn new(name: &str, options: &SourceOptions, profile: Profile) -> Arc<Self> {
+        Arc::new(Self { dead_letters: DeadLetterPlan::new(name, options, &profile), profile })
+    }
+}
+
+impl RabbitDriver {
+    pub(super) async fn check(&self, Look { operation, is_first }: Look) -> Result<Findings> {
+        let mut findings = Findings::default();
+        // Without a channel, each fetch inspects the queue, and reports the errors.
+        if !is_first && self.lock().is_some() {
+            match self.check_queue(operation, &mut findings).await {
+                // The broker checks the permissions of a consumer only when it starts.
+                Err(error) if lacks_permission(&error) => findings.warn(
+                    "permission",
+                    format!("the source will stop receiving; allow the user to read the queue: {}", Chain(&error)),
+                ),
+                checked => checked.map_err(|error| self.explain(error))?,
+            }
+        }
+        let setup = self.setup();
+        match setup.dead_letters.check(&self.client, operation).await {
+            Err(error) if !is_first && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
+                findings.warn("dead letters", format!("dead letters have no destination: {}", Chain(&error)));
+            }
+            checked => checked?,
+        }
+        warn_about(&setup.profile, &mut findings);
+        Ok(findings)
+    }
+
+    async fn check_queue(&self, operation: &'static str, findings: &mut Findings) -> Result<()> {
+        // For a user who cannot see the arguments, the broker would log several refusals each minute.
+        if self.sees_arguments.load(Ordering::Relaxed) && self.inspect(operation).await? {
+            *self.lock() = None; // it was opened for the earlier queue
+            return Ok(());
+        }
+        let progress = || self.lock().as_mut().and_then(Subscription::progress);
+        let before = progress();
+        if before.is_none() || self.find_fault(operation).await?.is_none() {
+            return Ok(());
+        }
+        SystemClock.sleep(PATIENCE).await;
+        match self.find_fault(operation).await?.filter(|_| progress() == before) {
+            None => {}
+            Some(Fault::Forgotten) => *self.lock() = None,
+            Some(Fault::Silent) => {
+                let text = "the queue does not answer; check that most of its nodes run, and their load";
+                return Err(Error::new(ErrorKind::Other, operation).with_message(text));
+            }
+            Some(Fault::Withholding) => findings.block(
+                "no deliveries",
+                "the queue has messages, but delivers none; check that most of its nodes run",
+            ),
+        }
+        Ok(())
+    }
+
+    /// Compares the numbers of the queue with the state of the consumer.
+    async fn find_fault(&self, operation: &'static str) -> Result<Option<Fault>> {
+        let start = SystemClock.now();
+        let count = count_of(&self.client.look_up(operation, &self.queue).await?);
+        let is_certain = count.is_certain(SystemClock.now() - start);
+        Ok(self.lock().as_ref().and_then(|open| {
+            // A queue without a leader reports no messages and no consumers. A new channel would return the unsettled
+            // messages, which counts towards their delivery limit.
+            let may_start_again = count.messages > 0 || is_certain && open.acks.unsettled.is_empty();
+            // Such a consumer may be waiting for its turn.
+            let may_be_inactive = matches!(open.reading.tenure, Tenure::Fixed | Tenure::AnchoredOrFixed);
+            match count.has_consumers {
+                false if may_start_again => Some(Fault::Forgotten),
+                false => Some(Fault::Silent),
+                true => (count.messages > 0 && open.credit() > 0 && !may_be_inactive).then_some(Fault::Withholding),
+            }
+        }))
+    }
+
+    /// Inspects the queue if it may have been replaced. A new consumer must suit it, or could delete it.
+    pub(super) async fn inspect_if_outdated(&self) -> Result<()> {
+        if matches!(self.access, Access::Shared) && self.is_outdated.load(Ordering::Relaxed) {
+            self.inspect("receive").await.map_err(|error| self.explain(error))?;
+            self.is_outdated.store(false, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Adopts the current facts about the queue. Returns true if it has other settings than before.
+    async fn inspect(&self, operation: &'static str) -> Result<bool> {
+        let known = self.setup();
+        let found = inspect_again(&self.client, operation, &self.queue, Some(&known.profile));
+        let found = within(&SystemClock, INSPECTION_LIMIT, found).await.unwrap_or_else(|| {
+            let text = "the queue does not answer; check that its nodes run";
+            Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
+        })?;
+        self.sees_arguments.store(found.declaration.is_some(), Ordering::Relaxed);
+        let is_same_kind = [known.profile.kind, Kind::Unknown].contains(&found.kind);
+        let mut current = self.setup.lock().unwrap_or_else(PoisonError::into_inner);
+        // A user who has lost a permission sees less, which does not make the earlier facts wrong.
+        if found == current.profile || found.declaration.is_none() && is_same_kind {
+            return Ok(false);
+        }
+        let is_replaced = found.kind != current.profile.kind || found.declaration != current.profile.declaration;
+        *current = Setup::new(&self.queue, &self.options, found);
+        if is_replaced {
+            tracing::info!(target: LOG, queue = self.queue, "the source adapts to other settings of its queue");
+        }
+        Ok(is_replaced)
+    }
+}
+
+/// A reason why a consumer gets no messages.
+enum Fault {
+    /// The queue does not know the consumer. RabbitMQ 3.10 does not end it if the queue is replaced at once.
+    Forgotten,
+    /// The queue has no leader, or is overloaded.
+    Silent,
+    /// The leader can count its messages, but cannot deliver them without a majority.
+    Withholding,
+}
