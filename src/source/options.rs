@@ -51,6 +51,8 @@ pub enum Body {
     AllFields,
     /// The message inside the envelope that Amazon SNS sends to SQS.
     Sns,
+    /// The field `detail` of an event that Amazon EventBridge sends to SQS.
+    EventBridge,
 }
 
 impl SourceOptions {

@@ -9,12 +9,14 @@ use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use windlass::clock::{SystemClock, within};
+use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::source::{DeadLetter, Nack};
 use windlass::{Broker, ConsumerHandle, Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
-use crate::support::{Direction, Proxy, bounded, receive, serve, until};
+use crate::gateway::{Gateway, Rule};
+use crate::plain::Plain;
+use crate::support::{Direction, Logs, Proxy, bounded, log_to, receive, serve, until};
 use crate::{broker, new_queue, shared_server};
 
 /// Starts a consumer whose handler counts its calls and returns an error for the body `poison`.
@@ -55,12 +57,50 @@ async fn an_unreachable_server_is_reported() {
     broker.publish(&known, "{}").await.unwrap();
     proxy.refuse(true).await;
     proxy.cut().await;
-    // The driver tries several times, and an earlier try may have succeeded.
-    let error = broker.publish(&known, "{}").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unconfirmed);
-    let error = broker.publish("another", "{}").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Disconnected);
-    assert!(windlass::error::Chain(&error).to_string().contains("refused"), "{error:?}");
+    // The first try can use the old connection, and then its outcome is unknown.
+    broker.publish(&known, "{}").await.unwrap_err();
+    for queue in [&known, "another"] {
+        let error = broker.publish(queue, "{}").await.unwrap_err();
+        assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Disconnected, true));
+        assert!(windlass::error::Chain(&error).to_string().contains("refused"), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_source_waits_for_an_endpoint_that_starts_late() {
+    let (port, logs) = (shared_server().await, Logs::default());
+    let (queue, proxy) = (new_queue(&broker(port), "late").await, Proxy::start(port));
+    proxy.refuse(true).await;
+    let (_guard, broker) = (log_to(logs.clone()), broker(proxy.port()));
+    let started = async {
+        until("the wait is logged", async || logs.count("cannot connect") > 0).await;
+        proxy.refuse(false).await;
+        Ok(())
+    };
+    tokio::try_join!(broker.source(&queue), started).unwrap();
+}
+
+/// SQS counts the 12 hours from the start of the receive, and refuses a longer time.
+#[tokio::test]
+async fn a_retry_after_more_than_12_hours_gets_the_longest_delay() {
+    let (queue, mut requested_at) = (Plain::new("half-a-day").await, SystemClock.now());
+    let totals = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&totals);
+    let gateway = Gateway::start(move |call| {
+        if call.action == "ReceiveMessage" {
+            requested_at = SystemClock.now();
+        } else if let Some(timeout) = call.input["Entries"][0]["VisibilityTimeout"].as_f64() {
+            seen.lock().unwrap().push(timeout + (SystemClock.now() - requested_at).as_secs_f64());
+        }
+        Rule::Pass
+    });
+    let source = gateway.await.broker().source(&queue.name).await.unwrap();
+    // The message arrives while a long poll waits.
+    queue.message("{}").delay_seconds(5).send().await.unwrap();
+    let nack = Nack::retry_after(Duration::from_secs(86_400), "test");
+    source.nack(receive(&source).await.receipt, nack).await.unwrap();
+    let total = totals.lock().unwrap()[0];
+    assert!((43_100.0..43_200.0).contains(&total), "{total}");
 }
 
 #[tokio::test]

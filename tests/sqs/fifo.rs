@@ -11,7 +11,8 @@ use windlass::memory::MemoryBroker;
 use windlass::source::{Delivery, Nack};
 use windlass::{Broker, Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer};
 
-use crate::support::receive;
+use crate::gateway::{Gateway, Rule};
+use crate::support::{receive, until};
 use crate::{broker, shared_server};
 
 async fn new_queue(name: &str) -> (Broker, String) {
@@ -106,6 +107,71 @@ async fn all_dead_letters_of_a_group_are_listed() {
         source.nack(next(&source, id).await.receipt, Nack::dead_letter("test")).await.unwrap();
     }
     assert_eq!(DeadLetters::new(&broker, &queue).list().await.unwrap().len(), 3);
+}
+
+#[tokio::test]
+async fn dead_letters_are_listed_and_redriven_in_their_order() {
+    let (broker, queue) = new_queue("sorted").await;
+    let (source, ids) =
+        (broker.source(&queue).await.unwrap(), Vec::from_iter((0..25).map(|id| id.to_string())));
+    for id in &ids {
+        broker
+            .publish(&queue, Message::new("{}").with_id(id).with_header("MessageGroupId", "a"))
+            .await
+            .unwrap();
+        source.nack(next(&source, id).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    }
+    // SQS promises no order between groups.
+    let gateway = Gateway::start(|_| {
+        Rule::edit(|reply| {
+            reply
+                .get_mut("Messages")
+                .and_then(|all| all.as_array_mut())
+                .into_iter()
+                .for_each(|all| all.reverse())
+        })
+    });
+    let letters = DeadLetters::new(&gateway.await.broker(), &queue);
+    assert_eq!(Vec::from_iter(letters.list().await.unwrap().iter().map(Message::id)), ids);
+    assert_eq!(letters.redrive().await.unwrap().done, 25);
+    for id in &ids {
+        source.ack(next(&source, id).await.receipt).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn numbers_are_groups_and_deduplication_ids() {
+    let (broker, queue) = new_queue("numbers").await;
+    for (id, group, deduplication) in [("a", 1, 7_u32), ("duplicate", 1, 7), ("b", 2, 8)] {
+        let message = Message::new("{}").with_id(id).with_header("MessageGroupId", group);
+        broker.publish(&queue, message.with_header("MessageDeduplicationId", deduplication)).await.unwrap();
+    }
+    assert_eq!(broker.stats(&queue).await.unwrap().ready, 2);
+    let source = broker.source(&queue).await.unwrap();
+    let (first, _of_another_group) = (next(&source, "a").await, next(&source, "b").await);
+    let properties = first.message.metadata::<windlass::sqs::Properties>().unwrap();
+    assert_eq!(properties.deduplication_id.as_deref(), Some("7"));
+    for name in ["MessageGroupId", "MessageDeduplicationId"] {
+        let error =
+            broker.publish(&queue, Message::new("{}").with_header(name, vec![1.into()])).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(name), "{error}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_refused_dead_letter_does_not_return_to_the_handler() {
+    let (broker, queue) = new_queue("held").await;
+    let letters = format!("{queue}.dlq");
+    broker.delete_queue(&letters).await.unwrap();
+    broker.publish(&queue, "{}").await.unwrap();
+    let source = broker.source(&queue).await.unwrap();
+    source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap_err();
+    broker.create_queue(&queue).await.unwrap();
+    tokio::select! {
+        again = source.receive() => panic!("{again:?}"),
+        () = until("the message is moved", async || broker.stats(&letters).await.unwrap().ready == 1) => {}
+    }
 }
 
 #[tokio::test]

@@ -1,15 +1,15 @@
 //! A gateway in front of the simulator. It records requests, and plays the parts of AWS that the simulator lacks.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use serde_json::{Value, json};
-use windlass::Broker;
+use windlass::clock::{Clock, SystemClock};
 
 use crate::support::serve;
-use crate::{broker, shared_server};
 
 const JSON: &str = "application/x-amz-json-1.0";
 
@@ -34,8 +34,36 @@ pub(crate) enum Rule {
     Pass,
     /// Replies without the simulator.
     Reply(Reply),
+    /// Follows the rule with another input.
+    Instead(Value, Box<Rule>),
+    /// Replies to a receive as for an empty queue, after at most 2 s.
+    Starve,
     /// Passes the request, and replaces the reply.
     Replace(Box<dyn FnOnce(Value) -> Reply + Send>),
+}
+
+impl Rule {
+    /// Passes the request, and edits the reply.
+    pub(crate) fn edit(edit: impl FnOnce(&mut Value) + Send + 'static) -> Self {
+        Self::Replace(Box::new(|mut reply| {
+            let status = if reply.get("__type").is_some() { 400 } else { 200 };
+            if status == 200 {
+                edit(&mut reply);
+            }
+            (status, reply.to_string())
+        }))
+    }
+
+    /// Plays a queue that has reached its quota of messages in flight. SQS reports no error to a long poll.
+    pub(crate) fn at_quota(call: &Call) -> Self {
+        match &*call.action {
+            "ReceiveMessage" => Self::Starve,
+            "GetQueueAttributes" => Self::edit(|reply| {
+                reply["Attributes"]["ApproximateNumberOfMessagesNotVisible"] = json!("119990");
+            }),
+            _ => Self::Pass,
+        }
+    }
 }
 
 pub(crate) fn error(status: u16, code: &str) -> Reply {
@@ -53,9 +81,9 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    pub(crate) async fn start(rule: impl FnMut(&Call) -> Rule + Send + 'static) -> Self {
+    pub(crate) async fn before(simulator: u16, rule: impl FnMut(&Call) -> Rule + Send + 'static) -> Self {
         let (rule, calls) = (Arc::new(Mutex::new(rule)), Arc::new(Mutex::new(Vec::new())));
-        let (seen, simulator) = (Arc::clone(&calls), shared_server().await);
+        let seen = Arc::clone(&calls);
         let handle = move |headers: HeaderMap, body: Bytes| async move {
             let call = Call {
                 action: headers["x-amz-target"].to_str().unwrap().replace("AmazonSQS.", ""),
@@ -63,11 +91,20 @@ impl Gateway {
                 authorization: headers["authorization"].to_str().unwrap().to_owned(),
             };
             let rule = rule.lock().unwrap()(&call);
+            let wait = Duration::from_secs(call.input["WaitTimeSeconds"].as_u64().unwrap_or(0).min(2));
             seen.lock().unwrap().push(call);
+            let (rule, body) = match rule {
+                Rule::Instead(input, rule) => (*rule, input.to_string().into()),
+                rule => (rule, body),
+            };
             let passed = pass(simulator, headers, body);
             let (status, text) = match rule {
-                Rule::Pass => passed.await,
+                Rule::Pass | Rule::Instead(..) => passed.await,
                 Rule::Reply(reply) => reply,
+                Rule::Starve => {
+                    SystemClock.sleep(wait).await;
+                    (200, "{}".into())
+                }
                 Rule::Replace(replace) => replace(serde_json::from_str(&passed.await.1).unwrap()),
             };
             (StatusCode::from_u16(status).unwrap(), [("content-type", JSON)], text)
@@ -76,21 +113,13 @@ impl Gateway {
         Self { port: url.rsplit_once(':').unwrap().1.parse().unwrap(), calls }
     }
 
-    pub(crate) async fn denying(is_denied: impl Fn(&Call) -> bool + Send + 'static) -> Self {
-        let denial = || Rule::Reply(error(403, "AccessDeniedException"));
-        Self::start(move |call| if is_denied(call) { denial() } else { Rule::Pass }).await
-    }
-
-    pub(crate) fn broker(&self) -> Broker {
-        broker(self.port)
-    }
-
     pub(crate) fn calls(&self, action: &str) -> Vec<Call> {
         self.calls.lock().unwrap().iter().filter(|call| call.action == action).cloned().collect()
     }
 }
 
-async fn pass(port: u16, headers: HeaderMap, body: Bytes) -> Reply {
+async fn pass(port: u16, mut headers: HeaderMap, body: Bytes) -> Reply {
+    headers.remove("content-length");
     let tls = rustls::ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty());
     let client = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.with_no_client_auth());
     let request = client.build().unwrap().post(format!("http://127.0.0.1:{port}"));

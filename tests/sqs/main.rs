@@ -5,12 +5,14 @@
 mod broker;
 mod conformance;
 mod connection;
+mod copies;
 mod credentials;
 mod errors;
 mod faults;
 mod fifo;
 mod gateway;
 mod ledger;
+mod looks;
 mod messages;
 mod mixed;
 mod native;
@@ -34,6 +36,7 @@ use windlass::source::Nack;
 use windlass::sqs::Sqs;
 use windlass::{Broker, Message, MessageSource, Result};
 
+use gateway::{Call, Gateway, Rule, error};
 use support::{Server, receive, until};
 
 /// Short, so that tests wait little, but long enough for a busy machine.
@@ -43,6 +46,22 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(8);
 async fn shared_server() -> u16 {
     static SERVER: OnceCell<Server> = OnceCell::const_new();
     SERVER.get_or_init(|| Server::start("SQS_SERVER", &[])).await.port()
+}
+
+impl Gateway {
+    /// Starts a gateway in front of the shared server.
+    async fn start(rule: impl FnMut(&Call) -> Rule + Send + 'static) -> Self {
+        Self::before(shared_server().await, rule).await
+    }
+
+    async fn denying(is_denied: impl Fn(&Call) -> bool + Send + 'static) -> Self {
+        let denial = || Rule::Reply(error(403, "AccessDeniedException"));
+        Self::start(move |call| if is_denied(call) { denial() } else { Rule::Pass }).await
+    }
+
+    fn broker(&self) -> Broker {
+        broker(self.port)
+    }
 }
 
 /// Returns a configuration that reaches only this port.

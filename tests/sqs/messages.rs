@@ -74,7 +74,7 @@ async fn messages_of_the_largest_size_are_dead_lettered() {
     let (broker, queue, client, url) = queue("largest").await;
     let source = broker.source(&queue).await.unwrap();
     limit_size(&client, &format!("{url}-dlq")).await;
-    for (size, cause) in [(LARGEST - 500, Some(Cause::new("test"))), (LARGEST - 80, None), (LARGEST, None)] {
+    for (size, cause) in [(LARGEST - 500, "test"), (LARGEST - 80, "unknown"), (LARGEST, "unknown")] {
         client.send_message().queue_url(&url).message_body("a".repeat(size)).send().await.unwrap();
         let delivery = receive(&source).await;
         let detailed = Cause::new("test").with_detail("b".repeat(1_000));
@@ -82,7 +82,7 @@ async fn messages_of_the_largest_size_are_dead_lettered() {
         let target = broker.source(&format!("{queue}.dlq")).await.unwrap();
         let letter = receive(&target).await;
         assert_eq!(letter.message.body().len(), size);
-        assert_eq!(DeadLetter::of(&letter.message).map(|record| record.cause), cause);
+        assert_eq!(DeadLetter::of(&letter.message).unwrap().cause, Cause::new(cause));
         target.ack(letter.receipt).await.unwrap();
         target.close().await.unwrap();
     }

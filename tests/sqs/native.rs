@@ -8,13 +8,17 @@ use windlass::Message;
 use windlass::dead_letters::DeadLetters;
 use windlass::message::HeaderValue;
 use windlass::source::{Body, DeadLetter, SourceOptions};
+use windlass::sqs::Properties;
 
 use crate::gateway::{Gateway, Rule};
 use crate::plain::Plain;
 use crate::support::{Logs, log_to, receive};
 use crate::{broker, dead_letter_next, shared_server, url};
 
-const ENVELOPE: &str = r#"{
+pub(crate) const EVENT: &str = r#"{"version":"0","id":"e-1","detail-type":"Order placed","source":"shop",
+  "time":"2026-01-01T00:00:00Z","resources":[],"detail":{"z": 1.10, "a": 12345678901234567890123}}"#;
+
+pub(crate) const ENVELOPE: &str = r#"{
   "Type" : "Notification",
   "MessageId" : "1",
   "TopicArn" : "arn:aws:sns:us-east-1:000000000000:orders",
@@ -35,6 +39,7 @@ async fn an_sns_envelope_is_opened_for_the_handler_and_stays_in_the_queues() {
         assert_eq!(message.headers().get("tenant"), Some(&"acme".into()));
         assert_eq!(message.headers().get("key"), Some(&HeaderValue::Bytes(vec![0, 255].into())));
         assert!(message.headers().get("TopicArn").is_some());
+        assert_eq!(message.metadata::<Properties>().unwrap().envelope_id.as_deref(), Some("1"));
     }
     assert_eq!(dead.peek().await.body(), Some(ENVELOPE));
     assert_eq!(letters.redrive().await.unwrap().done, 1);
@@ -53,15 +58,36 @@ async fn a_forwarded_message_has_no_envelope_and_needs_none() {
 }
 
 #[tokio::test]
-async fn envelopes_without_the_option_cause_one_warning() {
-    let (queue, logs) = (Plain::new("sns-closed").await, Logs::default());
-    let _guard = log_to(logs.clone());
-    let source = broker(shared_server().await).source(&queue.name).await.unwrap();
-    for _ in 0..2 {
-        queue.send(ENVELOPE).await;
-        assert_eq!(receive(&source).await.message.body(), ENVELOPE);
+async fn an_event_is_opened_for_the_handler_and_stays_in_the_queues() {
+    let (queue, dead) = (Plain::new("event").await, Plain::new("event-dlq").await);
+    let (broker, options) =
+        (broker(shared_server().await), SourceOptions::default().with_body(Body::EventBridge));
+    let through_topic = json!({ "Type": "Notification", "TopicArn": "orders", "Message": EVENT }).to_string();
+    for sent in [EVENT, &through_topic] {
+        queue.send(sent).await;
+        let handled = dead_letter_next(broker.source_with(&queue.name, &options).await).await;
+        assert_eq!(handled.body(), r#"{"z": 1.10, "a": 12345678901234567890123}"#);
+        assert_eq!(handled.headers().get("detail-type"), Some(&"Order placed".into()));
+        assert_eq!(handled.metadata::<Properties>().unwrap().envelope_id.as_deref(), Some("e-1"));
+        assert_eq!(dead.peek().await.body(), Some(sent));
+        DeadLetters::new(&broker, &queue.name).purge().await.unwrap();
     }
-    assert_eq!(logs.text().matches("Body::Sns").count(), 1, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn envelopes_without_the_option_cause_one_warning() {
+    for (name, envelope, fix) in
+        [("sns-closed", ENVELOPE, "Body::Sns"), ("event-closed", EVENT, "Body::EventBridge")]
+    {
+        let (queue, logs) = (Plain::new(name).await, Logs::default());
+        let _guard = log_to(logs.clone());
+        let source = broker(shared_server().await).source(&queue.name).await.unwrap();
+        for _ in 0..2 {
+            queue.send(envelope).await;
+            assert_eq!(receive(&source).await.message.body(), envelope);
+        }
+        assert_eq!(logs.count(fix), 1, "{}", logs.text());
+    }
 }
 
 #[tokio::test]
@@ -117,7 +143,8 @@ async fn a_standard_queue_gets_the_group_and_a_copy_keeps_the_trace() {
         let message = Message::new("{}").with_header("MessageGroupId", group);
         gateway.broker().publish(&queue.name, message).await.unwrap();
     }
-    dead_letter_next(gateway.broker().source(&queue.name).await).await;
+    let handled = dead_letter_next(gateway.broker().source(&queue.name).await).await;
+    assert_eq!(handled.metadata::<Properties>().unwrap().trace_header.as_deref(), Some("Root=1"));
     let sent = gateway.calls("SendMessage");
     let groups: Vec<_> = sent.iter().map(|call| call.input["MessageGroupId"].as_str()).collect();
     assert_eq!(groups, [Some("acme"), None, Some("acme")]);

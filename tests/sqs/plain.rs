@@ -40,6 +40,16 @@ impl Plain {
         Self::on(target.port, name, &[("RedrivePolicy", &policy.to_string())]).await
     }
 
+    pub(crate) async fn set(&self, name: &str, value: &str) {
+        let request = self.client.set_queue_attributes().queue_url(&self.url);
+        request.attributes(name.into(), value).send().await.unwrap();
+    }
+
+    pub(crate) async fn set_policy(&self, target: &Self, receives: u32) {
+        let policy = json!({ "deadLetterTargetArn": target.arn(), "maxReceiveCount": receives });
+        self.set("RedrivePolicy", &policy.to_string()).await;
+    }
+
     pub(crate) fn arn(&self) -> String {
         format!("arn:aws:sqs:us-east-1:000000000000:{}", self.name)
     }

@@ -1,14 +1,17 @@
 //! Creating, deleting and inspecting queues, and publishing with a delay.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::QueueAttributeName as Attribute;
 use windlass::Message;
+use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 
-use crate::support::receive;
+use crate::gateway::{Gateway, Rule, error};
+use crate::support::{Logs, log_to, receive};
 use crate::{broker, config, new_queue, shared_server};
 
 async fn client() -> Client {
@@ -27,6 +30,41 @@ async fn both_queues_keep_messages_for_14_days_and_move_none_by_themselves() {
         assert_eq!(attributes.get(&Attribute::RedrivePolicy), None);
     }
     broker.create_queue(&queue).await.expect("the queue exists");
+}
+
+#[tokio::test]
+async fn a_new_queue_can_be_used_although_sqs_does_not_know_it_for_a_second() {
+    // The second case is a server that learns of the queue later than the one that was asked first.
+    for (name, late_action, is_same_broker) in [("unknown", "", false), ("half-known", "SendMessage", true)] {
+        let mut created = HashMap::new();
+        let gateway = Gateway::start(move |call| {
+            let now = SystemClock.now();
+            if call.action == "CreateQueue" {
+                created.insert(call.queue().to_owned(), now + Duration::from_secs(1));
+            } else if call.action.starts_with(late_action) && created.get(call.queue()) > Some(&now) {
+                return Rule::Reply(error(400, "QueueDoesNotExist"));
+            }
+            Rule::Pass
+        });
+        let gateway = gateway.await;
+        let creator = gateway.broker();
+        creator.create_queue(name).await.unwrap();
+        let publisher = if is_same_broker { creator } else { gateway.broker() };
+        publisher.publish(name, "{}").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn creating_waits_for_the_name_of_a_deleted_queue() {
+    let mut refusals = std::iter::repeat_n(error(400, "QueueDeletedRecently"), 1);
+    let gateway = Gateway::start(move |call| match &*call.action {
+        "CreateQueue" => refusals.next().map_or(Rule::Pass, Rule::Reply),
+        _ => Rule::Pass,
+    });
+    let (broker, logs) = (gateway.await.broker(), Logs::default());
+    let _guard = log_to(logs.clone());
+    broker.create_queue("reserved").await.unwrap();
+    assert_eq!(logs.count("reserves the name"), 1);
 }
 
 #[tokio::test]

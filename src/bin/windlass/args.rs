@@ -71,7 +71,7 @@ struct Source {
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
 
-    /// The place of the body: `field:NAME` or `all-fields` on Redis, `sns` on SQS
+    /// The place of the body: `field:NAME` or `all-fields` on Redis, `sns` or `event-bridge` on SQS
     #[arg(long, global = true, value_name = "PLACE", value_parser = parse_body)]
     body: Option<Body>,
 }
@@ -81,7 +81,8 @@ fn parse_body(text: &str) -> Result<Body, &'static str> {
         (_, Some(name)) => Ok(Body::Field(name.to_owned())),
         ("all-fields", _) => Ok(Body::AllFields),
         ("sns", _) => Ok(Body::Sns),
-        _ => Err("use `field:NAME`, `all-fields` or `sns`"),
+        ("event-bridge", _) => Ok(Body::EventBridge),
+        _ => Err("use `field:NAME`, `all-fields`, `sns` or `event-bridge`"),
     }
 }
 

@@ -100,7 +100,7 @@ impl BuiltinBackend for RedisBackend {
     const FACTS: BrokerFacts = BrokerFacts {
         has_delays: true,
         has_groups: true,
-        has_body: |body| *body != Body::Sns,
+        has_body: |body| matches!(body, Body::Standard | Body::Field(_) | Body::AllFields),
         ..BrokerFacts::new("redis")
     };
 

@@ -1,23 +1,26 @@
 //! The methods of a broker on SQS.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use aws_sdk_sqs::error::ProvideErrorMetadata;
 use aws_sdk_sqs::types::QueueAttributeName;
 
 use super::browse::{self, SHORTEST_LEASE};
-use super::checks::check_looking;
+use super::checks::{Checks, check_looking};
 use super::connection::{Connection, Effect};
+use super::copy;
 use super::deliveries::Deliveries;
 use super::driver::SqsDriver;
 use super::errors::is_denial;
 use super::names::Name;
 use super::publisher::{Features, Publisher};
-use super::queue::{Policy, Queue};
+use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
-use super::targets::{self, Targets};
+use super::targets;
 use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::error::{Error, ErrorKind, Result};
@@ -29,6 +32,10 @@ use crate::source::{Body, MessageSource, SourceOptions};
 const RETENTION: &str = "1209600";
 
 const CREATE: &str = "create queue";
+
+/// SQS refuses the name of a deleted queue for 60 s. These are the time limit and the pause for that wait.
+const NAME_LIMIT: Duration = Duration::from_secs(75);
+const NAME_PAUSE: Duration = Duration::from_secs(3);
 
 pub(super) struct SqsBackend {
     pub(super) connection: Arc<Connection>,
@@ -49,36 +56,54 @@ impl SqsBackend {
         Self { connection, publisher, lease, polls_long: !features.only_short_polls }
     }
 
-    fn deliveries(
-        &self,
-        queue: Queue,
-        policy: Policy,
-        targets: Targets,
-        options: &SourceOptions,
-    ) -> Deliveries {
+    fn deliveries(&self, queue: Queue, checks: Checks, options: &SourceOptions) -> Deliveries {
         let (receiver, publisher) = (Receiver::new(&queue, self.lease, options), Arc::clone(&self.publisher));
-        Deliveries { queue, policy, targets, receiver, publisher }
+        let has_shortened_delay = AtomicBool::new(false);
+        Deliveries { queue, checks, receiver, publisher, only_reads: false, has_shortened_delay }
+    }
+
+    /// Sends `CreateQueue`, and waits until the queue can be used.
+    async fn request_creation(&self, queue: &str) -> Result<()> {
+        let (name, end) = (Name::new(queue), SystemClock.now() + NAME_LIMIT);
+        let create = || {
+            self.connection.call(CREATE, queue, Effect::Idempotent, |client| {
+                let request = client.create_queue().queue_name(name.native());
+                let mut request = request.attributes(QueueAttributeName::MessageRetentionPeriod, RETENTION);
+                if name.is_fifo() {
+                    request = request.attributes(QueueAttributeName::FifoQueue, "true");
+                }
+                async move {
+                    let Err(error) = request.send().await else { return Ok(true) };
+                    match error.code().unwrap_or_default() {
+                        // The queue has other settings. Consumers can work with all of them.
+                        code if code.ends_with("Exists") => Ok(true),
+                        code if code.ends_with("DeletedRecently") && SystemClock.now() < end => Ok(false),
+                        _ => Err(error),
+                    }
+                }
+            })
+        };
+        let mut is_created = create().await?;
+        if !is_created {
+            tracing::warn!(target: "windlass::sqs", queue, "waiting up to a minute, because SQS still reserves the name of the deleted queue");
+        }
+        while !is_created {
+            SystemClock.sleep(NAME_PAUSE).await;
+            is_created = create().await?;
+        }
+        self.connection.note_creation(queue, true);
+        // Other processes do not know that the queue is new.
+        match self.connection.find_url(CREATE, queue).await {
+            Err(error) if !is_out_of_reach(&error) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Creates a queue, or accepts the one that exists.
     async fn create(&self, queue: &str) -> Result<()> {
         let name = Name::new(queue);
-        let created = self.connection.call(CREATE, queue, Effect::Idempotent, |client| {
-            let request = client.create_queue().queue_name(name.native());
-            let mut request = request.attributes(QueueAttributeName::MessageRetentionPeriod, RETENTION);
-            if name.is_fifo() {
-                request = request.attributes(QueueAttributeName::FifoQueue, "true");
-            }
-            async {
-                match request.send().await {
-                    // The queue has other settings. Consumers can work with all of them.
-                    Err(error) if error.code().is_some_and(|code| code.ends_with("Exists")) => Ok(()),
-                    created => created.map(drop),
-                }
-            }
-        });
         let refusal = if name.is_plain() {
-            match created.await {
+            match Box::pin(self.request_creation(queue)).await {
                 Err(error) if is_denial(&error) => error,
                 created => return created,
             }
@@ -94,7 +119,8 @@ impl SqsBackend {
 
     /// Returns true if the queue exists, and SQS moves its dead letters to a queue of any name.
     async fn has_redrive_policy(&self, queue: &str) -> Result<bool> {
-        match async { Queue::find(&self.connection, CREATE, queue).await?.policy().await }.await {
+        let read = || async { Queue::find(&self.connection, CREATE, queue).await?.policy().await };
+        match self.connection.at_startup(read).await {
             Err(error) if !is_out_of_reach(&error) => Err(error),
             policy => Ok(matches!(policy, Ok(Policy::Moves { .. }))),
         }
@@ -104,10 +130,11 @@ impl SqsBackend {
 impl BuiltinBackend for SqsBackend {
     const FACTS: BrokerFacts = BrokerFacts {
         has_delays: true,
-        has_body: |body| matches!(body, Body::Standard | Body::Sns),
+        has_body: |body| matches!(body, Body::Standard | Body::Sns | Body::EventBridge),
         needs_serial_publishing: |queue| Name::new(queue).is_fifo(),
         // The batcher keeps the order of each group, unless a message fails.
         max_unconfirmed: 1_000,
+        caveats: copy::caveats,
         ..BrokerFacts::new("aws_sqs")
     };
 
@@ -117,18 +144,13 @@ impl BuiltinBackend for SqsBackend {
     }
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let queue = Queue::find(&self.connection, "open", queue).await?;
-        let policy = queue.policy().await?;
-        let reads_dead_letters = options.dead_letter_queue.as_ref() == Some(&queue.text);
-        if reads_dead_letters {
-            // A redrive or a purge also receives the messages that it leaves in the queue.
-            check_looking(&queue, &policy)?;
-        }
-        let targets = Targets::choose(&queue, &policy, options).await?;
-        // A long poll would outlive a redrive, and hide the messages that the redrive has left.
-        let polls_long = self.polls_long && !reads_dead_letters;
-        let driver = SqsDriver::new(self.deliveries(queue, policy, targets, options), polls_long);
-        driver.open().await
+        let is_tool = options.dead_letter_queue.as_deref() == Some(queue);
+        let open = || async {
+            let queue = Queue::find(&self.connection, "open", queue).await?;
+            let deliveries = self.deliveries(queue, Checks::new(options, Settings::default()), options);
+            SqsDriver::new(deliveries, self.polls_long, is_tool).open().await
+        };
+        self.connection.at_startup(open).await
     }
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
@@ -159,6 +181,7 @@ impl BuiltinBackend for SqsBackend {
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {
+        self.connection.note_creation(queue, false);
         let deleted = async move {
             let url = self.connection.url("delete queue", queue).await?;
             let deleted = self.connection.call("delete queue", queue, Effect::Idempotent, |client| {
@@ -178,8 +201,10 @@ impl BuiltinBackend for SqsBackend {
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
         let queue = Queue::find(&self.connection, "browse", queue).await?;
-        check_looking(&queue, &queue.policy().await?)?;
-        let mut deliveries = self.deliveries(queue, Policy::None, Targets::default(), options);
+        let settings = queue.settings().await?;
+        check_looking(&queue, &settings.policy)?;
+        let deliveries = self.deliveries(queue, Checks::new(options, settings), options);
+        let mut deliveries = Deliveries { only_reads: true, ..deliveries };
         deliveries.receiver.lease = self.lease.max(SHORTEST_LEASE);
         browse::scan(&deliveries, visitor).await
     }

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use super::connection::{Connection, Effect, LIMIT};
 use super::deliveries::{BATCH, Deliveries, Token};
 use super::names::Name;
+use super::order::gather;
 use super::receiver::SHORT_WAIT;
 use crate::broker::{ListedQueue, Visitor};
 use crate::clock::{Clock, SystemClock, within};
@@ -58,6 +59,19 @@ async fn receive_all(
             deliveries.settle(held).await?.into_iter().collect::<Result<()>>()?;
             check_leases(SystemClock.now() - renewed_at, lease)?;
             renewed_at = SystemClock.now();
+        }
+        if deliveries.queue.name().is_fifo() {
+            let (messages, result) = gather(deliveries, visitor.left()).await;
+            let has_ended = messages.is_empty();
+            for (message, token) in messages {
+                held.push((token, Action::Extend));
+                visitor.visit(message);
+            }
+            result?;
+            if has_ended {
+                break;
+            }
+            continue;
         }
         let wanted = visitor.wanted().min(width * BATCH);
         let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));

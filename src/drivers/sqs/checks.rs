@@ -1,8 +1,188 @@
-//! Checks that reading a queue moves none of its messages.
+//! Reads the settings of a queue, when a source opens and while it runs, and finds what puts its messages at risk.
 
-use super::queue::{Policy, Queue};
-use crate::error::{Error, ErrorKind, Result};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use aws_sdk_sqs::types::Message as SqsMessage;
+
+use super::errors::is_brief;
+use super::message::sent_at;
+use super::names::Name;
+use super::queue::{Policy, Queue, Settings};
+use super::targets::Targets;
+use crate::clock::{Clock, SystemClock};
+use crate::engine::{Findings, Look};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::is_dead_letter_queue;
+use crate::source::SourceOptions;
+
+/// The number of attempts of the default retry policy.
+const ATTEMPTS: u32 = 4;
+
+/// SQS allows about 120,000 messages in flight, and searches as many for a free group. Its counts are approximate, too.
+const NEAR_QUOTA: u64 = 114_000;
+
+/// The results of the last look.
+#[derive(Clone, Default)]
+pub(super) struct Known {
+    pub(super) settings: Settings,
+    pub(super) targets: Targets,
+    /// True if the permission to read the settings is missing. `settings` then has the last ones that were read.
+    is_blind: bool,
+}
+
+/// The checks of one source. Requests cost money, so a look usually has only one, and uses what the source has seen.
+pub(super) struct Checks {
+    options: SourceOptions,
+    known: Mutex<Arc<Known>>,
+    /// True if the result of a dead letter has contradicted the last look.
+    doubts_targets: AtomicBool,
+    /// True if the last receive has found nothing.
+    is_starved: AtomicBool,
+    /// The age in seconds of the oldest message since the last look.
+    oldest: AtomicU64,
+}
+
+impl Checks {
+    pub(super) fn new(options: &SourceOptions, settings: Settings) -> Self {
+        Self {
+            options: options.clone(),
+            known: Mutex::new(Arc::new(Known { settings, ..Known::default() })),
+            doubts_targets: AtomicBool::new(false),
+            is_starved: AtomicBool::new(false),
+            oldest: AtomicU64::new(0),
+        }
+    }
+
+    pub(super) fn known(&self) -> Arc<Known> {
+        Arc::clone(&self.known.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn note_receive(&self, messages: &[SqsMessage]) {
+        self.is_starved.store(messages.is_empty(), Relaxed);
+        let first = messages.iter().filter_map(sent_at).min();
+        let age = first.and_then(|at| SystemClock.wall().duration_since(at).ok());
+        self.oldest.fetch_max(age.unwrap_or_default().as_secs(), Relaxed);
+    }
+
+    pub(super) fn note_dead_letter(&self, is_stored: bool) {
+        self.doubts_targets.fetch_or(is_stored == self.known().targets.is_missing, Relaxed);
+    }
+
+    pub(super) async fn look(&self, queue: &Queue, Look { operation, is_first }: Look) -> Result<Findings> {
+        let (queue, before) = (&Queue { operation, ..queue.clone() }, self.known());
+        let is_busy =
+            |error: &Error| is_brief(error) && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Other);
+        let known = match self.read(queue, &before, is_first).await {
+            // The source itself may work, and reports it if not.
+            Err(error) if !is_first && is_busy(&error) => {
+                let error = Chain(&error);
+                tracing::debug!(target: "windlass::sqs", queue = queue.text, error = %Escaped(&error), "cannot read the settings");
+                Arc::clone(&before)
+            }
+            known => Arc::new(known?),
+        };
+        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&known);
+        if self.options.dead_letter_queue.as_ref() == Some(&queue.text) {
+            // A redrive or a purge also receives the messages that it leaves in the queue.
+            check_looking(queue, &known.settings.policy)?;
+        }
+        let mut findings = Findings::default();
+        if self.options.dead_letters_of(&queue.text) != queue.text {
+            self.check_dead_letters(&known, is_first, &mut findings)?;
+        }
+        log_changes(&queue.text, &before.settings, &known.settings);
+        self.check_backlog(queue, &known, &mut findings);
+        Ok(findings)
+    }
+
+    async fn read(&self, queue: &Queue, before: &Known, is_first: bool) -> Result<Known> {
+        let found = queue.settings().await?;
+        let is_blind = found.policy == Policy::Unknown;
+        let settings = if is_blind { Settings { ready: 0, ..before.settings.clone() } } else { found };
+        let mut targets = before.targets.clone();
+        if is_first || settings.policy != before.settings.policy || self.doubts_targets.load(Relaxed) {
+            targets = Targets::choose(queue, &settings.policy, &self.options).await?;
+            self.doubts_targets.store(false, Relaxed);
+        }
+        Ok(Known { settings, targets, is_blind })
+    }
+
+    fn check_dead_letters(&self, known: &Known, is_first: bool, findings: &mut Findings) -> Result<()> {
+        if known.targets.is_missing {
+            let text = format!(
+                "the dead-letter queue \"{}\" does not exist, or is not accessible; create it, or set the option \
+                 `dead_letter_queue` to another queue",
+                Name::new(&known.targets.first).native()
+            );
+            // An open source still handles the good messages.
+            if is_first && self.options.dead_letter_queue.is_some() {
+                return Err(Error::new(ErrorKind::NotFound, "open").with_message(text));
+            }
+            findings.warn("dead-letter queue", format!("dead letters stay in their queue: {text}"));
+        }
+        if let Policy::Moves { receives: receives @ ..ATTEMPTS, .. } = known.settings.policy {
+            let text = format!(
+                "the redrive policy allows {receives} attempts, and the default retry policy needs {ATTEMPTS}; raise \
+                 `maxReceiveCount`"
+            );
+            findings.warn("redrive policy", text);
+        }
+        if known.is_blind {
+            findings.warn(
+                "permissions",
+                "if this queue has a redrive policy, SQS can dead-letter healthy messages; allow `sqs:GetQueueAttributes`",
+            );
+        }
+        Ok(())
+    }
+
+    /// Finds messages that SQS holds back, or is about to delete. It reports neither.
+    fn check_backlog(&self, queue: &Queue, known: &Known, findings: &mut Findings) {
+        let (Settings { retention, ready, in_flight, .. }, oldest) =
+            (&known.settings, self.oldest.swap(0, Relaxed));
+        if let Some(limit) = retention.map(|time| time.as_secs()).filter(|limit| oldest > limit / 4 * 3) {
+            let text = format!(
+                "a message was {oldest} s old, and SQS deletes messages after {limit} s; raise `MessageRetentionPeriod`, \
+                 or add consumers"
+            );
+            findings.warn("retention", text);
+        }
+        if *ready == 0 || !self.is_starved.load(Relaxed) {
+            return;
+        }
+        if *in_flight >= NEAR_QUOTA {
+            let text = format!(
+                "SQS delivers nothing, because {in_flight} messages are in flight or wait for a retry; shorten the \
+                 delays of retries, or ask AWS for a higher quota"
+            );
+            findings.block("quota", text);
+        } else if *ready >= NEAR_QUOTA && *in_flight > 0 && queue.name().is_fifo() {
+            let text = "SQS searches only the first 120,000 messages for a free group, so later groups wait; spread the \
+                        messages over more groups";
+            findings.block("groups", text);
+        }
+    }
+}
+
+/// Logs the edits of an operator that change what happens to messages.
+fn log_changes(queue: &str, before: &Settings, now: &Settings) {
+    if before.created_at.is_some() && before.created_at != now.created_at {
+        tracing::warn!(target: "windlass::sqs", queue, "the queue was deleted and created again, so its earlier messages are lost");
+    }
+    if let Some(retention) = now.retention.filter(|_| now.retention < before.retention) {
+        let seconds = retention.as_secs();
+        tracing::warn!(target: "windlass::sqs", queue, seconds, "the retention period was shortened, and SQS deletes older messages");
+    }
+    match &now.policy {
+        _ if before.policy == Policy::Unknown || before.policy == now.policy => {}
+        Policy::Moves { target, receives } => {
+            tracing::info!(target: "windlass::sqs", queue, dead_letter_queue = target, receives, "following a new redrive policy");
+        }
+        _ => tracing::info!(target: "windlass::sqs", queue, "the redrive policy was removed"),
+    }
+}
 
 /// Returns an error if receiving a message and returning it could dead-letter the message.
 pub(super) fn check_looking(queue: &Queue, policy: &Policy) -> Result<()> {

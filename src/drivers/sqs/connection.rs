@@ -5,7 +5,7 @@ use std::error::Error as StdError;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aws_config::{BehaviorVersion, Region, SdkConfig};
 use aws_sdk_sqs::Client;
@@ -15,7 +15,7 @@ use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use aws_sdk_sqs::config::{Builder, ConfigBag, Credentials, IdentityCache, Intercept, RuntimeComponents};
 use aws_sdk_sqs::error::{BoxError, ProvideErrorMetadata, SdkError};
 
-use super::errors::{classify, is_brief, is_denial};
+use super::errors::{classify, is_brief, is_denial, is_unsent};
 use super::http;
 use super::names::Name;
 use crate::backoff::{Backoff, seed};
@@ -32,6 +32,10 @@ pub(super) const LIMIT: Duration = Duration::from_secs(9);
 
 const TRIES: u32 = 3;
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50));
+
+/// The time for which some servers of SQS may not know a new queue, and the pause between the tries in that time.
+const NEW_FOR: Duration = Duration::from_secs(5);
+const NEW_PAUSE: Duration = Duration::from_millis(200);
 
 /// The effect of a request, which decides how it is repeated. The SDK repeats nothing, because it would report only the
 /// last error.
@@ -52,13 +56,17 @@ pub(super) struct Connection {
     sessions: Mutex<HashMap<String, Arc<Reconnecting<Session>>>>,
     /// The URLs of queues by name. They never change, even if a queue is deleted and created again.
     urls: Mutex<HashMap<String, String>>,
+    /// The times at which this broker has created queues, by their names in SQS.
+    created: Mutex<HashMap<String, Instant>>,
+    has_replied: AtomicBool,
 }
 
 impl Connection {
     pub(super) fn new(config: SdkConfig, region: Region, endpoint: Endpoint) -> Self {
         let dialer = Dialer::new(&endpoint, log_events!("windlass::sqs", "SQS"));
         let settings = Arc::new((config, endpoint));
-        Self { settings, dialer, region, sessions: Mutex::default(), urls: Mutex::default() }
+        let (sessions, urls, created, has_replied) = Default::default();
+        Self { settings, dialer, region, sessions, urls, created, has_replied }
     }
 
     /// Reads the login and the certificates, so that a mistake shows at the start.
@@ -75,6 +83,43 @@ impl Connection {
             }
         };
         self.dialer.start(ask).await
+    }
+
+    /// Runs a step with which services start. Until SQS has replied once, repeats it as other brokers repeat their first
+    /// connect.
+    pub(super) async fn at_startup<T, F: Future<Output = Result<T>>>(
+        &self,
+        step: impl Fn() -> F,
+    ) -> Result<T> {
+        if !self.has_replied.load(Ordering::Relaxed) {
+            let reach = || async {
+                match Box::pin(step()).await {
+                    Err(error) if is_unknown(&error) && !self.has_replied.load(Ordering::Relaxed) => {
+                        Err(error)
+                    }
+                    result => Ok(result),
+                }
+            };
+            return self.dialer.start(reach).await?;
+        }
+        Box::pin(step()).await
+    }
+
+    pub(super) fn lost_connections(&self) -> u64 {
+        self.dialer.lost_connections()
+    }
+
+    /// Notes that this broker has created a queue, or that it deletes the queue.
+    pub(super) fn note_creation(&self, queue: &str, exists: bool) {
+        let (name, now) = (Name::new(queue).native(), SystemClock.now());
+        let mut created = self.created.lock().unwrap_or_else(PoisonError::into_inner);
+        created.retain(|other, at| *other != name && now < *at + NEW_FOR);
+        created.extend(exists.then_some((name, now)));
+    }
+
+    fn is_new(&self, queue: &str) -> bool {
+        let created = self.created.lock().unwrap_or_else(PoisonError::into_inner);
+        created.get(&Name::new(queue).native()).is_some_and(|at| SystemClock.now() < *at + NEW_FOR)
     }
 
     /// Drops the idle HTTP connections.
@@ -146,8 +191,13 @@ impl Connection {
             let result = session.wait(operation, effect, sent).await;
             let is_only_try = matches!(effect, Effect::Receives(_));
             session.note(&self.dialer, result.as_ref().err(), is_only_try || number > 1);
+            self.has_replied.fetch_or(!result.as_ref().is_err_and(is_unknown), Ordering::Relaxed);
             let Err(error) = result else { return result };
-            if matches!(effect, Effect::Stores(_)) && is_unknown(&error) {
+            if error.kind() == ErrorKind::NotFound && self.is_new(queue) {
+                SystemClock.sleep(NEW_PAUSE).await;
+                continue;
+            }
+            if matches!(effect, Effect::Stores(_)) && is_unknown(&error) && !is_unsent(&error) {
                 unknown = Some(error.clone());
             }
             let renews_login = error.kind() == ErrorKind::Unauthorized && session.has_login;

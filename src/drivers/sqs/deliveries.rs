@@ -12,13 +12,14 @@ use aws_sdk_sqs::types::{
 use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 
-use super::connection::Effect;
+use super::checks::Checks;
+use super::connection::{Effect, LIMIT};
+use super::copy;
 use super::errors::{is_denial, of_reply};
 use super::message::{EARLIER_DELIVERIES, incomplete, receives};
-use super::publisher::{Publisher, seconds};
-use super::queue::{Policy, Queue};
+use super::publisher::{MAX_BYTES, Publisher, seconds};
+use super::queue::Queue;
 use super::receiver::Receiver;
-use super::targets::Targets;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -31,15 +32,18 @@ pub(super) const BATCH: usize = 10;
 /// The number of batches that are settled at once.
 const BATCHES: usize = 64;
 
-/// The longest time between receiving a message and its next delivery.
+/// The longest time between the request for a message and its next delivery.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
 
 pub(super) struct Deliveries {
     pub(super) queue: Queue,
-    pub(super) policy: Policy,
-    pub(super) targets: Targets,
+    pub(super) checks: Checks,
     pub(super) receiver: Receiver,
     pub(super) publisher: Arc<Publisher>,
+    /// True for a scan, whose tokens must not keep their messages in memory.
+    pub(super) only_reads: bool,
+    /// True after the warning that a delay was too long.
+    pub(super) has_shortened_delay: AtomicBool,
 }
 
 pub(super) type Token = Arc<Received>;
@@ -47,9 +51,11 @@ pub(super) type Token = Arc<Received>;
 /// One delivery.
 pub(super) struct Received {
     receipt: String,
-    received_at: Instant,
-    /// The message, if the redrive policy would move it instead of delivering it again.
-    at_limit: Option<Message>,
+    requested_at: Instant,
+    /// The count of SQS, which a redrive policy limits.
+    receives: u32,
+    /// The message, for a copy.
+    message: Option<Message>,
     /// True after an ack, or after SQS has confirmed a copy. Then each further settlement only deletes the message.
     is_finished: AtomicBool,
 }
@@ -57,18 +63,20 @@ pub(super) struct Received {
 impl Deliveries {
     /// Receives up to `max` messages. SQS waits for the first one for up to `wait`.
     pub(super) async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<(Message, Token)>> {
-        let batch = self.receiver.receive(&self.queue, max.clamp(1, BATCH), wait).await?;
-        let (received_at, mut messages) = (SystemClock.now(), Vec::with_capacity(batch.len()));
+        let (batch, requested_at) = self.receiver.receive(&self.queue, max.clamp(1, BATCH), wait).await?;
+        self.checks.note_receive(&batch);
+        let max_bytes = self.checks.known().settings.max_bytes.unwrap_or(MAX_BYTES);
+        let mut messages = Vec::with_capacity(batch.len());
         for mut received in batch {
-            let message = self.receiver.read(&self.queue, &mut received).await;
-            let is_last =
-                matches!(self.policy, Policy::Moves { receives: limit, .. } if receives(&received) >= limit);
-            let (receipt, at_limit) =
-                (received.receipt_handle.unwrap_or_default(), is_last.then(|| message.clone()));
-            messages.push((
-                message,
-                Arc::new(Received { receipt, received_at, at_limit, is_finished: false.into() }),
-            ));
+            let message = self.receiver.read(&self.queue, &mut received, max_bytes).await;
+            let token = Received {
+                requested_at,
+                receives: receives(&received),
+                receipt: received.receipt_handle.unwrap_or_default(),
+                message: (!self.only_reads).then(|| message.clone()),
+                is_finished: false.into(),
+            };
+            messages.push((message, Arc::new(token)));
         }
         Ok(messages)
     }
@@ -132,9 +140,9 @@ impl Deliveries {
     /// Sends a copy of the message if the action needs one. Returns the time until the next delivery, or `None` to
     /// delete the message.
     async fn prepare(&self, token: &Token, action: &Action) -> Result<Option<Duration>> {
-        // The time since the delivery counts towards the limit. One second covers the rounding and the request.
-        let held = SystemClock.now() - token.received_at + Duration::from_secs(1);
-        let left = LONGEST_TIMEOUT.saturating_sub(held);
+        // SQS counts from the start of the receive, which may have waited long, until it carries out this request.
+        let held = SystemClock.now() - token.requested_at + LIMIT;
+        let left = Duration::from_secs(LONGEST_TIMEOUT.saturating_sub(held).as_secs());
         let timeout = match action {
             Action::Remove => None,
             Action::Extend if left.is_zero() => return Err(Error::new(ErrorKind::Stale, "extend")),
@@ -142,10 +150,29 @@ impl Deliveries {
             _ if token.is_finished.load(Ordering::Relaxed) => None,
             Action::DeadLetter(letter) => Box::pin(self.dead_letter(letter)).await.map(|()| None)?,
             Action::Requeue => self.replace(token, action, Duration::ZERO).await,
-            Action::Retry { delay, .. } => self.replace(token, action, left.min(*delay)).await,
+            Action::Retry { message, .. } if self.must_hold(message) => {
+                let text = "SQS cannot store the cause of a refused dead letter in this message";
+                return Err(Error::new(ErrorKind::Refused, "settle")
+                    .with_message(text)
+                    .with_transient(false));
+            }
+            Action::Retry { delay, .. } => {
+                if *delay > left && !self.has_shortened_delay.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(target: "windlass::sqs", queue = self.queue.text, "a retry comes early, because SQS hides a message for at most 12 hours");
+                }
+                self.replace(token, action, left.min(*delay)).await
+            }
         };
         token.is_finished.store(timeout.is_none(), Ordering::Relaxed);
         Ok(timeout)
+    }
+
+    /// Returns true for a refused dead letter that no copy can replace. The engine then holds it, so that the handler
+    /// does not get it again.
+    fn must_hold(&self, message: &Message) -> bool {
+        DeadLetter::pending(message).is_some()
+            && (self.queue.name().is_fifo() || copy::is_full(message))
+            && !self.checks.known().targets.relies_on_policy
     }
 
     /// Sends the replacement of a message, if it has one. Returns the delay if the message itself must return.
@@ -161,12 +188,13 @@ impl Deliveries {
 
     /// Returns the copy that returns to the queue in place of a message.
     fn replacement(&self, token: &Token, action: &Action) -> Option<Message> {
-        match (action, &token.at_limit) {
+        let known = self.checks.known();
+        match (action, token.message.as_ref().filter(|_| known.settings.policy.moves_after(token.receives))) {
             // A copy would lose its place in the group.
             _ if self.queue.name().is_fifo() => None,
             // The dead-letter queue has refused this message. Only a copy can carry the cause.
             (Action::Retry { message, .. }, _) if DeadLetter::pending(message).is_some() => {
-                (!self.targets.relies_on_policy).then(|| message.clone())
+                (!known.targets.relies_on_policy).then(|| message.clone())
             }
             // SQS would move the message, although not all of its deliveries were failed attempts.
             (Action::Retry { message, .. }, Some(last)) if message.attempt() <= last.attempt() => {
@@ -180,7 +208,10 @@ impl Deliveries {
     }
 
     async fn dead_letter(&self, letter: &Message) -> Result<()> {
-        match (self.publisher.dead_letter(&self.targets.first, letter).await, &self.targets.second) {
+        let targets = &self.checks.known().targets;
+        let sent = self.publisher.dead_letter(&targets.first, letter).await;
+        self.checks.note_dead_letter(sent.is_ok());
+        match (sent, &targets.second) {
             (Err(error), Some(second)) if is_denial(&error) || error.kind() == ErrorKind::NotFound => {
                 self.publisher.dead_letter(second, letter).await.or(Err(error))
             }

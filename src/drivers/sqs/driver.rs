@@ -6,11 +6,12 @@ use std::time::Duration;
 use super::deliveries::{BATCH, Deliveries, Token};
 use super::errors::is_brief;
 use super::long_poll::LongPoll;
+use super::order::Sorted;
 use super::queue::Policy;
 use super::receiver::SHORT_WAIT;
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::engine::Action;
+use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;
 use crate::source::Capabilities;
@@ -20,21 +21,35 @@ const RECEIVES: usize = 64;
 
 pub(super) struct SqsDriver {
     deliveries: Arc<Deliveries>,
-    long_poll: Option<LongPoll>,
+    intake: Intake,
+}
+
+/// The way in which a source receives.
+enum Intake {
+    ShortPolls,
+    LongPolls(LongPoll),
+    /// The dead letters of a FIFO queue.
+    Sorted(Sorted),
 }
 
 impl SqsDriver {
-    pub(super) fn new(deliveries: Deliveries, polls_long: bool) -> Self {
+    pub(super) fn new(deliveries: Deliveries, polls_long: bool, is_tool: bool) -> Self {
         let deliveries = Arc::new(deliveries);
-        // SQS would move a message that a long poll has received after the end of its process.
-        let polls_long = polls_long && !matches!(deliveries.policy, Policy::Moves { receives: ..=1, .. });
-        Self { long_poll: polls_long.then(|| LongPoll::new(&deliveries)), deliveries }
+        let intake = match (is_tool, polls_long) {
+            (true, _) if deliveries.queue.name().is_fifo() => Intake::Sorted(Sorted::default()),
+            // A long poll would outlive a redrive, and hide the messages that the redrive has left.
+            (true, _) | (_, false) => Intake::ShortPolls,
+            (false, true) => Intake::LongPolls(LongPoll::new(&deliveries)),
+        };
+        Self { deliveries, intake }
     }
 
-    async fn stop_polling(&self) -> Result<()> {
-        match &self.long_poll {
-            Some(long_poll) => long_poll.stop().await,
-            None => Ok(()),
+    /// Requeues the messages that the engine has not fetched.
+    async fn stop_receiving(&self) -> Result<()> {
+        match &self.intake {
+            Intake::ShortPolls => Ok(()),
+            Intake::LongPolls(long_poll) => long_poll.stop().await,
+            Intake::Sorted(sorted) => sorted.requeue(&self.deliveries).await,
         }
     }
 }
@@ -47,36 +62,48 @@ impl BuiltinDriver for SqsDriver {
     }
 
     fn facts(&self) -> SourceFacts {
-        let Deliveries { queue, policy, receiver, .. } = &*self.deliveries;
+        let Deliveries { queue, checks, receiver, .. } = &*self.deliveries;
         let capabilities = Capabilities::new()
             .with_lease(Some(receiver.lease))
             .with_exact_attempts(false)
             .with_retries_overtake(true);
-        let is_fifo = queue.name().is_fifo();
+        let (is_fifo, is_sorted) = (queue.name().is_fifo(), matches!(self.intake, Intake::Sorted(_)));
         SourceFacts {
             // A larger reply of a FIFO queue could have several messages of one group.
-            largest_fetch: if is_fifo { 1 } else { BATCH },
-            concurrent_fetches: RECEIVES,
+            largest_fetch: if is_fifo && !is_sorted { 1 } else { BATCH },
+            concurrent_fetches: if is_sorted { 1 } else { RECEIVES },
             // A standard queue promises no order, but keeps it roughly, and servers for tests keep it exactly.
             fetches_keep_order: is_fifo,
             is_worth_repeating: is_brief,
             poll_interval: LONGEST_WAIT,
-            prefetch_time: match policy {
+            prefetch_time: match checks.known().settings.policy {
                 // Each stop or crash would use up a receive of all prefetched messages.
                 Policy::Moves { .. } => Duration::ZERO,
                 // Longer than the default, because a request to a distant region takes longer.
                 Policy::None | Policy::Unknown => Duration::from_millis(500),
             },
+            looks: true,
+            lost_connections: queue.connection.lost_connections(),
             ..SourceFacts::new("aws_sqs", capabilities)
         }
     }
 
     async fn fetch(&self, Fetch { max, .. }: Fetch) -> Result<Vec<(Message, Token)>> {
-        if let Some(messages) = self.long_poll.as_ref().and_then(|long_poll| long_poll.take(max)) {
+        if let Intake::LongPolls(long_poll) = &self.intake
+            && let Some(messages) = long_poll.take(max)
+        {
             return Ok(messages);
         }
+        let fetched = match &self.intake {
+            Intake::Sorted(sorted) => Box::pin(sorted.take(&self.deliveries, max)).await,
+            _ => Box::pin(self.deliveries.receive(max, SHORT_WAIT)).await,
+        };
         // All errors are transient here. SQS refuses new credentials for some seconds, for example.
-        Box::pin(self.deliveries.receive(max, SHORT_WAIT)).await.map_err(|error| error.with_transient(true))
+        fetched.map_err(|error| error.with_transient(true))
+    }
+
+    async fn look(&self, request: Look) -> Result<Findings> {
+        Box::pin(self.deliveries.checks.look(&self.deliveries.queue, request)).await
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
@@ -85,16 +112,16 @@ impl BuiltinDriver for SqsDriver {
 
     /// Without long polls, there is no pause, because each fetch waits for messages.
     async fn wait(&self) {
-        if let Some(long_poll) = &self.long_poll {
+        if let Intake::LongPolls(long_poll) = &self.intake {
             long_poll.wait().await;
         }
     }
 
     async fn flush(&self) -> Result<()> {
-        self.stop_polling().await
+        self.stop_receiving().await
     }
 
     async fn close(&self) -> Result<()> {
-        self.stop_polling().await
+        self.stop_receiving().await
     }
 }

@@ -1,6 +1,7 @@
 //! Maps the errors of SQS, and of gateways in front of it, to kinds.
 
 use std::error::Error as StdError;
+use std::io;
 use std::iter::successors;
 
 use aws_credential_types::provider::error::CredentialsError;
@@ -20,6 +21,19 @@ pub(super) fn is_brief(error: &Error) -> bool {
     error.is_transient() && error.kind() != ErrorKind::NotFound
 }
 
+/// Returns true if a request has failed before it had a connection.
+pub(super) fn is_unsent(error: &Error) -> bool {
+    let mut causes = successors(error.source(), |&cause| cause.source());
+    error.kind() == ErrorKind::Disconnected && causes.any(is_about_connecting)
+}
+
+fn is_about_connecting(cause: &(dyn StdError + 'static)) -> bool {
+    cause.downcast_ref().is_some_and(reqwest::Error::is_connect)
+        || cause
+            .downcast_ref()
+            .is_some_and(|error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
 /// Maps an error of the SDK.
 pub(super) fn classify<E>(operation: &'static str, queue: &str, error: SdkError<E>) -> Error
 where
@@ -34,6 +48,9 @@ where
     let kind = match &error {
         SdkError::ServiceError(reply) => {
             return of_reply(operation, queue, reply.raw().status().as_u16(), error.code(), error.message());
+        }
+        _ if successors(error.source(), |&cause| cause.source()).any(is_about_connecting) => {
+            ErrorKind::Disconnected
         }
         SdkError::TimeoutError(_) => ErrorKind::Timeout,
         SdkError::DispatchFailure(failure) if failure.is_timeout() => ErrorKind::Timeout,
@@ -85,7 +102,8 @@ fn of_code(operation: &str, code: &str) -> Option<(ErrorKind, bool, &'static str
             (Refused, false, "; see `windlass::sqs` for the permissions")
         }
         "Throttling" | "RequestThrottled" | "KMS.Throttling" | "KmsThrottled" => (Refused, true, ""),
-        "OverLimit" | "QueueDeletedRecently" => (Refused, true, ""),
+        "OverLimit" => (Refused, true, "; too many messages may be in flight, or wait for a retry"),
+        "QueueDeletedRecently" => (Refused, true, "; try again in a minute"),
         "KMS.AccessDenied" | "KmsAccessDenied" => {
             (Refused, false, "; allow `kms:Decrypt` and `kms:GenerateDataKey` on the key of the queue")
         }

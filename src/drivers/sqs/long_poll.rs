@@ -64,11 +64,14 @@ impl LongPoll {
         })
     }
 
-    /// Polls until messages have arrived, or a request has failed. Cancel safe.
+    /// Polls until messages have arrived, a request has failed, or the redrive policy forbids it. Cancel safe.
     pub(super) async fn wait(&self) {
         loop {
+            // SQS would move a message that a long poll has received after the end of its process.
+            let is_forbidden = self.deliveries.checks.known().settings.policy.moves_after(1);
             let (has_news, room) = self.change(|state| {
-                let has_news = state.has_failed || !state.arrived.is_empty();
+                let has_news =
+                    state.has_failed || !state.arrived.is_empty() || is_forbidden && !state.is_running;
                 let starts = !has_news && !state.is_running;
                 state.is_running |= starts;
                 (has_news, starts.then_some(state.room))

@@ -1,6 +1,7 @@
 //! Converts messages to the format of SQS and back.
 
 use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
 
 use aws_sdk_sqs::error::BuildError;
 use aws_sdk_sqs::primitives::Blob;
@@ -11,16 +12,22 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
-use super::sns;
+use super::copy::is_own;
+use super::{Properties, envelope};
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
+use crate::source::Body;
 
-pub(super) const ID: &str = "windlass-id";
+/// The attribute with the id. Without room for it, a header in the properties has this name.
+const ID: &str = "windlass-id";
 pub(super) const PROPERTIES: &str = "windlass-properties";
 
 /// The header with the group of a message. Received messages of FIFO queues have it, too.
 pub(super) const GROUP: &str = "MessageGroupId";
+
+/// The group of a message of a FIFO queue whose publisher has set none.
+pub(super) const DEFAULT_GROUP: &str = "windlass";
 
 /// The header with the deduplication id. It is not stored with the message. Otherwise SQS could drop a redriven message
 /// as a duplicate.
@@ -32,34 +39,13 @@ const BASE64: &str = "data:;base64,";
 /// The header with the deliveries of the messages that this copy has replaced. Handlers do not see it.
 pub(super) const EARLIER_DELIVERIES: &str = "windlass-earlier-deliveries";
 
+/// The header with the data types of the attributes that have made room for the properties. Handlers do not see it.
+pub(super) const TYPES: &str = "windlass-attribute-types";
+
 /// The number of attributes that SQS allows.
 pub(super) const MAX_ATTRIBUTES: usize = 10;
 
 pub(super) type Attributes = HashMap<String, MessageAttributeValue>;
-
-/// The parts that a received message needs, as metadata, for a faithful copy.
-#[derive(Clone, Default)]
-pub(super) struct Original {
-    /// The attributes that became headers.
-    pub(super) attributes: Attributes,
-    /// The trace header of X-Ray.
-    pub(super) trace: Option<String>,
-    /// The envelope of SNS, and the names of the headers from it.
-    envelope: Option<(Bytes, Vec<String>)>,
-}
-
-impl Original {
-    /// Returns a message in its envelope, and its other parts.
-    pub(super) fn restore(message: &Message) -> (Message, Self) {
-        let mut original = message.metadata::<Self>().cloned().unwrap_or_default();
-        let Some((envelope, names)) = original.envelope.take() else { return (message.clone(), original) };
-        let mut headers = message.headers().clone();
-        for name in names {
-            headers.remove(&name);
-        }
-        (message.clone().with_body(envelope).with_headers(headers), original)
-    }
-}
 
 fn is_allowed(text: &str) -> bool {
     !text.is_empty()
@@ -74,28 +60,57 @@ pub(super) fn body(message: &Message) -> String {
     }
 }
 
-fn read_body(text: String) -> Bytes {
+pub(super) fn read_body(text: String) -> Bytes {
     match text.strip_prefix(BASE64).map(|encoded| STANDARD.decode(encoded)) {
         Some(Ok(bytes)) => bytes.into(),
         _ => text.into(),
     }
 }
 
+/// Returns a header as an attribute, unless SQS refuses the value for this data type.
+pub(super) fn attribute(data_type: &str, value: &HeaderValue) -> Result<Option<MessageAttributeValue>> {
+    let attribute = MessageAttributeValue::builder().data_type(data_type);
+    let attribute = match (value, data_type.starts_with("Binary")) {
+        (HeaderValue::Text(text), false) if is_allowed(text) => attribute.string_value(text),
+        (HeaderValue::Bytes(bytes), true) if !bytes.is_empty() => {
+            attribute.binary_value(Blob::new(bytes.clone()))
+        }
+        _ => return Ok(None),
+    };
+    attribute.build().map(Some).map_err(incomplete)
+}
+
 /// Adds the headers that SQS takes as attributes. Leaves room for the id and the properties.
 pub(super) fn add_headers(attributes: &mut Attributes, message: &Message) -> Result<()> {
     for (name, value) in message.headers().iter().filter(|(name, _)| is_attribute_name(name)) {
-        let attribute = MessageAttributeValue::builder();
-        let attribute = match value {
-            _ if attributes.len() + 2 >= MAX_ATTRIBUTES => break,
-            HeaderValue::Text(text) if is_allowed(text) => attribute.data_type("String").string_value(text),
-            HeaderValue::Bytes(bytes) if !bytes.is_empty() => {
-                attribute.data_type("Binary").binary_value(Blob::new(bytes.clone()))
-            }
-            _ => continue,
-        };
-        attributes.entry(name.to_owned()).or_insert(attribute.build().map_err(incomplete)?);
+        if attributes.len() + 2 >= MAX_ATTRIBUTES {
+            break;
+        }
+        let data_type = if matches!(value, HeaderValue::Bytes(_)) { "Binary" } else { "String" };
+        if let Some(attribute) = attribute(data_type, value)? {
+            attributes.entry(name.to_owned()).or_insert(attribute);
+        }
     }
     Ok(())
+}
+
+/// Returns a header as the group or the deduplication id.
+pub(super) fn identifier(message: &Message, name: &str) -> Result<Option<String>> {
+    let text = match message.headers().get(name) {
+        None | Some(HeaderValue::Null) => return Ok(None),
+        Some(HeaderValue::Text(text)) => Some(text.clone()),
+        Some(HeaderValue::RawText(bytes) | HeaderValue::Bytes(bytes)) => {
+            str::from_utf8(bytes).ok().map(Into::into)
+        }
+        Some(HeaderValue::Timestamp(seconds)) => Some(seconds.to_string()),
+        Some(HeaderValue::F32(number)) => Some(number.to_string()),
+        Some(HeaderValue::List(_) | HeaderValue::Table(_)) => None,
+        Some(scalar) => Some(json::write_value(name, scalar)?.to_string()),
+    };
+    text.map(Some).ok_or_else(|| {
+        let text = format!("SQS cannot use the value of the header `{name}`; set it to a text or a number");
+        Error::new(ErrorKind::Invalid, "publish").with_message(text)
+    })
 }
 
 fn is_attribute_name(name: &str) -> bool {
@@ -109,24 +124,42 @@ fn is_attribute_name(name: &str) -> bool {
         && ![GROUP, DEDUPLICATION].contains(&name)
 }
 
-/// Returns the `native` attributes that the message has as headers. Adds the properties with the other headers, and
-/// then the id, as far as there is room.
-pub(super) fn attributes(message: &Message, mut native: Attributes) -> Result<Attributes> {
+/// Returns the properties and the headers that are no `native` attributes, as JSON.
+pub(super) fn properties(message: &Message, native: &Attributes) -> Result<Option<String>> {
     let mut headers = message.headers().clone();
-    native.retain(|name, _| headers.remove(name).is_some());
-    headers.remove(DEDUPLICATION);
-    let properties = json::write(&message.clone().with_headers(headers))?;
+    native.keys().map(String::as_str).chain([DEDUPLICATION]).for_each(|name| drop(headers.remove(name)));
     // SQS refuses these characters, and JSON does not have to escape them.
     let escape = |json: String| json.replace('\u{fffe}', "\\ufffe").replace('\u{ffff}', "\\uffff");
+    Ok(json::write(&message.clone().with_headers(headers))?.map(escape))
+}
+
+/// Adds the properties to the `native` attributes, and then the id, as far as there is room.
+pub(super) fn attributes(message: &Message, mut native: Attributes) -> Result<Attributes> {
     // SQS refuses empty attributes. Without this one, the message gets a new id.
     let id = Some(message.id().to_owned()).filter(|id| !id.is_empty());
-    for (name, text) in [(PROPERTIES, properties.map(escape)), (ID, id)] {
+    let mut json = properties(message, &native)?;
+    if let Some(id) = id.clone().filter(|_| json.is_some() && native.len() + 1 == MAX_ATTRIBUTES) {
+        json = properties(&message.clone().with_header(ID, id), &native)?;
+    }
+    for (name, text) in [(PROPERTIES, json), (ID, id)] {
         if let Some(text) = text.filter(|_| native.len() < MAX_ATTRIBUTES) {
             let value = MessageAttributeValue::builder().data_type("String").string_value(text);
             native.insert(name.to_owned(), value.build().map_err(incomplete)?);
         }
     }
     Ok(native)
+}
+
+/// Returns the bytes that count towards the limit of SQS.
+pub(super) fn size<'a>(
+    body: &str,
+    attributes: impl IntoIterator<Item = (&'a String, &'a MessageAttributeValue)>,
+) -> usize {
+    let attributes = attributes.into_iter().map(|(name, value)| {
+        let binary = value.binary_value().map_or(0, |blob| blob.as_ref().len());
+        name.len() + value.data_type().len() + value.string_value().map_or(binary, str::len)
+    });
+    body.len() + attributes.sum::<usize>()
 }
 
 pub(super) fn incomplete(error: BuildError) -> Error {
@@ -142,55 +175,74 @@ pub(super) fn receives(received: &SqsMessage) -> u32 {
     system(received, System::ApproximateReceiveCount).and_then(|count| count.parse().ok()).unwrap_or(1)
 }
 
+pub(super) fn sent_at(received: &SqsMessage) -> Option<SystemTime> {
+    let milliseconds = system(received, System::SentTimestamp)?.parse().ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(milliseconds))
+}
+
 /// Converts a received message, and takes its body.
-pub(super) fn received(received: &mut SqsMessage, queue: &str, opens_envelope: bool) -> Message {
-    let content = received.body().filter(|_| opens_envelope).and_then(sns::open);
-    let mut message = Message::new(read_body(received.body.take().unwrap_or_default()));
-    let text = |name: &str| received.message_attributes()?.get(name)?.string_value();
-    if let Some(id) = text(ID).or(received.message_id()) {
+pub(super) fn received(received: &mut SqsMessage, queue: &str, option: &Body) -> Message {
+    let text = received.body.take().unwrap_or_default();
+    let (content, mut sent) = (envelope::open(&text, option), system_attributes(received));
+    sent.body = (content.is_some() || text.starts_with(BASE64)).then(|| text.clone());
+    let attribute = |name: &str| received.message_attributes()?.get(name)?.string_value();
+    let mut message = Message::new(read_body(text)).with_attempt(receives(received));
+    sent.body.take_if(|text| content.is_none() && *text == body(&message));
+    if let Some(id) = attribute(ID).or(received.message_id()) {
         message = message.with_id(id);
     }
-    message = add_earlier_deliveries(json::received(
-        message.with_attempt(receives(received)),
-        text(PROPERTIES),
-        queue,
-    ));
-    let trace = system(received, System::AwsTraceHeader).map(Into::into);
-    let mut original = Original { trace, ..Original::default() };
+    message = json::received(message, attribute(PROPERTIES), queue);
+    message = apply_own_headers(message, attribute(ID).is_some(), &mut sent);
     let attributes = received.message_attributes().into_iter().flatten();
+    let group = system(received, System::MessageGroupId);
+    // A dead letter can have a group of its own. Then its properties have the original one.
+    if let Some(group) = group.filter(|_| message.headers().get(GROUP).is_none()) {
+        sent.group = (group != DEFAULT_GROUP).then(|| group.into());
+        message = message.with_header(GROUP, group);
+    }
     for (name, value) in attributes.filter(|(name, _)| ![ID, PROPERTIES].contains(&name.as_str())) {
         let bytes = value.binary_value().map(|bytes| Bytes::copy_from_slice(bytes.as_ref()).into());
         message = message
             .with_header(name, value.string_value().map(Into::into).or(bytes).unwrap_or(HeaderValue::Null));
-        original.attributes.insert(name.clone(), value.clone());
+        sent.types.insert(name.clone(), value.data_type().into());
     }
-    // A dead letter keeps its original group in this header. In the dead-letter queue, each message has its own group.
-    if let Some(group) =
-        system(received, System::MessageGroupId).filter(|_| message.headers().get(GROUP).is_none())
-    {
-        message = message.with_header(GROUP, group);
-    }
-    if let Some((body, headers)) = content {
-        let (_, names) = original.envelope.insert((message.body().clone(), Vec::new()));
-        for (name, value) in headers.iter() {
-            if message.headers().get(name).is_none() && !name.starts_with("windlass-") {
-                names.push(name.to_owned());
+    if let Some(content) = content {
+        for (name, value) in content.headers.iter() {
+            if message.headers().get(name).is_none() && !is_own(name) {
                 message = message.with_header(name, value.clone());
             }
         }
-        message = message.with_body(body);
+        (message, sent.envelope_id) = (message.with_body(content.body), content.id);
     }
-    match original {
-        Original { attributes, trace: None, envelope: None } if attributes.is_empty() => message,
-        original => message.with_metadata(original),
+    message.with_metadata(sent)
+}
+
+fn system_attributes(received: &SqsMessage) -> Properties {
+    let text = |name| system(received, name);
+    Properties {
+        trace_header: text(System::AwsTraceHeader).map(Into::into),
+        message_id: received.message_id.clone(),
+        deduplication_id: text(System::MessageDeduplicationId).map(Into::into),
+        sequence_number: text(System::SequenceNumber).and_then(|number| number.parse().ok()),
+        sent_at: sent_at(received),
+        ..Properties::default()
     }
 }
 
-fn add_earlier_deliveries(message: Message) -> Message {
-    let Some(earlier) = message.headers().get(EARLIER_DELIVERIES) else { return message };
-    let earlier = earlier.as_i64().and_then(|count| count.try_into().ok()).unwrap_or(0);
-    let (attempt, mut headers) = (message.attempt().saturating_add(earlier), message.headers().clone());
-    headers.remove(EARLIER_DELIVERIES);
+/// Applies and removes the headers that describe a copy.
+fn apply_own_headers(mut message: Message, has_id: bool, sent: &mut Properties) -> Message {
+    if [EARLIER_DELIVERIES, ID, TYPES].iter().all(|name| message.headers().get(name).is_none()) {
+        return message;
+    }
+    let mut headers = message.headers().clone();
+    let earlier = headers.remove(EARLIER_DELIVERIES).and_then(|count| count.as_i64()?.try_into().ok());
+    if !has_id && let Some(HeaderValue::Text(id)) = headers.remove(ID) {
+        message = message.with_id(id);
+    }
+    if let Some(HeaderValue::Table(types)) = headers.remove(TYPES) {
+        sent.types.extend(types.iter().filter_map(|(name, text)| Some((name.into(), text.as_str()?.into()))));
+    }
+    let attempt = message.attempt().saturating_add(earlier.unwrap_or(0));
     message.with_headers(headers).with_attempt(attempt)
 }
 

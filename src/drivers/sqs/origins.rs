@@ -1,13 +1,13 @@
 //! Gives the messages of a dead-letter queue a record of their origin.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use aws_sdk_sqs::types::{Message as SqsMessage, MessageSystemAttributeName as System};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::OnceCell;
 
 use super::connection::{Effect, LIMIT};
-use super::message::{MAX_ATTRIBUTES, system};
+use super::message::{MAX_ATTRIBUTES, sent_at, size, system};
 use super::names::Name;
 use super::queue::{Policy, Queue};
 use crate::clock::{SystemClock, within};
@@ -15,6 +15,16 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::origin_of;
 use crate::source::{Cause, DeadLetter};
+
+/// An upper estimate for the size of a record without its detail.
+const RECORD_BYTES: usize = 1_024;
+
+/// Returns true if a message may lack its record because of the limits of SQS.
+pub(super) fn had_no_room(received: &SqsMessage, max_bytes: usize) -> bool {
+    let attributes = received.message_attributes().into_iter().flatten();
+    attributes.clone().count() >= MAX_ATTRIBUTES
+        || size(received.body().unwrap_or_default(), attributes) + RECORD_BYTES > max_bytes
+}
 
 /// The origins of the messages in one dead-letter queue.
 #[derive(Default)]
@@ -25,7 +35,13 @@ pub(super) struct Origins {
 
 impl Origins {
     /// Adds a record if the origin is known. Names the origin in the same form as `queue`.
-    pub(super) async fn record(&self, queue: &Queue, received: &SqsMessage, message: Message) -> Message {
+    pub(super) async fn record(
+        &self,
+        queue: &Queue,
+        received: &SqsMessage,
+        message: Message,
+        had_no_room: bool,
+    ) -> Message {
         let moved_from =
             system(received, System::DeadLetterQueueSourceArn).map(|arn| queue.name().sibling(arn));
         if let Some(letter) = DeadLetter::of(&message) {
@@ -36,7 +52,6 @@ impl Origins {
                 _ => return DeadLetter { queue: origin, ..letter }.write_to(&message),
             }
         }
-        let had_no_room = received.message_attributes().is_some_and(|all| all.len() >= MAX_ATTRIBUTES);
         let (origin, cause) = match (moved_from, origin_of(&queue.text)) {
             (Some(origin), _) => (Some(origin), "max_receive_count"),
             (None, Some(origin)) => (had_no_room.then(|| origin.to_owned()), "unknown"),
@@ -44,9 +59,7 @@ impl Origins {
         };
         let Some(queue) = origin else { return message };
         // SQS does not record the time of the move.
-        let sent_at = system(received, System::SentTimestamp).and_then(|time| time.parse().ok());
-        let at = sent_at.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(time)));
-        let (attempts, at) = (message.attempt() - 1, at.unwrap_or(SystemTime::UNIX_EPOCH));
+        let (attempts, at) = (message.attempt() - 1, sent_at(received).unwrap_or(SystemTime::UNIX_EPOCH));
         DeadLetter { cause: Cause::new(cause), attempts, queue, at }.write_to(&message)
     }
 }

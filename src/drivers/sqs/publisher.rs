@@ -8,13 +8,14 @@ use tokio::runtime::{self, Handle};
 use uuid::Uuid;
 
 use super::connection::{Connection, LIMIT};
-use super::message::{self, Attributes, Original};
+use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, identifier};
 use super::names::Name;
-use super::sender::{Draft, Sender};
+use super::sender::{Draft, Sender, for_caller};
+use super::{Properties, copy};
 use crate::drivers::common::batcher::{Batcher, Item as _};
 use crate::drivers::common::size::check_size;
-use crate::error::{Error, ErrorKind, Result};
-use crate::message::{HeaderValue, Message};
+use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, missing};
 use crate::source::DeadLetter;
 
@@ -22,7 +23,7 @@ use crate::source::DeadLetter;
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
 
 /// The limit for the body and the attributes of a message. A queue can only lower it.
-const MAX_BYTES: usize = 1 << 20;
+pub(super) const MAX_BYTES: usize = 1 << 20;
 
 /// The features of SQS that the user has turned on.
 #[derive(Clone, Copy, Default)]
@@ -70,10 +71,7 @@ impl Lane {
             let invalid = Error::new(ErrorKind::Invalid, "publish").with_context("queue", queue);
             invalid.with_message(refused.message().unwrap_or(fix))
         })?;
-        self.batcher(queue).publish(draft).await.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Error::new(ErrorKind::Unroutable, "publish"),
-            _ => error,
-        })
+        self.batcher(queue).publish(draft).await.map_err(for_caller)
     }
 }
 
@@ -95,95 +93,122 @@ impl Publisher {
         if !delay.is_zero() && is_fifo {
             return refused(ErrorKind::Unsupported, "SQS cannot delay single messages of a FIFO queue");
         }
-        let mut draft = self.draft(queue, message, Attributes::new(), is_dead_letter_queue(queue))?;
-        draft.delay = Some(delay).filter(|delay| !delay.is_zero());
-        match header(message, message::DEDUPLICATION) {
-            _ if message.is_copy() => {}
-            Some(id) if is_fifo => draft.deduplication = Some(id),
-            None if is_fifo && self.features.content_deduplication => {
-                match self.new.send(queue, Draft { deduplication: None, ..draft.clone() }).await {
-                    // A queue without this feature needs an id.
-                    Err(error) if error.kind() == ErrorKind::Invalid => {}
-                    sent => return sent,
+        let (is_dead, delay) = (is_dead_letter_queue(queue), Some(delay).filter(|delay| !delay.is_zero()));
+        if message.is_copy() && message.metadata::<Properties>().is_some() {
+            return self.send_copy(&self.new, queue, message, delay, is_dead).await.map(drop);
+        }
+        let body = message::body(message);
+        let mut draft = Draft { delay, ..self.draft(queue, body, message, Attributes::new(), is_dead)? };
+        if is_fifo && !message.is_copy() {
+            identifier(message, GROUP)?;
+            match identifier(message, DEDUPLICATION)? {
+                Some(id) => draft.deduplication = Some(id),
+                None if self.features.content_deduplication => {
+                    match self.new.send(queue, Draft { deduplication: None, ..draft.clone() }).await {
+                        // A queue without this feature needs an id.
+                        Err(error) if error.kind() == ErrorKind::Invalid => {}
+                        sent => return sent,
+                    }
                 }
+                None => {}
             }
-            _ => {}
         }
         self.new.send(queue, draft).await
     }
 
     /// Sends a received message in the form in which it arrived. SQS never drops the copy as a duplicate.
     pub(super) async fn copy(&self, queue: &str, message: &Message, delay: Option<Duration>) -> Result<()> {
-        let (message, Original { mut attributes, trace, .. }) = Original::restore(message);
-        let is_dead = DeadLetter::of(&message).is_some();
-        if is_dead && attributes.len() >= message::MAX_ATTRIBUTES {
-            // Only the record says where the copy belongs. So the attributes move into the properties.
-            attributes.clear();
-        }
-        let delay = delay.map(|delay| delay.min(LONGEST_DELAY));
-        let mut draft = Draft { delay, trace, ..self.draft(queue, &message, attributes, is_dead)? };
-        match self.copies.send(queue, draft.clone()).await {
-            Err(error) if may_be_too_long(&error) && draft.attributes.remove(message::ID).is_some() => {
-                self.copies.send(queue, draft).await
-            }
-            sent => sent,
-        }
+        let (delay, is_dead) =
+            (delay.map(|delay| delay.min(LONGEST_DELAY)), DeadLetter::of(message).is_some());
+        self.send_copy(&self.copies, queue, message, delay, is_dead).await.map(drop)
     }
 
-    /// Sends a dead letter. If it is too long for SQS, leaves out the detail of its cause, then the whole record, and
-    /// at last everything but the body.
+    /// Sends a dead letter, and warns if SQS has no room for a part of it.
     pub(super) async fn dead_letter(&self, queue: &str, letter: &Message) -> Result<()> {
-        let (letter, Original { attributes, trace, .. }) = Original::restore(letter);
-        let attributes = if self.features.native_attributes { attributes } else { Attributes::new() };
-        let mut without_detail = letter.headers().clone();
-        without_detail.remove("windlass-cause-detail");
-        let mut sent = Ok(());
-        for letter in [
-            letter.clone(),
-            letter.clone().with_headers(without_detail),
-            letter.clone().with_headers(DeadLetter::remove_from(letter.headers())),
-            Message::identified(String::new(), letter.body().clone()),
-        ] {
-            let draft =
-                Draft { trace: trace.clone(), ..self.draft(queue, &letter, attributes.clone(), true)? };
-            sent = self.copies.send(queue, draft).await;
-            if !sent.as_ref().is_err_and(may_be_too_long) {
-                break;
-            }
-        }
-        sent.map_err(|error| match error.kind() {
+        let sent = self.send_copy(&self.copies, queue, letter, None, true).await;
+        let sent = sent.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => missing("dead-letter", queue),
             _ => error,
-        })
+        })?;
+        let text = match DeadLetter::of(&sent) {
+            None => "SQS has no room for the cause of a dead letter, so only this log has it",
+            Some(_) if copy::is_full(letter) => {
+                "a dead letter has 10 attributes, so one is in `windlass-properties` until it is redriven"
+            }
+            Some(_) => return Ok(()),
+        };
+        let cause = DeadLetter::of(letter).map(|record| record.cause.to_string());
+        tracing::warn!(target: "windlass::sqs", queue, id = letter.id(), cause, "{}", Escaped(&text));
+        Ok(())
     }
 
-    fn draft(&self, queue: &str, message: &Message, mut native: Attributes, is_dead: bool) -> Result<Draft> {
-        if self.features.native_attributes {
-            message::add_headers(&mut native, message)?;
+    /// Sends the first [form](copy::forms) of a copy that is short enough, and returns it.
+    async fn send_copy(
+        &self,
+        lane: &Lane,
+        queue: &str,
+        message: &Message,
+        delay: Option<Duration>,
+        is_dead: bool,
+    ) -> Result<Message> {
+        let (body, message) = copy::restore(message);
+        let message = message.into_copy();
+        let (mut refusal, mut refused_bytes) = (Error::new(ErrorKind::Invalid, "publish"), usize::MAX);
+        for (form, native) in copy::forms(&message, is_dead && !is_dead_letter_queue(queue))? {
+            let draft = Draft { delay, ..self.draft(queue, body.clone(), &form, native, is_dead)? };
+            let bytes = draft.bytes();
+            if bytes < refused_bytes {
+                match lane.send(queue, draft).await {
+                    Err(error) if may_be_too_long(&error) => (refusal, refused_bytes) = (error, bytes),
+                    sent => return sent.map(|()| form),
+                }
+            }
         }
-        let (attributes, is_fifo) = (message::attributes(message, native)?, Name::new(queue).is_fifo());
-        let unique = || Uuid::new_v4().to_string();
+        Err(refusal)
+    }
+
+    fn draft(
+        &self,
+        queue: &str,
+        body: String,
+        message: &Message,
+        mut native: Attributes,
+        is_dead: bool,
+    ) -> Result<Draft> {
+        let (sent, is_fifo) = (message.metadata::<Properties>(), Name::new(queue).is_fifo());
+        let foreign_group = sent.and_then(|sent| sent.group.clone()).filter(|_| message.is_copy());
+        let mut message = message.clone();
+        // A stored message must not be refused for its header.
+        let header = identifier(&message, GROUP).ok().flatten().filter(|_| !native.contains_key(GROUP));
+        let group = header.or(foreign_group.clone());
+        let is_foreign = foreign_group.is_some() && group == foreign_group;
+        if is_foreign && is_fifo && !native.contains_key(GROUP) {
+            let mut headers = message.headers().clone();
+            headers.remove(GROUP);
+            message = message.with_headers(headers);
+        }
+        if self.features.native_attributes {
+            message::add_headers(&mut native, &message)?;
+        }
+        let (attributes, unique) = (message::attributes(&message, native)?, || Uuid::new_v4().to_string());
         let is_valid =
             |id: &String| (1..=128).contains(&id.len()) && id.bytes().all(|c| c.is_ascii_graphic());
-        let group = match header(message, message::GROUP) {
+        let group = match group {
             group if !is_fifo => group.filter(is_valid),
-            // A dead letter must not wait until the previous one is settled. Its properties keep the group.
+            group if is_foreign => group,
+            // The module `order` has the reason. The properties keep the group.
             group if is_dead && (group.is_none() || attributes.contains_key(message::PROPERTIES)) => {
                 Some(unique())
             }
-            group => group.or_else(|| Some("windlass".into())),
+            group => group.or_else(|| Some(DEFAULT_GROUP.into())),
         };
-        let draft = Draft::new(queue, message::body(message), attributes);
-        Ok(Draft { group, deduplication: is_fifo.then(unique), ..draft })
+        let trace = sent.and_then(|sent| sent.trace_header.clone());
+        Ok(Draft { group, trace, deduplication: is_fifo.then(unique), ..Draft::new(queue, body, attributes) })
     }
 }
 
 fn may_be_too_long(error: &Error) -> bool {
     error.kind() == ErrorKind::Invalid && !error.is_transient()
-}
-
-fn header(message: &Message, name: &str) -> Option<String> {
-    message.headers().get(name).and_then(HeaderValue::as_str).map(str::to_owned)
 }
 
 /// Returns whole seconds, rounded up.

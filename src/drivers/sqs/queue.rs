@@ -1,8 +1,10 @@
 //! Finds a queue, and reads its settings.
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use aws_sdk_sqs::types::QueueAttributeName;
+use aws_sdk_sqs::types::QueueAttributeName as Attribute;
 use serde_json::Value;
 
 use super::connection::{Connection, Effect};
@@ -12,6 +14,7 @@ use crate::broker::QueueStats;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The redrive policy of a queue.
+#[derive(Clone, Default, PartialEq)]
 pub(super) enum Policy {
     None,
     /// SQS moves a message to `target` instead of delivering it more than `receives` times.
@@ -20,10 +23,30 @@ pub(super) enum Policy {
         receives: u32,
     },
     /// The permission to read the policy is missing.
+    #[default]
     Unknown,
 }
 
+impl Policy {
+    /// Returns true if SQS would move a message instead of delivering it again after this many receives.
+    pub(super) fn moves_after(&self, count: u32) -> bool {
+        matches!(self, Self::Moves { receives, .. } if count >= *receives)
+    }
+}
+
+/// The attributes of a queue. Servers that imitate SQS lack some of them.
+#[derive(Clone, Default)]
+pub(super) struct Settings {
+    pub(super) policy: Policy,
+    pub(super) created_at: Option<u64>,
+    pub(super) retention: Option<Duration>,
+    pub(super) max_bytes: Option<usize>,
+    pub(super) ready: u64,
+    pub(super) in_flight: u64,
+}
+
 /// A queue whose URL is known.
+#[derive(Clone)]
 pub(super) struct Queue {
     pub(super) connection: Arc<Connection>,
     /// The name, the URL or the ARN, as the user has written it.
@@ -56,42 +79,50 @@ impl Queue {
     }
 
     pub(super) async fn stats(&self) -> Result<QueueStats> {
-        let counts = self.attributes([
-            QueueAttributeName::ApproximateNumberOfMessages,
-            QueueAttributeName::ApproximateNumberOfMessagesDelayed,
-            QueueAttributeName::ApproximateNumberOfMessagesNotVisible,
-        ]);
-        let [ready, delayed, in_flight] = counts.await?.map(|count| count?.parse().ok());
-        Ok(QueueStats { ready: ready.unwrap_or(0), delayed, in_flight })
+        let all = self.attributes().await?;
+        let count = |name| all.get(&name)?.parse().ok();
+        Ok(QueueStats {
+            ready: count(Attribute::ApproximateNumberOfMessages).unwrap_or(0),
+            delayed: count(Attribute::ApproximateNumberOfMessagesDelayed),
+            in_flight: count(Attribute::ApproximateNumberOfMessagesNotVisible),
+        })
     }
 
     pub(super) async fn policy(&self) -> Result<Policy> {
-        match self.attributes([QueueAttributeName::RedrivePolicy]).await {
-            Ok([Some(text)]) if !text.is_empty() => read_policy(self.name(), &text).ok_or_else(|| {
+        Ok(self.settings().await?.policy)
+    }
+
+    /// Returns the default if the permission is missing.
+    pub(super) async fn settings(&self) -> Result<Settings> {
+        let all = match self.attributes().await {
+            Err(error) if is_denial(&error) => return Ok(Settings::default()),
+            all => all?,
+        };
+        let policy = match all.get(&Attribute::RedrivePolicy).filter(|text| !text.is_empty()) {
+            Some(text) => read_policy(self.name(), text).ok_or_else(|| {
                 let text = format!("the redrive policy `{text}` lacks a target; correct it");
                 Error::new(ErrorKind::Invalid, self.operation)
                     .with_message(text)
                     .with_context("queue", &self.text)
-            }),
-            Ok(_) => Ok(Policy::None),
-            Err(error) if is_denial(&error) => Ok(Policy::Unknown),
-            Err(error) => Err(error),
-        }
+            })?,
+            None => Policy::None,
+        };
+        let number = |name| all.get(&name)?.parse::<u64>().ok();
+        Ok(Settings {
+            policy,
+            created_at: number(Attribute::CreatedTimestamp),
+            retention: number(Attribute::MessageRetentionPeriod).map(Duration::from_secs),
+            max_bytes: number(Attribute::MaximumMessageSize).and_then(|bytes| bytes.try_into().ok()),
+            ready: number(Attribute::ApproximateNumberOfMessages).unwrap_or(0),
+            in_flight: number(Attribute::ApproximateNumberOfMessagesNotVisible).unwrap_or(0),
+        })
     }
 
-    async fn attributes<const N: usize>(
-        &self,
-        names: [QueueAttributeName; N],
-    ) -> Result<[Option<String>; N]> {
+    async fn attributes(&self) -> Result<HashMap<Attribute, String>> {
         let found = self.connection.call(self.operation, &self.text, Effect::Idempotent, |client| {
-            client
-                .get_queue_attributes()
-                .queue_url(&self.url)
-                .set_attribute_names(Some(names.to_vec()))
-                .send()
+            client.get_queue_attributes().queue_url(&self.url).attribute_names(Attribute::All).send()
         });
-        let mut found = found.await?.attributes.unwrap_or_default();
-        Ok(names.map(|name| found.remove(&name)))
+        Ok(found.await?.attributes.unwrap_or_default())
     }
 }
 

@@ -2,18 +2,18 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aws_sdk_sqs::types::{Message as SqsMessage, MessageSystemAttributeName};
 use uuid::Uuid;
 
 use super::connection::{Effect, LIMIT};
-use super::origins::Origins;
+use super::origins::{Origins, had_no_room};
 use super::publisher::seconds;
 use super::queue::Queue;
-use super::{message, sns};
-use crate::clock::{SystemClock, within};
-use crate::error::{Error, ErrorKind, Result};
+use super::{envelope, message};
+use crate::clock::{Clock, SystemClock, within};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Body, SourceOptions};
 
@@ -21,43 +21,53 @@ use crate::source::{Body, SourceOptions};
 /// allows only 4 s for that.
 pub(super) const SHORT_WAIT: Duration = Duration::from_secs(2);
 
+/// The time for which SQS knows the id of a request.
+const REPEATS_FOR: Duration = Duration::from_secs(300);
+
 pub(super) struct Receiver {
     pub(super) lease: Duration,
-    opens_envelopes: bool,
+    body: Body,
     /// True until the warning about envelopes is logged.
     watches_for_envelopes: AtomicBool,
     /// Set for a dead-letter queue.
     origins: Option<Origins>,
-    /// The ids of failed requests to a FIFO queue. With the same id, SQS repeats its reply.
-    failed_requests: Mutex<Vec<String>>,
+    /// The id and the start of each failed request to a FIFO queue. With the same id, SQS repeats its reply.
+    failed_requests: Mutex<Vec<(String, Instant)>>,
 }
 
 impl Receiver {
     pub(super) fn new(queue: &Queue, lease: Duration, options: &SourceOptions) -> Self {
-        let (opens_envelopes, is_dead) =
-            (options.body == Body::Sns, options.dead_letters_of(&queue.text) == queue.text);
+        let is_dead = options.dead_letters_of(&queue.text) == queue.text;
         Self {
             lease,
-            opens_envelopes,
-            watches_for_envelopes: AtomicBool::new(!opens_envelopes && !is_dead),
+            body: options.body.clone(),
+            watches_for_envelopes: AtomicBool::new(!is_dead),
             origins: is_dead.then(Origins::default),
             failed_requests: Mutex::default(),
         }
     }
 
-    pub(super) async fn receive(&self, queue: &Queue, max: usize, wait: Duration) -> Result<Vec<SqsMessage>> {
+    /// Returns messages, and the time from which SQS counts their delivery.
+    pub(super) async fn receive(
+        &self,
+        queue: &Queue,
+        max: usize,
+        wait: Duration,
+    ) -> Result<(Vec<SqsMessage>, Instant)> {
+        let now = SystemClock.now();
         if !queue.name().is_fifo() {
-            return self.request(queue, max, wait, None).await;
+            return Ok((self.request(queue, max, wait, None).await?, now));
         }
         let failed = || self.failed_requests.lock().unwrap_or_else(PoisonError::into_inner);
-        let id = failed().pop().unwrap_or_else(|| Uuid::new_v4().to_string());
+        let earlier = failed().pop().filter(|(_, start)| now.saturating_duration_since(*start) < REPEATS_FOR);
+        let (id, start) = earlier.unwrap_or_else(|| (Uuid::new_v4().to_string(), now));
         let received =
             within(&SystemClock, LIMIT - SHORT_WAIT + wait, self.request(queue, max, wait, Some(&id))).await;
         let received = received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")));
         if received.as_ref().is_err_and(|error| error.kind() != ErrorKind::Invalid) {
-            failed().push(id);
+            failed().push((id, start));
         }
-        received
+        Ok((received?, start))
     }
 
     async fn request(
@@ -82,22 +92,18 @@ impl Receiver {
         Ok(received.await?.messages.unwrap_or_default())
     }
 
-    /// Converts a message, and takes its body.
-    pub(super) async fn read(&self, queue: &Queue, received: &mut SqsMessage) -> Message {
+    /// Converts a message, and takes its body. `max_bytes` is the limit of the queue.
+    pub(super) async fn read(&self, queue: &Queue, received: &mut SqsMessage, max_bytes: usize) -> Message {
+        let origins = self.origins.as_ref().map(|origins| (origins, had_no_room(received, max_bytes)));
+        let message = message::received(received, &queue.text, &self.body);
         if self.watches_for_envelopes.load(Ordering::Relaxed)
-            && received.body().and_then(sns::open).is_some()
+            && let Some(text) = envelope::warning(message.body())
             && self.watches_for_envelopes.swap(false, Ordering::Relaxed)
         {
-            tracing::warn!(
-                target: "windlass::sqs",
-                queue = queue.text,
-                "the handler gets the envelopes of Amazon SNS; open them with the option `Body::Sns`, or turn on raw \
-                 delivery in the subscription"
-            );
+            tracing::warn!(target: "windlass::sqs", queue = queue.text, "{}", Escaped(&text));
         }
-        let message = message::received(received, &queue.text, self.opens_envelopes);
-        match &self.origins {
-            Some(origins) => origins.record(queue, received, message).await,
+        match origins {
+            Some((origins, had_no_room)) => origins.record(queue, received, message, had_no_room).await,
             None => message,
         }
     }

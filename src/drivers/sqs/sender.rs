@@ -1,6 +1,7 @@
 //! Sends the messages for one queue, alone or in a batch.
 
 use std::collections::HashMap;
+use std::error::Error as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,8 +13,8 @@ use aws_sdk_sqs::types::{
 
 use super::connection::{Connection, Effect};
 use super::deliveries::BATCH;
-use super::errors::of_reply;
-use super::message::{Attributes, incomplete};
+use super::errors::{is_unsent, of_reply};
+use super::message::{Attributes, incomplete, size};
 use super::names::Name;
 use super::publisher::seconds;
 use crate::drivers::common::batcher::{Item, Limits, Outlet};
@@ -61,11 +62,7 @@ impl Draft {
 
 impl Item for Draft {
     fn bytes(&self) -> usize {
-        let attributes = self.attributes.iter().map(|(name, value)| {
-            let binary = value.binary_value().map_or(0, |blob| blob.as_ref().len());
-            name.len() + value.data_type().len() + value.string_value().map_or(binary, str::len)
-        });
-        self.body.len() + attributes.sum::<usize>()
+        size(&self.body, &self.attributes)
     }
 
     fn group(&self) -> Option<&str> {
@@ -132,6 +129,20 @@ impl Sender {
     }
 }
 
+/// Gives the error of a message that never left a kind that the batcher does not turn into `Unconfirmed`.
+fn hide_unsent(error: Error) -> Error {
+    if is_unsent(&error) { Error::new(ErrorKind::Closed, "publish").with_source(error) } else { error }
+}
+
+/// Returns the error that the caller of a publish gets.
+pub(super) fn for_caller(error: Error) -> Error {
+    match (error.kind(), error.source().and_then(|cause| cause.downcast_ref::<Error>())) {
+        (ErrorKind::NotFound, _) => Error::new(ErrorKind::Unroutable, "publish"),
+        (ErrorKind::Closed, Some(unsent)) => unsent.clone(),
+        _ => error,
+    }
+}
+
 fn no_id() -> Error {
     Error::new(ErrorKind::Other, "publish").with_message("the reply has no message id")
 }
@@ -149,10 +160,11 @@ impl Outlet for Sender {
     }
 
     async fn send(&self, url: &String, drafts: &[Draft]) -> Result<Vec<Result<()>>> {
-        match drafts {
-            [draft] => Ok(vec![self.send_one(url, draft).await]),
-            _ => self.send_batch(url, drafts).await,
-        }
+        let results = match drafts {
+            [draft] => vec![self.send_one(url, draft).await],
+            _ => self.send_batch(url, drafts).await.map_err(hide_unsent)?,
+        };
+        Ok(results.into_iter().map(|result| result.map_err(hide_unsent)).collect())
     }
 
     fn may_concern_some(error: &Error, _: &[Draft]) -> bool {

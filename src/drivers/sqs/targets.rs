@@ -7,21 +7,19 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::queue::dead_letter_queue;
 use crate::source::SourceOptions;
 
-/// The number of attempts of the default retry policy.
-const ATTEMPTS: u32 = 4;
-
 /// The places for the dead letters of a source.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Targets {
     pub(super) first: String,
     /// The queue for dead letters that `first` does not accept.
     pub(super) second: Option<String>,
     /// True if a refused dead letter must not be copied, because SQS would start to count its receives again.
     pub(super) relies_on_policy: bool,
+    /// True if `first` does not exist, or is not accessible.
+    pub(super) is_missing: bool,
 }
 
 impl Targets {
-    /// Chooses the targets, and names the problems of the queue.
     pub(super) async fn choose(queue: &Queue, policy: &Policy, options: &SourceOptions) -> Result<Self> {
         let (name, default) = (&*queue.text, dead_letter_queue(&queue.text));
         let (first, second) = match (&options.dead_letter_queue, policy) {
@@ -36,39 +34,9 @@ impl Targets {
             (None, _) => (default, None),
         };
         let exists = exists(queue, &first).await?;
-        if exists == Some(false) {
-            let text = format!(
-                "the dead-letter queue \"{}\" does not exist, or is not accessible; create it, or set the option \
-                 `dead_letter_queue` to another queue",
-                Name::new(&first).native()
-            );
-            if options.dead_letter_queue.is_some() {
-                return Err(Error::new(ErrorKind::NotFound, "open").with_message(text));
-            }
-            tracing::warn!(target: "windlass::sqs", queue = name, "dead letters stay in their queue: {}", Escaped(&text));
-        }
-        warn_about(name, policy);
         let relies_on_policy =
             matches!((policy, exists), (Policy::Moves { .. }, _) | (Policy::Unknown, None | Some(false)));
-        Ok(Self { first, second, relies_on_policy })
-    }
-}
-
-fn warn_about(queue: &str, policy: &Policy) {
-    match policy {
-        Policy::Moves { receives: receives @ ..ATTEMPTS, .. } => tracing::warn!(
-            target: "windlass::sqs",
-            queue,
-            "the redrive policy allows {receives} attempts, and the default retry policy needs {ATTEMPTS}; raise \
-             `maxReceiveCount`",
-            receives = Escaped(receives)
-        ),
-        Policy::Unknown => tracing::warn!(
-            target: "windlass::sqs",
-            queue,
-            "if this queue has a redrive policy, SQS can dead-letter healthy messages; allow `sqs:GetQueueAttributes`"
-        ),
-        _ => {}
+        Ok(Self { first, second, relies_on_policy, is_missing: exists == Some(false) })
     }
 }
 

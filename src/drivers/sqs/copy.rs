@@ -1,0 +1,105 @@
+//! Restores the form in which a message was sent, and decides what a copy leaves out if SQS has no room. Does no I/O.
+//!
+//! SQS allows 10 attributes and 1 MiB, which the producer may have used up. Then a copy gives up the additions of
+//! windlass, and never a part that the producer has set.
+
+use super::message::{self, Attributes, EARLIER_DELIVERIES, GROUP, MAX_ATTRIBUTES, TYPES};
+use super::names::Name;
+use super::{Properties, envelope};
+use crate::broker::Copying;
+use crate::error::Result;
+use crate::message::{Headers, Message};
+use crate::source::{Body, DeadLetter};
+
+/// A message, and those of its headers that are sent as attributes.
+pub(super) type Form = (Message, Attributes);
+
+pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
+    const NEW_ID: &str = "each copy gets a new deduplication id, because SQS would drop it as a duplicate";
+    const HIDDEN: &str = "only the first 10 dead letters of a group can be read if another program has set the group, or \
+                          if SQS has moved them; redrive or purge those to reach the others";
+    match command {
+        _ if !Name::new(queue).is_fifo() => Vec::new(),
+        Copying::Export => vec![HIDDEN],
+        Copying::Redrive | Copying::Import | Copying::Move => vec![NEW_ID],
+    }
+}
+
+/// Returns true if the producer has left no attribute for the record of a dead letter.
+pub(super) fn is_full(message: &Message) -> bool {
+    message.metadata::<Properties>().is_some_and(|sent| sent.types.len() >= MAX_ATTRIBUTES)
+}
+
+/// Returns the body as it was sent, and the message without the headers from its envelope.
+pub(super) fn restore(message: &Message) -> (String, Message) {
+    let restored = message.metadata::<Properties>().and_then(|sent| {
+        let text = sent.body.as_ref()?;
+        if message::read_body(text.clone()) == message.body() {
+            return Some((text.clone(), message.clone()));
+        }
+        // An exported message can have been edited, and its envelope would bring back the old body.
+        let mut contents =
+            [Body::Sns, Body::EventBridge].into_iter().filter_map(|body| envelope::open(text, &body));
+        let content = contents.find(|content| content.body.as_bytes() == message.body())?;
+        let mut headers = message.headers().clone();
+        for (name, value) in content.headers.iter() {
+            if headers.get(name) == Some(value) && !sent.types.contains_key(name) && !is_own(name) {
+                headers.remove(name);
+            }
+        }
+        Some((text.clone(), message.clone().with_headers(headers)))
+    });
+    restored.unwrap_or_else(|| (message::body(message), message.clone()))
+}
+
+/// Returns true for a header that only windlass may set.
+pub(super) fn is_own(name: &str) -> bool {
+    name.starts_with("windlass-")
+}
+
+/// Returns the forms of a copy, from the most complete to the shortest.
+///
+/// `needs_origin` is true for a dead letter whose queue does not tell where it belongs.
+pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> {
+    let sent = message.metadata::<Properties>();
+    let mut native = Attributes::new();
+    for (name, data_type) in sent.iter().flat_map(|sent| &sent.types) {
+        if let Some(value) = message.headers().get(name) {
+            native.extend(message::attribute(data_type, value)?.map(|attribute| (name.clone(), attribute)));
+        }
+    }
+    let without = |message: &Message, names: &[&str]| {
+        let mut headers = message.headers().clone();
+        names.iter().filter(|name| !native.contains_key(**name)).for_each(|name| drop(headers.remove(name)));
+        message.clone().with_headers(headers)
+    };
+    let mut bare = without(&without(message, &DeadLetter::HEADERS), &[EARLIER_DELIVERIES]);
+    if sent.is_some_and(|sent| sent.group.is_some()) {
+        bare = without(&bare, &[GROUP]);
+    }
+    let mut messages = Vec::new();
+    if native.len() < MAX_ATTRIBUTES || needs_origin {
+        let brief = without(message, &["windlass-cause-detail"]);
+        let has_id_of_sqs = sent.is_some_and(|sent| sent.message_id.as_deref() == Some(message.id()));
+        messages.extend([message.clone(), brief.clone()]);
+        messages.extend(has_id_of_sqs.then(|| brief.with_id("")));
+    }
+    // Without its mark, a refused dead letter would return to the handler.
+    if DeadLetter::pending(message).is_none() {
+        messages.extend([bare.clone(), bare.with_id("")]);
+    }
+    messages.into_iter().map(|message| make_room(message, native.clone())).collect()
+}
+
+/// Moves attributes into the properties, with their types, if the properties have content and no room.
+fn make_room(message: Message, mut native: Attributes) -> Result<Form> {
+    let is_full = native.len() >= MAX_ATTRIBUTES;
+    if native.len() <= MAX_ATTRIBUTES && (!is_full || message::properties(&message, &native)?.is_none()) {
+        return Ok((message, native));
+    }
+    let mut names: Vec<_> = native.keys().cloned().collect();
+    names.sort();
+    let moved = names.iter().skip(MAX_ATTRIBUTES - 1).filter_map(|name| native.remove_entry(name));
+    let types: Headers = moved.map(|(name, attribute)| (name, attribute.data_type)).collect();
+    Ok((message.with_header(TYPES, types), native))
+}

@@ -1,0 +1,100 @@
+//! Reads the dead letters of a FIFO queue in the order of their arrival.
+//!
+//! SQS hides the rest of a group while one of its messages is in flight. So a dead letter that windlass has published
+//! gets a group of its own, which lets the tools see all of them. SQS keeps no order between groups, so a reader takes
+//! all that it can get, and sorts them.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use tokio::sync::Mutex;
+
+use super::Properties;
+use super::connection::LIMIT;
+use super::deliveries::{BATCH, Deliveries, Token};
+use crate::clock::{Clock, SystemClock, within};
+use crate::engine::Action;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+
+/// The limits for one sorted run. The engine waits for 10 s.
+const MAX_TIME: Duration = Duration::from_secs(5);
+const MAX_BYTES: usize = 64 << 20;
+const MAX_RECEIVES: usize = 64;
+
+/// The shortest wait with which SQS asks all of its servers.
+const WAIT: Duration = Duration::from_secs(1);
+
+/// Receives up to `max` messages, oldest first. After an error, returns those that it has, too.
+pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message, Token)>, Result<()>) {
+    let end = SystemClock.now() + MAX_TIME.min(deliveries.receiver.lease / 2);
+    let (mut all, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
+    loop {
+        let wanted = (max - all.len()).min(all.len().clamp(BATCH, MAX_RECEIVES * BATCH));
+        let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));
+        let mut goes_on = true;
+        for reply in join_all(receives).await {
+            let messages = reply.unwrap_or_else(|error| {
+                result = Err(error);
+                Vec::new()
+            });
+            // SQS itself keeps the order of the other messages.
+            goes_on &= messages.iter().any(|(message, _)| sent(message, |sent| sent.group.is_none()));
+            bytes += messages.iter().map(|(message, _)| message.size()).sum::<usize>();
+            all.extend(messages);
+        }
+        if !goes_on || all.len() >= max {
+            break;
+        }
+        if SystemClock.now() >= end || bytes >= MAX_BYTES {
+            tracing::warn!(
+                target: "windlass::sqs", queue = deliveries.queue.text, sorted = all.len(),
+                "there are too many dead letters to sort at once, so SQS decides which of them come first"
+            );
+            break;
+        }
+    }
+    all.sort_by_key(|(message, _)| sent(message, |sent| (sent.sent_at, sent.sequence_number)));
+    (all, result)
+}
+
+fn sent<T: Default>(message: &Message, read: impl FnOnce(&Properties) -> T) -> T {
+    message.metadata().map(read).unwrap_or_default()
+}
+
+async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
+    let received = within(&SystemClock, LIMIT, Box::pin(deliveries.receive(max, WAIT))).await;
+    received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")))
+}
+
+/// The sorted messages that a source has not fetched yet, and the start of their leases.
+#[derive(Default)]
+pub(super) struct Sorted(Mutex<(VecDeque<(Message, Token)>, Option<Instant>)>);
+
+impl Sorted {
+    pub(super) async fn take(&self, deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {
+        let (held, leased_at) = &mut *self.0.lock().await;
+        let now = SystemClock.now();
+        if held.is_empty() {
+            let (messages, result) = gather(deliveries, usize::MAX).await;
+            (*held, *leased_at) = (messages.into(), Some(now));
+            result?;
+        }
+        // The engine counts a lease from its fetch, so the messages must not be much older.
+        if leased_at.is_some_and(|at| now - at > deliveries.receiver.lease / 4) {
+            let renewals: Vec<_> = held.iter().map(|(_, token)| (token.clone(), Action::Extend)).collect();
+            for result in deliveries.settle(&renewals).await? {
+                // After a lease has ended, all messages are received and sorted again.
+                result.inspect_err(|error| held.retain(|_| error.kind() != ErrorKind::Stale))?;
+            }
+            *leased_at = Some(now);
+        }
+        Ok(held.drain(..max.min(held.len())).collect())
+    }
+
+    pub(super) async fn requeue(&self, deliveries: &Deliveries) -> Result<()> {
+        let held = std::mem::take(&mut self.0.lock().await.0);
+        deliveries.requeue(held.into_iter().map(|(_, token)| token)).await
+    }
+}
