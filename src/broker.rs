@@ -185,6 +185,11 @@ impl Broker {
         self.0.backend.needs_serial_publishing(queue)
     }
 
+    /// Returns the number of publishes that can run at once, and still keep their order.
+    pub(crate) fn max_unconfirmed(&self, queue: &str) -> usize {
+        self.0.backend.max_unconfirmed(queue).max(1)
+    }
+
     /// Publishes a message to an exchange, which passes it to each queue that is [bound](Self::bind) for this key.
     ///
     /// Only on RabbitMQ, on NATS and in memory.

@@ -63,8 +63,9 @@ struct Content {
     content_encoding: Option<String>,
     correlation_id: Option<String>,
     route: Option<Box<Route>>,
-    #[cfg_attr(not(any(feature = "nats", feature = "sqs")), allow(dead_code))]
-    // only these brokers drop duplicates
+    /// The integers in headers that are too large for `I64`. Handlers see them as text, and JSON gets them as numbers.
+    large_numbers: Vec<u64>,
+    /// True if a command publishes a stored message again.
     is_copy: bool,
 }
 
@@ -74,6 +75,9 @@ impl Message {
 
     /// The header of a message whose body is null, not empty.
     pub(crate) const TOMBSTONE: &str = "windlass-tombstone";
+
+    /// The headers in which a copy has the `expiration`, the `user_id` and the `cluster_id` of its original on RabbitMQ.
+    pub(crate) const WITHHELD: [&str; 3] = ["windlass-expiration", "windlass-user-id", "windlass-cluster-id"];
 
     /// The start of the id of a dead letter that its publisher gave none.
     const UNNAMED: &str = "windlass-unnamed-";
@@ -93,6 +97,7 @@ impl Message {
             content_encoding: None,
             correlation_id: None,
             route: None,
+            large_numbers: Vec::new(),
             is_copy: false,
         };
         Self {
@@ -130,9 +135,19 @@ impl Message {
         message.edit(|content| content.is_copy = true)
     }
 
-    #[cfg(any(feature = "nats", feature = "sqs"))]
     pub(crate) fn is_copy(&self) -> bool {
         self.content.is_copy
+    }
+
+    #[allow(dead_code)] // only JSON needs it
+    pub(crate) fn large_numbers(&self) -> &[u64] {
+        &self.content.large_numbers
+    }
+
+    #[allow(dead_code)] // only JSON needs it
+    pub(crate) fn with_large_numbers(self, mut numbers: Vec<u64>) -> Self {
+        numbers.sort_unstable();
+        self.edit(|content| content.large_numbers = numbers)
     }
 
     /// Returns the id.
@@ -313,7 +328,7 @@ impl Message {
     /// Returns the message as its publisher sent it: the first attempt, without metadata.
     #[must_use]
     pub fn as_sent(&self) -> Self {
-        Self {
+        let sent = Self {
             content: Arc::clone(&self.content),
             metadata: None,
             retry_rule: None,
@@ -321,7 +336,8 @@ impl Message {
             attempt: 1,
             unsettled_deliveries: 0,
             id_origin: IdOrigin::Stored,
-        }
+        };
+        if sent.is_copy() { sent.edit(|content| content.is_copy = false) } else { sent }
     }
 
     fn edit(mut self, change: impl FnOnce(&mut Content)) -> Self {

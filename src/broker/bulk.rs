@@ -63,7 +63,7 @@ impl Broker {
     where
         S: Stream<Item = (Message, T)> + Unpin,
     {
-        let max_count = max_count.min(self.0.backend.max_unconfirmed(queue)).max(1);
+        let max_count = max_count.min(self.max_unconfirmed(queue)).max(1);
         let (mut messages, mut unconfirmed, mut bytes) = (messages.fuse(), FuturesOrdered::new(), 0);
         // The first message goes alone, because those that wait for a connection can lose their order.
         let mut allowed = 1;

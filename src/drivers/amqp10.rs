@@ -16,8 +16,13 @@ mod options;
 mod outcome;
 mod publisher;
 mod receiver;
+mod sections;
 mod sender;
 mod wire;
+
+#[cfg(feature = "json")]
+pub(crate) use self::message::{export, import};
+pub use crate::drivers::common::amqp::Properties;
 
 use self::backend::Amqp10Backend;
 use self::connection::Server;

@@ -21,6 +21,8 @@ mod unicode;
 
 pub use job::{Job, NAME, job_name};
 pub use publisher::JobOptions;
+#[cfg(feature = "json")]
+pub(crate) use publisher::{export, import};
 
 use crate::broker::Broker;
 use crate::drivers::common::endpoint::Endpoint;

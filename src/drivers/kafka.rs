@@ -20,9 +20,12 @@ mod publisher;
 mod record;
 mod signals;
 mod threads;
+mod timestamps;
 
 pub(crate) use backend::connect;
 pub use record::{KEY, Record, TOMBSTONE, record_key};
+#[cfg(feature = "json")]
+pub(crate) use record::{export, import};
 
 /// The target of all logs of this driver.
 const LOG: &str = "windlass::kafka";

@@ -28,6 +28,8 @@ mod subjects;
 mod twins;
 mod wire;
 
+#[cfg(feature = "json")]
+pub(crate) use self::message::{export, import};
 use self::options::Options;
 pub(crate) use self::options::join_urls;
 use crate::broker::Broker;

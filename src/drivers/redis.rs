@@ -5,6 +5,7 @@ mod browse;
 mod checks;
 mod driver;
 mod dropped;
+mod fields;
 mod group;
 mod idle;
 mod message;
@@ -19,6 +20,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+#[cfg(feature = "json")]
+pub(crate) use self::fields::{export, import};
 use crate::broker::Broker;
 use crate::connection::{Settings, Tls};
 use crate::drivers::common::endpoint::Endpoint;

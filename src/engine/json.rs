@@ -14,7 +14,7 @@
 //! | header | JSON |
 //! |---|---|
 //! | null, boolean, text, list, table | the same |
-//! | integer | a number, read as `I64`, or as text if only a `u64` can hold it |
+//! | integer | a number, read as `I64`, or as text if only a `u64` can hold it; a copy has the number |
 //! | float, decimal | a number with a fraction, read as `F64` |
 //! | timestamp | `{"$timestamp": 1700000000}`, in seconds since the Unix epoch |
 //! | bytes, and text that is not UTF-8 | `{"$bytes": "AP8="}`, in Base64 |
@@ -42,7 +42,11 @@ pub fn write(message: &Message) -> Result<Option<String>> {
     let texts = texts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?.into())));
     let mut properties: Map<_, Value> = texts.collect();
     if !message.headers().is_empty() {
-        properties.insert("headers".into(), write_table(message.headers())?);
+        let mut headers = write_table(message.headers())?;
+        if !message.large_numbers().is_empty() {
+            restore_numbers(&mut headers, message.large_numbers());
+        }
+        properties.insert("headers".into(), headers);
     }
     Ok((!properties.is_empty()).then(|| Value::Object(properties).to_string()))
 }
@@ -62,7 +66,11 @@ pub fn read(mut message: Message, properties: &str) -> Result<Message> {
             ("content_type", Value::String(text)) => message.with_content_type(text),
             ("content_encoding", Value::String(text)) => message.with_content_encoding(text),
             ("correlation_id", Value::String(text)) => message.with_correlation_id(text),
-            ("headers", Value::Object(table)) => message.with_headers(read_table(table)),
+            ("headers", Value::Object(table)) => {
+                let mut numbers = Vec::new();
+                table.values().for_each(|value| find_large_numbers(value, &mut numbers));
+                message.with_headers(read_table(table)).with_large_numbers(numbers)
+            }
             _ => return Err(invalid(format!("`{name}` is unknown or has the wrong type"))),
         };
     }
@@ -83,6 +91,28 @@ pub(crate) fn received(message: Message, properties: Option<&str>, queue: &str) 
         let message = message.with_header("windlass-invalid-properties", properties);
         DeadLetter::mark_pending(letter.write_to(&message))
     })
+}
+
+fn find_large_numbers(value: &Value, found: &mut Vec<u64>) {
+    match value {
+        Value::Array(list) => list.iter().for_each(|value| find_large_numbers(value, found)),
+        Value::Object(table) => table.values().for_each(|value| find_large_numbers(value, found)),
+        value => found.extend(value.as_u64().filter(|_| !value.is_i64())),
+    }
+}
+
+/// Turns the texts into numbers again that were read from these sorted ones.
+fn restore_numbers(value: &mut Value, numbers: &[u64]) {
+    match value {
+        Value::Array(list) => list.iter_mut().for_each(|value| restore_numbers(value, numbers)),
+        Value::Object(table) => table.values_mut().for_each(|value| restore_numbers(value, numbers)),
+        Value::String(text) => {
+            if let Some(number) = text.parse().ok().filter(|number| numbers.binary_search(number).is_ok()) {
+                *value = json!(number);
+            }
+        }
+        _ => {}
+    }
 }
 
 fn write_table(headers: &Headers) -> Result<Value> {

@@ -113,6 +113,20 @@ impl HeaderValue {
         }
     }
 
+    /// Returns text if the bytes are UTF-8.
+    #[allow(dead_code)] // only some drivers need it
+    pub(crate) fn text_or_bytes(bytes: &[u8]) -> Self {
+        str::from_utf8(bytes).map_or_else(|_| Bytes::copy_from_slice(bytes).into(), Self::from)
+    }
+
+    #[allow(dead_code)] // only some drivers need it
+    pub(crate) fn as_bytes(&self) -> Option<&[u8]> {
+        match self {
+            Self::RawText(bytes) | Self::Bytes(bytes) => Some(bytes),
+            value => value.as_str().map(str::as_bytes),
+        }
+    }
+
     /// Returns the number, if the value is an integer.
     pub fn as_i64(&self) -> Option<i64> {
         match *self {

@@ -189,7 +189,7 @@ impl Message {
 
     /// Sets the trace context of the current span, if the message has none.
     pub(crate) fn traced(self) -> Self {
-        match current().filter(|_| self.trace_parent().is_none()) {
+        match current().filter(|_| !self.is_copy() && self.trace_parent().is_none()) {
             Some(SpanContext { parent, state }) => self.edit(|content| {
                 content.headers.insert(TRACE_PARENT, parent.to_string());
                 if !state.is_empty() {

@@ -39,7 +39,7 @@
 //!
 //! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other
 //! queues are [counted](DeadLetters::count), but not listed, redriven or deleted. A message that names no queue is
-//! listed, and is deleted only if its [id](DeadLetters::id) is selected.
+//! listed, and is redriven or deleted only if its [id](DeadLetters::id) is selected.
 //!
 //! # Guarantees
 //!
@@ -82,7 +82,7 @@ pub(super) use action::Action;
 pub(super) use {breakdown::Tally, filter::fingerprint};
 
 use self::filter::{Filter, Selector};
-use crate::broker::Broker;
+use crate::broker::{Broker, Copying};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 use crate::queue::{dead_letter_queue, origin_of};
@@ -250,7 +250,10 @@ impl DeadLetters {
     /// Publishes the selected dead letters to their queue again, as first attempts, and deletes them from the
     /// dead-letter queue.
     ///
-    /// Keeps dead letters that have no readable reason, or come from another queue. [`Summary::foreign`] counts them.
+    /// The copies keep the order of the dead letters. Logs the [caveats](Broker::caveats) of the broker first.
+    ///
+    /// Keeps dead letters that come from another queue, or name none and are not selected by their [id](Self::id).
+    /// [`Summary::foreign`] counts them.
     ///
     /// # Errors
     ///
@@ -267,6 +270,14 @@ impl DeadLetters {
     /// The first error of the broker. `Stale` if the connection was lost. Call this again to continue.
     pub async fn purge(&self) -> Result<Summary> {
         self.run(Action::Delete, 0).await
+    }
+
+    pub(crate) fn caveats(&self, action: Action) -> Vec<&'static str> {
+        if action == Action::Redrive {
+            self.broker.caveats(Copying::Redrive, &self.queue)
+        } else {
+            Vec::new()
+        }
     }
 
     fn selector(&self, location: &Location, action: Option<Action>) -> Selector<'_> {
@@ -311,6 +322,9 @@ pub struct Summary {
     pub kept: u64,
     /// Dead letters that stay, because they come from another queue, or have no readable reason.
     pub foreign: u64,
+    /// The [`foreign`](Self::foreign) dead letters that match the filter, and that no other queue is known to take. The
+    /// command takes one that names no queue if its [id](DeadLetters::id) is selected.
+    pub left_behind: u64,
     /// True if the command ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,
 }

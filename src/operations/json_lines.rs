@@ -27,7 +27,7 @@
 //! | `windlass_message` | 1, the version of this format |
 //! | `id`, `content_type`, `content_encoding`, `correlation_id` | text |
 //! | `route` | an object with `exchange` and `key` |
-//! | `amqp` | the properties `type`, `app_id`, `reply_to`, `priority` and `timestamp`, on RabbitMQ over `amqp://` |
+//! | `amqp` | the properties `type`, `app_id`, `reply_to`, `priority` and `timestamp`, on RabbitMQ |
 //! | `headers` | an object, which includes the record of a [dead letter](crate::source::DeadLetter) |
 //! | `body`, or `body_base64` | the body as text, or in Base64 if it is binary |
 //!
@@ -40,11 +40,14 @@
 //! | bytes, text that is not UTF-8 | `{"$bytes": "AP8="}`, `{"$raw_text": "AP8="}` |
 //! | a table with one name, which starts with `$` | `{"$table": {"$name": 1}}` |
 //!
-//! A line lacks the other [metadata](Message::metadata) of a broker: the options of a BullMQ job, the earlier values of
-//! a repeated Kafka header, and the further properties of AMQP 1.0.
+//! A header such as `windlass-native-kafka` has the parts that only one broker knows: the options of a BullMQ job,
+//! repeated headers, or the types of AMQP 1.0. A publish to that kind of broker restores them, and others ignore them.
+//! If you edit the body or a header, your change applies. [`Broker::caveats`](crate::Broker::caveats) names the parts
+//! that a broker lets no copy keep.
 
 mod headers;
 mod import;
+mod native;
 
 use std::borrow::Cow;
 
@@ -59,6 +62,8 @@ pub use import::{Import, Imported};
 #[cfg(feature = "dashboard")]
 pub(super) use headers::write_value;
 
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+use crate::drivers::common::amqp::Properties;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, Route};
 
@@ -120,7 +125,7 @@ pub fn write(message: &Message) -> String {
         correlation_id: message.correlation_property().map(Into::into),
         route: message.route().cloned().map(|Route { exchange, key }| LineRoute { exchange, key }),
         amqp: Amqp::of(message).filter(|amqp| *amqp != Amqp::default()),
-        headers: headers::write(message.headers()),
+        headers: headers::write(&native::export(message)),
         body: text.map(Into::into),
         body_base64: text.is_none().then(|| STANDARD.encode(message.body())),
     };
@@ -197,20 +202,19 @@ impl Line<'_> {
             .map(|route| Route::new(route.exchange, route.key))
             .into_iter()
             .fold(message, Message::with_route);
-        Ok(self.amqp.into_iter().fold(message, Amqp::add_to))
+        native::import(self.amqp.into_iter().fold(message, Amqp::add_to))
     }
 }
 
-#[cfg(feature = "rabbitmq")]
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 impl Amqp {
     fn of(message: &Message) -> Option<Self> {
-        let crate::rabbitmq::Properties { kind, app_id, reply_to, priority, timestamp, .. } =
-            message.metadata().cloned()?;
+        let Properties { kind, app_id, reply_to, priority, timestamp, .. } = message.metadata().cloned()?;
         Some(Self { kind, app_id, reply_to, priority, timestamp })
     }
 
     fn add_to(message: Message, Self { kind, app_id, reply_to, priority, timestamp }: Self) -> Message {
-        message.with_metadata(crate::rabbitmq::Properties {
+        message.with_metadata(Properties {
             kind,
             app_id,
             reply_to,
@@ -222,7 +226,7 @@ impl Amqp {
 }
 
 /// No other broker has these properties.
-#[cfg(not(feature = "rabbitmq"))]
+#[cfg(not(any(feature = "amqp10", feature = "rabbitmq")))]
 impl Amqp {
     fn of(_: &Message) -> Option<Self> {
         None

@@ -18,7 +18,7 @@
 //! Each copy is confirmed before its original is acked. So a transfer can be killed and run again, and loses nothing. A
 //! kill can leave a few thousand duplicates, which have the same ids as their originals.
 //!
-//! A copy has the id, the body, the headers and the properties of its original, and starts with its first attempt.
+//! A copy is the message that was sent, except for the [caveats](Transfer::caveats), and starts with its first attempt.
 //! Copies keep the order in which they are received. Delayed messages move only if they are due during the transfer.
 //!
 //! A transfer is a consumer of its queue. So other groups keep their messages, and BullMQ marks each job as completed.
@@ -34,7 +34,7 @@ use futures::future::{BoxFuture, Either, FutureExt, Shared, ready};
 use futures::{SinkExt, StreamExt};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, Copying};
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -136,6 +136,21 @@ impl Transfer {
         self
     }
 
+    /// Returns the [caveats](Broker::caveats) of both queues. [`run`](Self::run) logs them before it moves a message.
+    pub fn caveats(&self) -> Vec<&'static str> {
+        if self.from.system() != self.to.system() {
+            return vec![
+                "another kind of broker gets the id, the body, the headers, the content type and encoding, and the \
+                 correlation id; other properties and the options of jobs are lost",
+            ];
+        }
+        let mut caveats = self.from.caveats(Copying::Move, &self.queue);
+        let mut others = self.to.caveats(Copying::Move, &self.destination);
+        others.retain(|caveat| !caveats.contains(caveat));
+        caveats.append(&mut others);
+        caveats
+    }
+
     /// Moves messages until the queue is empty, or no longer shrinks because of its publishers.
     ///
     /// If another consumer holds the last messages, this waits until their lease is over. It ends early after 1,000
@@ -152,6 +167,9 @@ impl Transfer {
     fn run_boxed(&self) -> Precompiled<'_, Result<Progress>> {
         Box::pin(async move {
             let mut progress = Progress { left: self.count().await?, ..Progress::default() };
+            if progress.left > 0 {
+                self.from.warn_of(self.caveats(), &self.queue);
+            }
             while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
                 progress.total = progress.moved + wanted;
                 progress.refused.clear();

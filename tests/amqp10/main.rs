@@ -7,6 +7,8 @@ mod broker;
 mod changes;
 mod conformance;
 mod connection;
+#[cfg(feature = "json")]
+mod copies;
 mod dead_letters;
 mod existing;
 mod faults;

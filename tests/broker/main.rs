@@ -4,6 +4,8 @@
 
 mod broker;
 mod bulk;
+#[cfg(feature = "json")]
+mod copies;
 mod dead_letters;
 mod history;
 #[cfg(feature = "json")]

@@ -27,6 +27,8 @@ mod cli;
 mod conformance;
 mod connections;
 mod controls;
+#[cfg(feature = "json")]
+mod copies;
 mod dead_letters;
 mod faults;
 mod idle;

@@ -8,6 +8,8 @@ mod cli;
 mod commits;
 mod conformance;
 mod connections;
+#[cfg(feature = "json")]
+mod copies;
 mod dead_letters;
 mod faults;
 mod foreign;

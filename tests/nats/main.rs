@@ -7,6 +7,8 @@ mod broker;
 mod cli;
 mod cluster;
 mod conformance;
+#[cfg(feature = "json")]
+mod copies;
 mod dead_letters;
 mod delays;
 mod distance;

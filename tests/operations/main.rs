@@ -5,6 +5,7 @@
 mod browser;
 mod commands;
 mod consuming;
+mod copies;
 mod dashboard;
 mod listing;
 mod moving;

@@ -5,6 +5,8 @@
 mod broker;
 mod conformance;
 mod connecting;
+#[cfg(feature = "json")]
+mod copies;
 mod existing;
 mod functions;
 mod idle;

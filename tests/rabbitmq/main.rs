@@ -12,6 +12,8 @@ mod changes;
 #[cfg(feature = "cli")]
 mod cli;
 mod conformance;
+#[cfg(feature = "json")]
+mod copies;
 #[cfg(feature = "cli")]
 mod create_queues;
 mod dead_letters;

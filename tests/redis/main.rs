@@ -5,6 +5,8 @@
 mod broker;
 mod cluster;
 mod conformance;
+#[cfg(feature = "json")]
+mod copies;
 mod deleted_consumers;
 mod faults;
 mod fields;

@@ -16,7 +16,7 @@ Exit codes:
   1  the broker cannot be reached, or refuses the request
   2  the command line, the URL or a line of the input is invalid
   3  the queue does not exist
-  4  you did not confirm a purge, or a command ended early; run it again
+  4  you did not confirm a purge, or a command ended early or left messages behind
 
 Broker URLs:
   amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  bullmq://  bullmqs://  nats://  sqs://REGION

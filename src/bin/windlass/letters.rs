@@ -5,12 +5,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use windlass::broker::Copying;
 use windlass::dead_letters::{DeadLetters, Plan, Summary};
 use windlass::source::SourceOptions;
 use windlass::{Broker, Error, ErrorKind, Message, Result, json_lines};
 
 use super::args::{Dlq, Selection};
-use super::terminal::{Exit, Output, Progress, stop_signal};
+use super::terminal::{Exit, Output, Progress, stop_signal, warn_of};
 use super::views;
 
 pub(crate) async fn run(
@@ -37,8 +38,15 @@ pub(crate) async fn run(
         Dlq::Peek(_) => {
             Ok(show(letters, selection, 1, views::peek).await?.exit_if(stop.is_cancelled(), Exit::Incomplete))
         }
-        Dlq::Export(_) => export(&letters).await,
-        Dlq::Redrive { dry_run: true, .. } => Ok(preview(&letters.plan_redrive().await?, "redriven")),
+        Dlq::Export(_) => {
+            warn_of(&broker.caveats(Copying::Export, &selection.queue), &selection.queue);
+            export(&letters).await
+        }
+        Dlq::Redrive { dry_run: true, .. } => {
+            let plan = letters.plan_redrive().await?;
+            warn_of(&plan.caveats(), &selection.queue);
+            Ok(preview(&plan, "redriven"))
+        }
         Dlq::Redrive { rate, .. } => {
             Ok(report(&rate.iter().copied().fold(letters, DeadLetters::rate).redrive().await?, "redriven"))
         }
@@ -148,12 +156,18 @@ fn preview(plan: &Plan, done: &str) -> Output {
     (json["dry_run"], json["groups"]) =
         (true.into(), breakdown.groups.iter().map(views::group_to_json).collect());
     let output = Output::new(groups + &describe(summary, &format!("would be {done}")), json);
-    with_unread(output, summary)
+    with_unread(output.with_notes(left_behind(summary)), summary)
 }
 
 fn report(summary: &Summary, done: &str) -> Output {
     Output::new(describe(summary, done), to_json(summary, done))
-        .exit_if(summary.ended_early, Exit::Incomplete)
+        .with_notes(left_behind(summary))
+        .exit_if(summary.ended_early || summary.left_behind > 0, Exit::Incomplete)
+}
+
+fn left_behind(Summary { left_behind: count, .. }: &Summary) -> Option<String> {
+    let fix = "select one that names no queue with `--id`, or export and publish them";
+    (*count > 0).then(|| format!("{count} dead letters stay, because they do not name this queue; {fix}"))
 }
 
 fn to_json(summary: &Summary, done: &str) -> Value {

@@ -13,7 +13,7 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, Result};
 
 use super::args::{Move, Publish};
-use super::terminal::{Exit, Output, Progress, note, printable, stop_signal};
+use super::terminal::{Exit, Output, Progress, note, printable, stop_signal, warn_of};
 
 /// The number of refused messages that a move names.
 const MAX_NAMED: usize = 20;
@@ -84,7 +84,9 @@ pub(crate) async fn transfer(
     let Move { queue, destination, limit, rate, dry_run, .. } = command;
     let elsewhere = other.map(|to| format!(" on another broker ({})", to.system())).unwrap_or_default();
     let way = printable(&format!("from {queue} to {destination}{elsewhere}"));
+    let mut transfer = Transfer::new(from, queue, to, destination).options(options.clone());
     if *dry_run {
+        warn_of(&transfer.caveats(), queue);
         let (stats, _) =
             tokio::try_join!(from.stats_with(queue, options), check_destination(to, destination))?;
         let waiting = stats.ready + stats.in_flight.unwrap_or(0);
@@ -93,7 +95,6 @@ pub(crate) async fn transfer(
         return Ok(Output::new(format!("{moved} message{} would be moved {way}", plural(moved)), json));
     }
     let (bar, (moved, last)) = (Progress::new(), watch::channel(0));
-    let mut transfer = Transfer::new(from, queue, to, destination).options(options.clone());
     transfer = transfer.until(stop_signal().cancelled_owned()).on_progress(move |progress| {
         moved.send_replace(progress.moved);
         bar.set(progress.moved, progress.total);

@@ -64,6 +64,13 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "windlass: {}", printable(text));
 }
 
+/// Writes the caveats of a command that does not act, in the form in which the library logs those of one that does.
+pub(crate) fn warn_of(caveats: &[&'static str], queue: &str) {
+    for caveat in caveats {
+        tracing::warn!(target: "windlass::caveats", queue, "{caveat}");
+    }
+}
+
 /// Asks on standard error, because standard output may go to a file.
 pub(crate) async fn confirm(question: String) -> bool {
     let (sender, answer) = tokio::sync::oneshot::channel();

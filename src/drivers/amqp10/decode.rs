@@ -14,7 +14,10 @@ const MAX_DEPTH: u32 = 64;
 /// The annotation with an entry for each queue that has dead-lettered the message.
 pub(super) const DEATHS: &str = "x-opt-deaths";
 
-/// Decodes a received message. Its annotation [`DEATHS`] becomes a list.
+/// The annotation for a priority of 4, which `serde_amqp` also returns for a message without one.
+pub(super) const PRIORITY: &str = "x-basic-priority";
+
+/// Decodes a received message. Its annotation [`DEATHS`] becomes a list, and it can gain [`PRIORITY`].
 pub(super) fn decode(payload: &[u8]) -> Result<Amqp<Body<Value>>, String> {
     // `serde_amqp` cannot read arrays of maps. Changing one bit of the type code turns this array into bytes.
     let (mut patched, deaths) = (Cow::Borrowed(payload), find_deaths(payload));
@@ -35,7 +38,21 @@ pub(super) fn decode(payload: &[u8]) -> Result<Amqp<Body<Value>>, String> {
     if let (Some(annotations), Some(deaths)) = (&mut decoded.message_annotations, deaths) {
         annotations.insert(DEATHS.into(), Value::List(deaths));
     }
+    if decoded.header.as_ref().is_some_and(|header| header.priority.0 == 4)
+        && has_priority(payload) == Some(true)
+    {
+        decoded.message_annotations.get_or_insert_default().insert(PRIORITY.into(), Value::Ubyte(4));
+    }
     Ok(decoded)
+}
+
+/// Returns true if the second field of the header is set.
+fn has_priority(payload: &[u8]) -> Option<bool> {
+    let mut rest = payload.strip_prefix(b"\x00\x53\x70")?;
+    let code = take(&mut rest, 1).filter(|code| matches!(code, 0xc0 | 0xd0))? as u8;
+    take_count(&mut rest, code).filter(|count| *count >= 2)?;
+    next_value(&mut rest)?;
+    Some(next_value(&mut rest)? != b"\x40")
 }
 
 /// Returns the end of a message, from the array of [`DEATHS`] on.

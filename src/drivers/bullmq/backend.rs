@@ -72,7 +72,8 @@ impl BullBackend {
 }
 
 impl BuiltinBackend for BullBackend {
-    const FACTS: BrokerFacts = BrokerFacts { has_delays: true, ..BrokerFacts::new("bullmq") };
+    const FACTS: BrokerFacts =
+        BrokerFacts { has_delays: true, caveats: publisher::caveats, ..BrokerFacts::new("bullmq") };
 
     async fn source(&self, View { queue: name, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let queue = self.find("open", name, options).await?;

@@ -56,6 +56,8 @@ pub(super) struct Lease {
     pub(super) token: Arc<str>,
     /// The number of this attempt, counted from 1.
     pub(super) attempt: u32,
+    /// All options, as JSON.
+    pub(super) options: Option<Bytes>,
     /// The options `attempts` and `backoff`.
     pub(super) rule: Option<RetryRule>,
     /// The name of a custom backoff.

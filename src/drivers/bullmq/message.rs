@@ -26,6 +26,7 @@ pub(super) struct Stored {
     name: Field,
     data: Field,
     pub(super) options: Value,
+    options_text: Field,
     attempts_made: u32,
     stalls: u32,
     pub(super) scheduler: Field,
@@ -68,13 +69,14 @@ pub(super) fn text(bytes: &[u8]) -> String {
 impl FromRedisValue for Stored {
     fn from_redis_value(reply: redis::Value) -> Result<Self, ParsingError> {
         let mut next = fields(reply)?;
-        let (id, name, data, options) = (next().unwrap_or_default(), next(), next(), parse_json(&next()));
+        let (id, name, data, options_text) = (next().unwrap_or_default(), next(), next(), next());
         let (attempts_made, _starts, stalls) = (next(), next(), next());
         Ok(Self {
             id,
             name,
             data,
-            options,
+            options: parse_json(&options_text),
+            options_text,
             attempts_made: parse(&attempts_made).unwrap_or(0),
             stalls: parse(&stalls).unwrap_or(0),
             scheduler: next(),
@@ -146,6 +148,7 @@ impl Stored {
             text_id: text(&self.id),
             token,
             attempt: self.attempts_made.saturating_add(1),
+            options: self.options_text.clone(),
             rule: rule(&self.options),
             strategy: custom_strategy(&self.options["backoff"]).map(str::to_owned),
             stack: Stack { stored: self.stack.clone(), limit },

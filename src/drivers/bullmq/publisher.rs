@@ -6,9 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use redis::Cmd;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use super::job::NAME;
+use super::job::{Job, NAME};
+use super::unicode;
+use crate::broker::Copying;
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::engine::json;
@@ -19,6 +21,59 @@ const DEFAULT_NAME: &str = "default";
 
 /// The highest number that BullMQ accepts as a priority.
 const LAST_PRIORITY: u32 = (1 << 21) - 1;
+
+/// The options that would make a copy a duplicate, put it out of order, or tie it to a flow or a scheduler.
+const NOT_INHERITED: [&str; 15] = [
+    "jobId",
+    "de",
+    "deduplication",
+    "debounce",
+    "delay",
+    "lifo",
+    "timestamp",
+    "parent",
+    "fpof",
+    "cpof",
+    "idof",
+    "rdof",
+    "repeat",
+    "repeatJobKey",
+    "prevMillis",
+];
+
+pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
+    const NEW_JOB: &str = "a copy is a new job, with a new id and `timestamp`; it keeps its name, data and options, \
+        except `jobId`, `deduplication`, `delay`, `lifo`, and those of flows and schedulers";
+    if matches!(command, Copying::Move | Copying::Import) { vec![NEW_JOB] } else { Vec::new() }
+}
+
+/// The metadata of an imported job: its options.
+#[cfg_attr(not(feature = "json"), allow(dead_code))]
+struct Imported(Map<String, Value>);
+
+/// Returns the options that a copy of a received or imported job keeps.
+fn inherited(message: &Message) -> Option<Map<String, Value>> {
+    let mut options = match message.metadata() {
+        Some(Imported(options)) => options.clone(),
+        None => unicode::parse(message.metadata::<Job>()?.0.options.as_ref()?).ok()?,
+    };
+    let is_priority = |value: &Value| value.as_u64().is_some_and(|number| number <= LAST_PRIORITY.into());
+    options.retain(|name, value| {
+        !NOT_INHERITED.contains(&&**name) && (name != "priority" || is_priority(value))
+    });
+    Some(options)
+}
+
+#[cfg(feature = "json")]
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let options = Value::from(inherited(message)?);
+    (options != json!({ "attempts": 0 })).then(|| options.to_string().into())
+}
+
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    Some(message.with_metadata(Imported(serde_json::from_str(exported.as_str()?).ok()?)))
+}
 
 /// The options of a job, as the [metadata](Message::with_metadata) of a message that is published.
 ///
@@ -112,8 +167,11 @@ pub(super) fn write(command: &mut Cmd, message: &Message, delay: Duration) -> Re
     } else {
         command.arg(json!({ "$bytes": STANDARD.encode(message.body()) }).to_string());
     }
-    command
-        .arg(message.metadata::<JobOptions>().unwrap_or(&JobOptions::default()).to_json(delay)?.to_string());
+    let options = match (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
+        Some(options) => options.into(),
+        None => message.metadata::<JobOptions>().unwrap_or(&JobOptions::default()).to_json(delay)?,
+    };
+    command.arg(options.to_string());
     command.arg("windlass:id").arg(message.id());
     if !is_json {
         command.arg("windlass:base64").arg(1);

@@ -4,12 +4,15 @@ mod count;
 mod delivery_limit;
 mod history;
 mod in_order;
+mod properties;
 
 pub(crate) use self::count::{Count, Counter, count_reliably};
 pub(crate) use self::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
 pub(crate) use self::history::{Death, record_death, route_headers, take_route};
 use self::history::{EXCHANGE, ROUTING_KEY};
 pub(crate) use self::in_order::InOrder;
+pub use self::properties::Properties;
+pub(crate) use self::properties::{ForCopies, caveats, restored_expiration, withheld_headers};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::queue::dead_letter_queue;

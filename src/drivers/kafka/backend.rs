@@ -9,11 +9,13 @@ use super::checks::inspect;
 use super::connection::Cluster;
 use super::copies::Copies;
 use super::driver::KafkaDriver;
-use super::message::Outgoing;
+use super::message::{Outgoing, caveats};
 use super::names::{Role, Topics, check_topic};
 use super::options::REQUEST_LIMIT;
 use super::publisher::Producer;
+use super::record::Record;
 use super::threads::TICK;
+use super::timestamps::Timestamps;
 use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
@@ -28,6 +30,7 @@ struct Kafka {
     cluster: Arc<Cluster>,
     publisher: Producer,
     copies: Arc<Copies>,
+    timestamps: Timestamps,
 }
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
@@ -36,7 +39,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
         Producer::new(&cluster, "publish", cluster.options.publish_limit, cluster.options.publisher());
     cluster.dialer.start(|| publisher.connect()).await?;
     let copies = Arc::new(Copies::new(&cluster));
-    Ok(Kafka { cluster, publisher, copies }.into_broker())
+    Ok(Kafka { cluster, publisher, copies, timestamps: Timestamps::default() }.into_broker())
 }
 
 impl Kafka {
@@ -120,12 +123,19 @@ impl Kafka {
             return self.republish(View { queue, options: &SourceOptions::default() }, message).await;
         }
         check_topic(queue)?;
-        self.publisher.send(queue, Role::Main, &Outgoing::original(&message)?, |_| None).await
+        let (mut record, first) =
+            (Outgoing::original(&message)?, message.metadata::<Record>().filter(|_| message.is_copy()));
+        if let Some(time) = first.and_then(|first| first.timestamp) {
+            record.set_first_time(time, self.timestamps.can_keep(&self.cluster, queue, time).await);
+        }
+        // Records without a key have only the order of their partition.
+        let partition = first.filter(|_| record.key.is_none()).map(|first| first.partition);
+        self.publisher.send(queue, Role::Main, &record, |count| partition?.checked_rem_euclid(count)).await
     }
 }
 
 impl BuiltinBackend for Kafka {
-    const FACTS: BrokerFacts = BrokerFacts { has_groups: true, ..BrokerFacts::new("kafka") };
+    const FACTS: BrokerFacts = BrokerFacts { has_groups: true, caveats, ..BrokerFacts::new("kafka") };
 
     fn explain(&self, error: Error) -> Error {
         self.cluster.explain(error)

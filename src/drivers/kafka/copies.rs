@@ -41,6 +41,8 @@ impl Copies {
     pub(super) async fn write(&self, topic: &Topic, message: &Message, delay: Duration) -> Result<()> {
         let due = (!delay.is_zero()).then(|| SystemClock.wall() + delay.min(LONGEST_DELAY));
         let choose = |partitions| match topic.role {
+            // Redriven records keep their order.
+            Role::Retries if message.is_copy() => Some(0),
             Role::Retries => Some(partition(delay, partitions, self.turn.fetch_add(1, Ordering::Relaxed))),
             // One partition keeps the dead letters in order.
             Role::Main | Role::DeadLetters => Some(0),

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::names::{Role, Topic};
 use super::packed::{Packed, RawHeader};
 use super::record::{KEY, Record, TOMBSTONE};
+use crate::broker::Copying;
 use crate::engine::json::{read_value, write_value};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
@@ -24,17 +25,36 @@ const ATTEMPT: &str = "windlass-attempt";
 const DUE: &str = "windlass-due";
 const ORIGIN: &str = "windlass-origin";
 
+/// The header with the timestamp of a moved or imported record that has a new one.
+const TIMESTAMP: &str = "windlass-timestamp";
+
 /// The headers that a handler does not see.
 const PRIVATE: [&str; 7] = [ID, CORRELATION_ID, JSON_HEADERS, OWNER, ATTEMPT, DUE, ORIGIN];
 
 /// The start of the key of a copy. A UUID follows, so compaction never takes one copy for a newer version of another.
 const COPY_PREFIX: &str = "windlass:";
 
+pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
+    const RETRY_TOPIC: &str = "other groups must not see a record twice, so a redrive goes to the retry topic of this \
+        group, which only windlass reads; it has the key, the partition and the timestamp in headers there";
+    const PARTITION: &str = "a record with a key goes to the partition that Java's producer would choose, so records \
+        with different keys can lose their common partition";
+    const AGE: &str = "a record gets the current time, and the header `windlass-timestamp`, if it is older than half \
+        of the `retention.ms` of the topic, or if you may not read that setting";
+    match command {
+        Copying::Redrive => vec![RETRY_TOPIC],
+        Copying::Move | Copying::Import => vec![PARTITION, AGE],
+        Copying::Export => Vec::new(),
+    }
+}
+
 /// A record to send.
 pub(super) struct Outgoing {
     pub(super) key: Option<Bytes>,
     pub(super) value: Option<Bytes>,
     pub(super) headers: Vec<(String, Option<Bytes>)>,
+    /// In milliseconds since the Unix epoch. `None` for the current time.
+    pub(super) timestamp: Option<i64>,
 }
 
 impl Outgoing {
@@ -42,7 +62,16 @@ impl Outgoing {
     pub(super) fn original(message: &Message) -> Result<Self> {
         let key = message.headers().get(KEY).map(|key| to_bytes(KEY, key)).transpose()?.flatten();
         let value = (!message.is_tombstone()).then(|| message.body().clone());
-        Ok(Self { key, value, headers: write_headers(message, &[KEY, TOMBSTONE])? })
+        Ok(Self { key, value, headers: write_headers(message, &[KEY, TOMBSTONE])?, timestamp: None })
+    }
+
+    /// Sets the time of the first record, in a header if the topic cannot keep it.
+    pub(super) fn set_first_time(&mut self, time: SystemTime, can_keep: bool) {
+        if can_keep {
+            self.timestamp = Some(millis(time));
+        } else if !self.headers.iter().any(|(name, _)| name == TIMESTAMP) {
+            self.headers.push((TIMESTAMP.into(), Some(millis(time).to_string().into())));
+        }
     }
 
     /// Creates a retry or a dead letter.
@@ -57,7 +86,12 @@ impl Outgoing {
             (DUE, due.map(|due| millis(due).to_string())),
             (ORIGIN, origin),
         ]));
-        Ok(Self { key: Some(write_identity(Uuid::new_v4())), value: Some(message.body().clone()), headers })
+        Ok(Self {
+            key: Some(write_identity(Uuid::new_v4())),
+            value: Some(message.body().clone()),
+            headers,
+            timestamp: None,
+        })
     }
 
     /// Returns the bytes of the key, the value and the headers.
@@ -71,7 +105,12 @@ impl Outgoing {
     pub(super) fn deletion(identity: Uuid) -> Self {
         // A record of another program has another key. Compaction would keep that record, and remove a tombstone.
         let is_offset = identity.as_u64_pair().0 == 0;
-        Self { key: Some(write_identity(identity)), value: is_offset.then(Bytes::new), headers: Vec::new() }
+        Self {
+            key: Some(write_identity(identity)),
+            value: is_offset.then(Bytes::new),
+            headers: Vec::new(),
+            timestamp: None,
+        }
     }
 }
 
@@ -239,14 +278,17 @@ fn read_headers(raw: &[RawHeader<'_>], as_json: Option<&str>) -> Headers {
     for &(name, value) in raw {
         let json = value.filter(|_| as_json.iter().any(|listed| listed == name));
         let json = json.and_then(|json| serde_json::from_slice(json).ok());
-        headers.insert(name, json.map_or_else(|| value.map_or(HeaderValue::Null, from_bytes), read_value));
+        headers.insert(
+            name,
+            json.map_or_else(|| value.map_or(HeaderValue::Null, HeaderValue::text_or_bytes), read_value),
+        );
     }
     headers
 }
 
 fn set_key_and_tombstone(headers: &mut Headers, record: &Packed) {
     let tombstone = record.value().is_none().then_some(HeaderValue::Bool(true));
-    for (name, value) in [(KEY, record.key().map(from_bytes)), (TOMBSTONE, tombstone)] {
+    for (name, value) in [(KEY, record.key().map(HeaderValue::text_or_bytes)), (TOMBSTONE, tombstone)] {
         match value {
             Some(value) => headers.insert(name, value),
             None => headers.remove(name),
@@ -266,16 +308,12 @@ fn with_headers_and_properties(mut message: Message, mut headers: Headers) -> Me
     if headers.is_empty() { message } else { message.with_headers(headers) }
 }
 
-fn from_bytes(bytes: &[u8]) -> HeaderValue {
-    str::from_utf8(bytes).map_or_else(|_| Bytes::copy_from_slice(bytes).into(), HeaderValue::from)
-}
-
 fn read_origin(text: &str) -> Option<(i32, i64, Option<SystemTime>)> {
     let mut parts = text.split(':');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, time(parts.next()?.parse().ok()?)))
 }
 
-fn time(millis: i64) -> Option<SystemTime> {
+pub(super) fn time(millis: i64) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_millis(millis.try_into().ok()?))
 }
 

@@ -305,7 +305,7 @@ pub(super) fn enqueue(
     client: &Client,
     topic: &str,
     partition: Option<i32>,
-    Outgoing { key, value, headers }: &Outgoing,
+    Outgoing { key, value, headers, timestamp }: &Outgoing,
     place: Option<Arc<Place>>,
 ) -> KafkaResult<oneshot::Receiver<KafkaResult<()>>> {
     let headers = headers.iter().fold(OwnedHeaders::new_with_capacity(headers.len()), |all, (key, value)| {
@@ -313,6 +313,12 @@ pub(super) fn enqueue(
     });
     let (sender, confirmed) = oneshot::channel();
     let record = BaseRecord::with_opaque_to(topic, Box::new((sender, place))).headers(headers);
-    let record = BaseRecord { partition, key: key.as_deref(), payload: value.as_deref(), ..record };
+    let record = BaseRecord {
+        partition,
+        key: key.as_deref(),
+        payload: value.as_deref(),
+        timestamp: *timestamp,
+        ..record
+    };
     client.send(record).map(|()| confirmed).map_err(|(error, _)| error)
 }

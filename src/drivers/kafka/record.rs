@@ -6,6 +6,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 use super::message::{plain, to_bytes};
+#[cfg(feature = "json")]
+use crate::message::HeaderValue;
 use crate::message::Message;
 
 /// The header of a message that stands for the key of its record. A received key is text if it is UTF-8, or else bytes.
@@ -64,4 +66,31 @@ impl fmt::Debug for Record {
             .field("timestamp", &self.timestamp)
             .finish_non_exhaustive()
     }
+}
+
+/// Returns a list with the partition, the offset and the timestamp, and then the names and values of the headers in turn.
+#[cfg(feature = "json")]
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let Record { partition, offset, timestamp, headers } = message.metadata()?;
+    let place =
+        [(*partition).into(), *offset, timestamp.map_or(-1, super::message::millis)].map(HeaderValue::I64);
+    let headers = headers.iter().flat_map(|(name, value)| {
+        [name.as_str().into(), value.as_deref().map_or(HeaderValue::Null, HeaderValue::text_or_bytes)]
+    });
+    Some(HeaderValue::List(place.into_iter().chain(headers).collect()))
+}
+
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::List(list) = exported else { return None };
+    let [partition, offset, timestamp, headers @ ..] = &list[..] else { return None };
+    let header = |pair: &[HeaderValue]| {
+        Some((pair.first()?.as_str()?.to_owned(), plain(pair.get(1)?)?.map(Bytes::copy_from_slice)))
+    };
+    Some(message.with_metadata(Record {
+        partition: partition.as_i64()?.try_into().ok()?,
+        offset: offset.as_i64()?,
+        timestamp: super::message::time(timestamp.as_i64()?),
+        headers: headers.chunks(2).map(header).collect::<Option<_>>()?,
+    }))
 }

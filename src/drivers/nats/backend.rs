@@ -42,7 +42,12 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
 }
 
 impl BuiltinBackend for Nats {
-    const FACTS: BrokerFacts = BrokerFacts { has_delays: true, has_groups: true, ..BrokerFacts::new("nats") };
+    const FACTS: BrokerFacts = BrokerFacts {
+        has_delays: true,
+        has_groups: true,
+        caveats: super::message::caveats,
+        ..BrokerFacts::new("nats")
+    };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let connect = || async {

@@ -7,9 +7,11 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 
 use super::names;
 use super::wire::{self, Frame};
+use crate::broker::Copying;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::{HeaderValue, Headers, Message, Route};
+use crate::source::DeadLetter;
 
 const ID: &str = "windlass-id";
 const PROPERTIES: &str = "windlass-properties";
@@ -46,6 +48,38 @@ pub(super) fn group(message: &Message) -> Option<&str> {
     message.metadata::<Received>()?.group.as_deref()
 }
 
+pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
+    const COMMANDS: &str = "a copy has `Nats-Msg-Id` and other headers that start with `Nats-` in the header \
+        `windlass-properties`, because the server would obey them again, and drop the copy as a duplicate";
+    const SUBJECT: &str = "a copy has its subject in the header `windlass-subject`; if the stream has other readers \
+        or subjects of its own, a redrive goes to a stream that only windlass reads";
+    if command == Copying::Export { Vec::new() } else { vec![COMMANDS, SUBJECT] }
+}
+
+/// Returns the consumer of a dead letter, and the lines of its producer if headers cannot express them.
+#[cfg(feature = "json")]
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let Received { headers, group } = message.metadata()?;
+    let mut exported = Headers::from_iter(group.as_deref().map(|group| ("group", group)));
+    let mut lines = Block::new();
+    lines.keep_lines(headers, &mut message.headers().clone());
+    let lines = lines.end();
+    let is_text =
+        |(name, value): (&str, &HeaderValue)| value.as_str().is_some_and(|text| is_plain(name, text));
+    if !read_headers(&lines, |_| true).iter().all(is_text) {
+        exported.insert("lines", HeaderValue::text_or_bytes(&lines));
+    }
+    (!exported.is_empty()).then(|| exported.into())
+}
+
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::Table(exported) = exported else { return None };
+    let lines = exported.get("lines").map_or(Some(&[][..]), HeaderValue::as_bytes)?;
+    let group = exported.get("group").and_then(HeaderValue::as_str).map(Into::into);
+    Some(message.with_metadata(Received { headers: Bytes::copy_from_slice(lines), group }))
+}
+
 /// A block of headers that is being written.
 pub(super) struct Block(Vec<u8>);
 
@@ -74,19 +108,24 @@ impl Block {
         self.0
     }
 
-    /// Adds the route of a message that goes directly to a queue.
+    /// Adds the route of a message that goes directly to a queue. A moved or imported dead letter keeps its consumer.
     pub(super) fn with_route_of(self, message: &Message) -> Self {
-        let Some(route) = message.route() else { return self };
-        self.with_escaped(STREAM, &route.exchange).with_escaped(SUBJECT, &route.key)
+        self.with_origin(
+            message,
+            group(message).filter(|_| message.is_copy() && DeadLetter::of(message).is_some()),
+        )
+    }
+
+    fn with_origin(mut self, message: &Message, group: Option<&str>) -> Self {
+        if let Some(route) = message.route() {
+            self = self.with_escaped(STREAM, &route.exchange).with_escaped(SUBJECT, &route.key);
+        }
+        group.into_iter().fold(self, |block, group| block.with_escaped(GROUP, group))
     }
 
     /// Ends the headers of a copy. It keeps its route, and names the consumer if it is a dead letter.
-    pub(super) fn end_copy(mut self, message: &Message, group: Option<&str>) -> Result<Vec<u8>> {
-        self = self.with_route_of(message);
-        if let Some(group) = group {
-            self = self.with_escaped(GROUP, group);
-        }
-        self.end_message(message)
+    pub(super) fn end_copy(self, message: &Message, group: Option<&str>) -> Result<Vec<u8>> {
+        self.with_origin(message, group).end_message(message)
     }
 
     /// Ends the headers with the id, the headers and the properties of a message.

@@ -7,33 +7,14 @@ use lapin::message::Delivery;
 use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
+pub use crate::drivers::common::amqp::Properties;
 use crate::drivers::common::amqp::{
-    ATTEMPT, Death, UNSETTLED, record_death, route_headers, take_counts, take_route, to_publish,
+    ATTEMPT, Death, ForCopies, UNSETTLED, record_death, restored_expiration, route_headers, take_counts,
+    take_route, to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
-
-/// The AMQP properties that [`Message`] lacks. Received messages have them as
-/// [`metadata`](Message::metadata). To publish them, add them with [`with_metadata`](Message::with_metadata).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Properties {
-    /// The exchange to which the message was first published. Ignored when publishing.
-    pub exchange: String,
-    /// The routing key with which it was first published. Ignored when publishing.
-    pub routing_key: String,
-    /// The type of the message.
-    pub kind: Option<String>,
-    /// The program that published the message.
-    pub app_id: Option<String>,
-    /// The queue for the reply.
-    pub reply_to: Option<String>,
-    /// The priority.
-    pub priority: Option<u8>,
-    /// The time of publishing, in seconds since the Unix epoch.
-    pub timestamp: Option<u64>,
-}
 
 /// Converts a delivery. `is_dead_letter` is true if it comes from a dead-letter queue.
 pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
@@ -82,16 +63,23 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
         reply_to: text(properties.reply_to()),
         priority: *properties.priority(),
         timestamp: *properties.timestamp(),
+        for_copies: ForCopies {
+            expiration: text(properties.expiration()),
+            user_id: text(properties.user_id()),
+            cluster_id: text(properties.cluster_id()),
+            sections: None,
+        },
     })
 }
 
 /// Returns the AMQP properties of a message to `exchange`. Counts are headers, unless they have their first value.
-///
-/// Leaves out `user_id`, which the broker compares with the login, and `expiration`, which could end a delay early.
 pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicProperties> {
     let mut table = FieldTable::default();
     for (name, value) in to_publish(message.headers()) {
         table.insert(short("the name of a header", name)?, write(name, value)?);
+    }
+    for (name, value) in withheld_headers(message) {
+        table.insert(name.into(), text(value));
     }
     if message.route().is_some_and(|route| route.exchange != exchange) {
         for (name, value) in route_headers(message, "") {
@@ -129,6 +117,9 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
     }
     if let Some(timestamp) = other.and_then(|other| other.timestamp) {
         properties = properties.with_timestamp(timestamp);
+    }
+    if let Some(expiration) = restored_expiration(message) {
+        properties = properties.with_expiration(expiration.to_string().into());
     }
     Ok(properties)
 }

@@ -101,6 +101,7 @@ impl BuiltinBackend for RedisBackend {
         has_delays: true,
         has_groups: true,
         has_body: |body| matches!(body, Body::Standard | Body::Field(_) | Body::AllFields),
+        caveats: super::message::caveats,
         ..BrokerFacts::new("redis")
     };
 

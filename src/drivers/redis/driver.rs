@@ -234,7 +234,12 @@ impl RedisDriver {
         let fields = message::copy(&self.label(letter), 1, 0)?;
         let largest = fields.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
         target.check_argument("dead-letter", largest).await?;
-        let add = cmd("XADD").arg(&target.stream.key).arg("NOMKSTREAM").arg("*").arg(fields).take();
+        let add = cmd("XADD")
+            .arg(&target.stream.key)
+            .arg("NOMKSTREAM")
+            .arg("*")
+            .arg(message::arguments(&fields))
+            .take();
         let entry: Option<String> = target.run("dead-letter", &add).await?;
         entry.ok_or_else(|| self.missing_dead_letter_queue())?;
         self.settle_one(token, Action::Remove).await

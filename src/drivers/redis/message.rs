@@ -6,6 +6,8 @@ use bytes::Bytes;
 use rmp::decode::{read_array_len, read_str_len};
 use rmp::encode::{ByteBuf, write_array_len, write_map_len, write_str_len};
 
+use super::fields::{Foreign, is_bookkeeping};
+use crate::broker::Copying;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::{HeaderValue, Message};
@@ -21,7 +23,13 @@ pub(super) type Entry = (String, Fields);
 pub(super) const GROUP_HEADER: &str = "windlass-group";
 
 /// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
-const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
+pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
+
+pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
+    const GROUP: &str = "a redrive can change the order of the fields of an entry, and keeps one value of a repeated \
+        field; if the stream has other groups or keeps acked entries, it goes to a stream that only windlass reads";
+    if command == Copying::Redrive { vec![GROUP] } else { Vec::new() }
+}
 
 fn has(fields: &Fields, name: &str) -> bool {
     fields.iter().any(|(found, _)| found == name.as_bytes())
@@ -52,6 +60,7 @@ fn has_own_format(fields: &Fields, body: &Body) -> bool {
 pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Message {
     let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<u32>().ok();
     let (is_own, mut others) = (has_own_format(&fields, place), Vec::new());
+    let foreign = Foreign::find(&fields, is_own);
     let (mut id, mut first_entry, mut body, mut properties) = (None, None, Bytes::new(), None);
     let (mut attempt, mut unsettled) = (None, 0_u32);
     for (name, value) in fields {
@@ -63,12 +72,13 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
                 others.push((text(&name), value));
             }
             (b"body", true) => body = value,
-            (b"properties", true) => properties = Some(text(&value)),
+            (b"properties", true) | (b"windlass-properties", false) => properties = Some(text(&value)),
             (b"attempt", true) => attempt = number(&value),
             (b"unsettled", true) | (b"windlass-unsettled", _) => {
                 unsettled = unsettled.saturating_add(number(&value).unwrap_or(0));
             }
             (b"windlass-id", _) => first_entry = Some(text(&value)),
+            (name, _) if is_bookkeeping(name) || name == b"windlass-properties" => {}
             _ => others.push((text(&name), value)),
         }
     }
@@ -76,7 +86,8 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
         .with_attempt(attempt.unwrap_or(1))
         .with_unsettled_deliveries(unsettled);
     let message = json::received(message, properties.as_deref(), queue);
-    find_body(others.into_iter().rev().fold(message, add_header), place)
+    let message = find_body(others.into_iter().rev().fold(message, add_header), place);
+    foreign.into_iter().fold(message, Message::with_metadata)
 }
 
 fn add_header(message: Message, (name, value): (String, Bytes)) -> Message {
@@ -92,7 +103,7 @@ fn find_body(message: Message, place: &Body) -> Message {
     match place {
         Body::Field(name) => {
             let mut headers = message.headers().clone();
-            match headers.remove(name).as_ref().and_then(bytes) {
+            match headers.remove(name).as_ref().and_then(HeaderValue::as_bytes) {
                 Some(body) if message.body().is_empty() || message.body() == body => {
                     message.with_body(body.to_vec()).with_headers(headers)
                 }
@@ -102,35 +113,54 @@ fn find_body(message: Message, place: &Body) -> Message {
         Body::AllFields if message.body().is_empty() => {
             let headers = DeadLetter::remove_from(message.headers());
             let fields = headers.iter().filter(|(name, _)| *name != GROUP_HEADER);
-            let object: BTreeMap<_, _> =
-                fields.filter_map(|(name, value)| Some((name, text(bytes(value)?)))).collect();
-            message.with_body(serde_json::Value::from_iter(object).to_string())
+            message.with_body(as_object(
+                fields.filter_map(|(name, value)| Some((name.into(), value.as_bytes()?))),
+            ))
         }
         _ => message,
     }
 }
 
-fn bytes(value: &HeaderValue) -> Option<&[u8]> {
-    match value {
-        HeaderValue::Bytes(bytes) => Some(bytes),
-        value => value.as_str().map(str::as_bytes),
-    }
+/// Returns the body for [`Body::AllFields`].
+pub(super) fn as_object<'a>(fields: impl Iterator<Item = (String, &'a [u8])>) -> String {
+    let object: BTreeMap<_, _> = fields.map(|(name, value)| (name, text(value))).collect();
+    serde_json::Value::from_iter(object).to_string()
 }
 
 pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Returns all [`OWN_FIELDS`] of a message that was received before.
-pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Vec<(&'static str, Vec<u8>)>> {
+/// Returns all [`OWN_FIELDS`] of a message that was received before, and the fields of its producer.
+pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fields> {
     let properties = json::write(message)?.unwrap_or_else(|| "{}".into());
-    let [attempt, unsettled] = [attempt, unsettled].map(|count| count.to_string().into_bytes());
-    let values = [message.id().into(), message.body().to_vec(), properties.into(), attempt, unsettled];
-    Ok(OWN_FIELDS.into_iter().zip(values).collect())
+    let [attempt, unsettled] = [attempt, unsettled].map(|count| count.to_string().into());
+    let values =
+        [message.id().to_owned().into(), message.body().clone(), properties.into(), attempt, unsettled];
+    let own = OWN_FIELDS.into_iter().map(Vec::from).zip(values);
+    Ok(own.chain(Foreign::of(message).map(Foreign::beside_own).unwrap_or_default()).collect())
+}
+
+/// Returns the entry that another program has written, if a command publishes its message again.
+pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
+    let Some(foreign) = message.is_copy().then(|| Foreign::of(message)).flatten() else { return Ok(None) };
+    let properties = json::write(&message.clone().with_headers(foreign.other_headers(message)))?;
+    let (mut fields, prefix) = match foreign.is_whole {
+        true => (foreign.fields.clone(), "windlass-"),
+        false => ([&[("body".into(), message.body().clone())], &foreign.fields[..]].concat(), ""),
+    };
+    for (name, value) in [("id", Some(message.id().to_owned())), ("properties", properties)] {
+        fields.extend(value.map(|value| (format!("{prefix}{name}").into(), value.into())));
+    }
+    Ok(Some(fields))
 }
 
 /// Returns a [`copy`] as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.
 pub(super) fn pack(unique: &str, message: &Message, attempt: u32, unsettled: u32) -> Result<Vec<u8>> {
+    Ok(pack_fields(unique, &copy(message, attempt, unsettled)?))
+}
+
+pub(super) fn pack_fields(unique: &str, fields: &Fields) -> Vec<u8> {
     fn write(packed: &mut ByteBuf, text: &[u8]) {
         let Ok(_) = write_str_len(packed, text.len() as u32);
         packed.as_mut_vec().extend_from_slice(text);
@@ -138,12 +168,17 @@ pub(super) fn pack(unique: &str, message: &Message, attempt: u32, unsettled: u32
     let mut packed = ByteBuf::new();
     let Ok(_) = write_array_len(&mut packed, 2);
     write(&mut packed, unique.as_bytes());
-    let Ok(_) = write_map_len(&mut packed, OWN_FIELDS.len() as u32);
-    for (name, value) in copy(message, attempt, unsettled)? {
-        write(&mut packed, name.as_bytes());
-        write(&mut packed, &value);
+    let Ok(_) = write_map_len(&mut packed, fields.len() as u32);
+    for (name, value) in fields {
+        write(&mut packed, name);
+        write(&mut packed, value);
     }
-    Ok(packed.into_vec())
+    packed.into_vec()
+}
+
+/// Returns fields as the arguments of a command.
+pub(super) fn arguments(fields: &Fields) -> Vec<(&[u8], &[u8])> {
+    fields.iter().map(|(name, value)| (&name[..], &value[..])).collect()
 }
 
 /// Reads one part of a fetch. Copies each value, so that a small message does not keep large ones in memory.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use redis::{Cmd, cmd};
 use uuid::Uuid;
 
+use super::fields::Foreign;
+use super::message::Fields;
 use super::queue::Queue;
 use super::records::Records;
 use super::{message, scripts};
@@ -15,6 +17,7 @@ use crate::drivers::common::size::check_size;
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::queue::is_dead_letter_queue;
 
 /// The limit for the fields of an entry in a stream. No setting raises it.
 const MAX_ENTRY_BYTES: usize = 1 << 30;
@@ -31,12 +34,13 @@ impl Publisher {
     }
 
     pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
-        let properties = json::write(message)?;
-        let size = message.body().len() + message.id().len() + properties.as_ref().map_or(0, String::len);
+        let (restored, properties) = (restore(queue, message)?, json::write(message)?);
+        let mut fields = vec![(&b"id"[..], message.id().as_bytes()), (b"body", message.body())];
+        fields.extend(properties.as_ref().map(|properties| (&b"properties"[..], properties.as_bytes())));
+        let fields = restored.as_ref().map_or(fields, message::arguments);
+        let size = fields.iter().map(|(_, value)| value.len()).sum();
         check_size("publish", size, MAX_ENTRY_BYTES, "send less, because a stream has no larger entries")
             .map_err(|error| queue.explain(error))?;
-        let mut fields = vec![("id", message.id().as_bytes()), ("body", &message.body()[..])];
-        fields.extend(properties.as_ref().map(|properties| ("properties", properties.as_bytes())));
         if !delay.is_zero() {
             return self.publish_after(queue, &fields, delay).await;
         }
@@ -53,7 +57,7 @@ impl Publisher {
         Ok(())
     }
 
-    async fn publish_after(&self, queue: &Queue, fields: &[(&str, &[u8])], delay: Duration) -> Result<()> {
+    async fn publish_after(&self, queue: &Queue, fields: &[(&[u8], &[u8])], delay: Duration) -> Result<()> {
         let (stream, unique) = (&queue.stream, Uuid::new_v4().to_string());
         let script = |keys: &[String]| {
             let mut add = cmd("EVAL");
@@ -77,7 +81,8 @@ impl Publisher {
 
     /// Publishes a message for the group of `queue` only.
     pub(super) async fn republish(&self, queue: &Queue, message: &Message) -> Result<()> {
-        let copy = message::pack("", message, 1, 0)?;
+        let fields = restore(queue, message)?.map_or_else(|| message::copy(message, 1, 0), Ok)?;
+        let copy = message::pack_fields("", &fields);
         self.add(queue, queue.script(&scripts::REPUBLISH).arg(copy), false).await
     }
 
@@ -85,4 +90,12 @@ impl Publisher {
         let addition = Addition { key: &queue.stream.key, command, may_repeat };
         self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
     }
+}
+
+/// Returns the fields for a message from another program. A dead letter needs those of windlass, too.
+fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
+    if message.is_copy() && is_dead_letter_queue(&queue.name) && Foreign::of(message).is_some() {
+        return message::copy(message, 1, 0).map(Some);
+    }
+    message::restore(message)
 }

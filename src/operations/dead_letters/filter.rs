@@ -115,10 +115,9 @@ pub(crate) fn fingerprint(message: &Message) -> u64 {
     }
     let is_from_broker =
         |name: &str| name.starts_with("x-") && (name.contains("-death") || name.ends_with("-count"));
+    let is_added = |name: &str| DeadLetter::HEADERS.contains(&name) || Message::WITHHELD.contains(&name);
     for (name, value) in message.headers().iter() {
-        if let Some(text) =
-            scalar_text(value).filter(|_| !DeadLetter::HEADERS.contains(&name) && !is_from_broker(name))
-        {
+        if let Some(text) = scalar_text(value).filter(|_| !is_added(name) && !is_from_broker(name)) {
             (name, text).hash(&mut hasher);
         }
     }
@@ -149,6 +148,17 @@ pub(super) enum Verdict {
 }
 
 impl Selector<'_> {
+    /// Returns true if the filter asks for a message with this verdict, which no command for another queue would take.
+    pub(super) fn leaves_behind(&self, message: &Message, verdict: Verdict) -> bool {
+        if !matches!(verdict, Verdict::Foreign | Verdict::Neighbour) {
+            return false;
+        }
+        let letter = DeadLetter::of(message);
+        let has_other_owner =
+            self.may_be_shared && letter.as_ref().is_some_and(|letter| !letter.queue.is_empty());
+        !has_other_owner && self.filter.matches(message, letter.as_ref(), self.now)
+    }
+
     pub(super) fn judge(&self, message: &Message) -> Verdict {
         let letter = DeadLetter::of(message);
         let origin = letter.as_ref().map(|letter| &*letter.queue).filter(|queue| !queue.is_empty());
@@ -156,7 +166,8 @@ impl Selector<'_> {
         match (origin.map(|queue| origin_of(queue).unwrap_or(queue) == self.queue), self.action) {
             (Some(false), _) if self.may_be_shared => Verdict::Neighbour,
             (None, Some(_)) if self.may_be_shared && !is_named() => Verdict::Neighbour,
-            (None | Some(false), Some(Action::Redrive)) => Verdict::Foreign,
+            (None, Some(Action::Redrive)) if !is_named() => Verdict::Foreign,
+            (Some(false), Some(Action::Redrive)) => Verdict::Foreign,
             _ if self.filter.matches(message, letter.as_ref(), self.now) => Verdict::Selected,
             _ => Verdict::Kept,
         }

@@ -76,6 +76,11 @@ impl Plan {
         &self.breakdown
     }
 
+    /// Returns the [caveats](crate::Broker::caveats) of the run.
+    pub fn caveats(&self) -> Vec<&'static str> {
+        self.letters.caveats(self.action)
+    }
+
     /// Changes the [rate](DeadLetters::rate) of the run.
     #[cfg(feature = "dashboard")]
     pub(crate) fn rate(self, per_second: u32) -> Self {
@@ -92,6 +97,10 @@ impl Plan {
         let summary = self.letters.run(self.action, planned.seen()).await?;
         // A complete run ends at its last match, so only the plan has seen the dead letters behind that.
         let ended_early = summary.ended_early || planned.ended_early;
-        Ok(if summary.done == planned.done { planned } else { Summary { ended_early, ..summary } })
+        Ok(if summary.done == planned.done {
+            planned
+        } else {
+            Summary { ended_early, left_behind: planned.left_behind, ..summary }
+        })
     }
 }

@@ -2,12 +2,14 @@
 
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::task::unconstrained;
 
 use super::action::{Action, Actor};
 use super::filter::Verdict;
 use super::pass::Pass;
 use super::{DeadLetters, Summary};
 use crate::error::Result;
+use crate::message::Message;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
 use crate::source::Delivery;
@@ -23,6 +25,9 @@ impl DeadLetters {
         Box::pin(async move {
             let location = &self.find().await?;
             let total = self.count_in(location).await?.max(known);
+            if total > 0 {
+                self.broker.warn_of(self.caveats(action), &self.queue);
+            }
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
             let actor =
                 Actor { broker: &self.broker, queue: &self.queue, options: &self.options, location, source };
@@ -30,6 +35,14 @@ impl DeadLetters {
             let closed = source.close().await;
             result.and_then(|summary| closed.map(|()| summary))
         })
+    }
+
+    fn max_concurrent(&self, action: Action) -> usize {
+        match action {
+            Action::Redrive if self.broker.needs_serial_publishing(&self.queue) => 1,
+            Action::Redrive => MAX_CONCURRENT.min(self.broker.max_unconfirmed(&self.queue)),
+            Action::Delete | Action::MoveToEnd => MAX_CONCURRENT,
+        }
     }
 
     /// After an error, completes the actions that have started.
@@ -42,8 +55,17 @@ impl DeadLetters {
         let start = |action, delivery: Delivery, bytes: &mut usize| {
             let size = delivery.message.size();
             *bytes += size;
-            actor.carry_out(action, delivery).map(move |result| (result.map(|()| action), size))
+            // A forced yield of tokio would let later copies overtake this one.
+            unconstrained(actor.carry_out(action, delivery))
+                .map(move |result| (result.map(|()| action), size))
         };
+        let judge = |message: &Message, summary: &mut Summary| {
+            let verdict = selector.judge(message);
+            summary.left_behind += u64::from(selector.leaves_behind(message, verdict));
+            verdict
+        };
+        // The first copy goes alone, because those that wait for a connection can lose their order.
+        let mut allowed = if action == Action::Redrive { 1 } else { MAX_CONCURRENT };
         loop {
             result = result.and(pass.renew().await);
             while let Some(delivery) = pass.take_overdue() {
@@ -51,17 +73,21 @@ impl DeadLetters {
             }
             let goes_on =
                 result.is_ok() && !summary.ended_early && !pass.is_complete() && selected < self.limit;
-            let has_room = acting.len() < MAX_CONCURRENT && bytes < MAX_BYTES;
+            let has_room = selected as u64 - summary.done < allowed as u64
+                && acting.len() < MAX_CONCURRENT
+                && bytes < MAX_BYTES;
             tokio::select! {
                 biased;
                 Some((done, size)) = acting.next() => {
                     bytes -= size;
-                    summary.done += u64::from(done.as_ref().is_ok_and(|done| *done == action));
+                    if done.as_ref().is_ok_and(|done| *done == action) {
+                        (summary.done, allowed) = (summary.done + 1, self.max_concurrent(action));
+                    }
                     result = result.and(done.map(drop));
                 }
                 () = self.stop.clone(), if goes_on => summary.ended_early = true,
                 next = pacer.ready(clock).then(|()| pass.receive()), if goes_on && has_room => match next {
-                    Ok(Some(delivery)) => match selector.judge(&delivery.message) {
+                    Ok(Some(delivery)) => match judge(&delivery.message, &mut summary) {
                         Verdict::Selected => {
                             selected += 1;
                             pass.count_taken();
@@ -79,6 +105,8 @@ impl DeadLetters {
             }
             (self.on_progress)(&summary);
         }
+        // A dead letter that has moved to the end can be judged twice.
+        summary.left_behind = summary.left_behind.min(summary.foreign);
         result.and(pass.finish().await).map(|()| summary)
     }
 }

@@ -122,7 +122,9 @@ impl DeadLetters {
                     return ControlFlow::Break(());
                 }
             }
-            match selector.judge(&message) {
+            let verdict = selector.judge(&message);
+            summary.left_behind += u64::from(selector.leaves_behind(&message, verdict));
+            match verdict {
                 Verdict::Selected => {
                     summary.done += 1;
                     is_satisfied = visit(message).is_break() || summary.done == self.limit as u64;

@@ -8,7 +8,7 @@ use futures::{SinkExt, Stream, StreamExt};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use super::{invalid, read};
-use crate::broker::Broker;
+use crate::broker::{Broker, Copying};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 
@@ -126,7 +126,7 @@ impl Import {
         mut input: impl AsyncBufRead + Unpin,
         mut sender: mpsc::Sender<(Message, u64)>,
     ) -> Result<u64> {
-        let (mut line, mut unreadable, mut in_a_row) = (Vec::new(), 0, 0);
+        let (mut line, mut unreadable, mut in_a_row, mut has_copies) = (Vec::new(), 0, 0, false);
         for number in 1.. {
             let failed = |error| {
                 Error::new(ErrorKind::Other, "read input")
@@ -144,6 +144,9 @@ impl Import {
                 Ok(None) => {}
                 Ok(Some(message)) => {
                     in_a_row = 0;
+                    if message.is_copy() && !std::mem::replace(&mut has_copies, true) {
+                        self.broker.warn_of(self.broker.caveats(Copying::Import, &self.queue), &self.queue);
+                    }
                     sender
                         .feed((message, number))
                         .await

@@ -3,6 +3,8 @@
 //! `RABBITMQ_BIN` names the folder of the commands of RabbitMQ. Running brokers are not touched.
 
 mod cluster;
+#[cfg(feature = "json")]
+pub(crate) mod copies;
 pub(crate) mod counts;
 mod management;
 mod node;

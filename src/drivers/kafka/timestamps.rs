@@ -1,0 +1,52 @@
+//! Decides if a moved or imported record can keep its timestamp.
+//!
+//! A topic deletes records by their timestamps. So an old one could delete a copy before any consumer has read it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use super::admin::{Admin, Settings};
+use super::connection::Cluster;
+use super::threads::lock;
+use crate::clock::{Clock, SystemClock, after};
+
+/// The time for which the settings of a topic are reused.
+const VALID: Duration = Duration::from_secs(600);
+
+#[derive(Default)]
+pub(super) struct Timestamps {
+    /// The highest age for each topic, and the time until which it is valid.
+    limits: Mutex<HashMap<String, (Duration, Instant)>>,
+    /// Fair, so that records keep their order while one of them asks.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Timestamps {
+    /// Returns true if a record with this timestamp has at least half of the retention of the topic before it.
+    pub(super) async fn can_keep(&self, cluster: &Arc<Cluster>, topic: &str, timestamp: SystemTime) -> bool {
+        let _turn = self.turn.lock().await;
+        let known = lock(&self.limits).get(topic).copied().filter(|(_, until)| SystemClock.now() < *until);
+        let limit = match known {
+            Some((limit, _)) => limit,
+            None => {
+                // Without the settings, no timestamp is safe.
+                let limit = match Box::pin(Admin::open(cluster)).await {
+                    Ok(admin) => highest_age(&Box::pin(admin.settings(topic)).await),
+                    Err(_) => Duration::ZERO,
+                };
+                lock(&self.limits).insert(topic.to_owned(), (limit, after(SystemClock.now(), VALID)));
+                limit
+            }
+        };
+        SystemClock.wall().duration_since(timestamp).is_ok_and(|age| age < limit)
+    }
+}
+
+fn highest_age(settings: &Settings) -> Duration {
+    let Some(retention) = settings.number("retention.ms") else { return Duration::ZERO };
+    let accepted = ["message.timestamp.before.max.ms", "message.timestamp.difference.max.ms"];
+    let limits = accepted.into_iter().filter_map(|name| settings.number(name)).chain([retention]);
+    // A negative number stands for no limit.
+    Duration::from_millis(limits.filter_map(|limit| u64::try_from(limit).ok()).min().unwrap_or(u64::MAX) / 2)
+}

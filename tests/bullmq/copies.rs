@@ -1,0 +1,57 @@
+//! Copies, with BullMQ for Node on both ends.
+
+use serde_json::Value;
+use tokio::sync::Mutex;
+use windlass::Broker;
+
+use crate::Shop;
+use crate::support::copy_cases::{Peer, Seen, Way, copy_tests};
+
+copy_tests! { async { let shop = Shop::open(6).await; Program { broker: shop.broker.clone(), shop: shop.into() } }; }
+
+struct Program {
+    broker: Broker,
+    shop: Mutex<Shop>,
+}
+
+impl Peer for Program {
+    fn broker(&self) -> &Broker {
+        &self.broker
+    }
+
+    async fn send(&self, queue: &str) -> usize {
+        let add = "
+            await queue.add('full', { item: 'ä', list: [1.5, null] }, {
+                attempts: 5, backoff: { type: 'exponential', delay: 700, jitter: 0.5 }, priority: 3, keepLogs: 7,
+                removeOnComplete: { age: 60, count: 5 }, removeOnFail: 100, stackTraceLimit: 2,
+            });
+            await queue.add('named', 'named', { jobId: 'order-7' });
+            await queue.add('single', 'single', { deduplication: { id: 'once', ttl: 1e7 } });
+            for (let number = 0; number < 20; number++) await queue.add('plain', number);";
+        self.shop.lock().await.node.run(&format!("const queue = await open('{queue}'); {add}")).await;
+        23
+    }
+
+    async fn take(&self, queue: &str, way: Way, _: usize) -> Vec<Seen> {
+        let states = match way {
+            Way::Retry => "'delayed', 'waiting', 'prioritized'",
+            Way::DeadLetter => "'failed'",
+            _ => "'waiting', 'prioritized'",
+        };
+        let list = format!(
+            "const jobs = await (await open('{queue}')).getJobs([{states}], 0, -1, true);
+            return jobs.map((job) => ({{ ...job.opts, data: job.data, name: job.name, rank: job.priority }}));"
+        );
+        let jobs = self.shop.lock().await.node.run(&list).await;
+        let see = |job: &Value| {
+            let seen = Seen::new(&job["data"]).ordered_by(job["rank"].to_string());
+            job.as_object().unwrap().iter().fold(seen, |seen, (name, value)| seen.with(name, value))
+        };
+        jobs.as_array().unwrap().iter().map(see).collect()
+    }
+
+    fn impossible(&self, way: Way) -> Vec<(&'static str, &'static str)> {
+        let is_new = matches!(way, Way::Export | Way::Move);
+        if is_new { vec![("jobId", "`jobId`"), ("deduplication", "`deduplication`")] } else { Vec::new() }
+    }
+}

@@ -1,0 +1,35 @@
+//! The commands say what they cannot keep, and what they leave behind.
+
+use windlass::Message;
+use windlass::source::Cause;
+
+use crate::sites::{Site, numbered};
+use crate::web::Web;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_command_names_the_caveats_of_its_broker_before_it_acts() {
+    let site = Site::nats().await;
+    site.fail("orders", numbered(2), |_| Cause::new("terminal")).await;
+    site.broker.create_queue("parcels").await.unwrap();
+    let web = Web::of_program(&site.program, "dashboard").await;
+    assert!(web.get(&web.plan("plan-redrive?name=orders").await).await.contains("Nats-Msg-Id"));
+
+    let export = site.program.run("dlq export orders").await.output;
+    for option in [" --dry-run", ""] {
+        site.program.feed(&format!("publish parcels{option}"), &export).await.expect(0, &["`Nats-Msg-Id`"]);
+        for command in ["dlq redrive orders", "move orders parcels"] {
+            site.program.run(&format!("{command}{option}")).await.expect(0, &["`Nats-Msg-Id`"]);
+        }
+    }
+    assert_eq!(site.program.feed("publish parcels", "{}").await.notes, "", "a new message is no copy");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_that_leaves_a_message_behind_is_incomplete() {
+    let site = Site::redis().await;
+    site.fail("orders", numbered(1), |_| Cause::new("terminal")).await;
+    site.broker.publish("orders.dlq", Message::new("{}").with_id("stray")).await.unwrap();
+    site.program.run("dlq redrive orders --dry-run").await.expect(0, &["`--id`"]);
+    site.program.run("dlq redrive orders").await.expect(4, &["1 of 2", "`--id`"]);
+    site.program.run("dlq redrive orders --id stray").await.expect(0, &["1 of 1"]);
+}
