@@ -94,6 +94,8 @@ pub mod engine;
 pub mod error;
 #[cfg(feature = "metrics")]
 mod exporters;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 #[cfg(all(any(doc, doctest), feature = "json"))]
 pub mod guide;
 pub mod handler;

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "admin")]
 mod deployment;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod passwords;
 mod request;
 mod schemes;

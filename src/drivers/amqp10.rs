@@ -8,6 +8,8 @@ mod decode;
 mod description;
 mod driver;
 mod errors;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod link;
 mod management;
 mod message;

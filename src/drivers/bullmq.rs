@@ -6,6 +6,8 @@ mod checks;
 mod driver;
 mod failed;
 mod failure;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod idle;
 mod job;
 mod message;

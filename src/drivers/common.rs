@@ -13,6 +13,8 @@ pub(crate) mod batcher;
 pub(crate) mod dialer;
 pub(crate) mod driver;
 pub(crate) mod endpoint;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod pushed;
 #[cfg(feature = "_network")]

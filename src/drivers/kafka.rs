@@ -9,6 +9,8 @@ mod connection;
 mod copies;
 mod driver;
 mod errors;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod login;
 mod member;
 mod message;

@@ -9,6 +9,8 @@ mod delivery;
 mod driver;
 mod durable;
 mod errors;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod handshake;
 mod line;
 mod login;

@@ -9,6 +9,8 @@ mod checks;
 mod connection;
 mod driver;
 mod errors;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod head;
 mod member;
 mod message;

@@ -10,6 +10,8 @@ mod config;
 mod connection;
 mod driver;
 mod errors;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod guard;
 mod lanes;
 mod message;

@@ -6,6 +6,8 @@ mod checks;
 mod driver;
 mod dropped;
 mod fields;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod group;
 mod idle;
 mod message;

@@ -9,6 +9,8 @@ mod deliveries;
 mod driver;
 mod envelope;
 mod errors;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod http;
 mod long_poll;
 mod message;

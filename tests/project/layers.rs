@@ -13,6 +13,7 @@ const LAYERS: [&[&str]; 7] = [
         "admin",
         "conformance",
         "dead_letters",
+        "fuzz",
         "json_lines",
         "metrics",
         "open",

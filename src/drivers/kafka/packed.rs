@@ -57,6 +57,11 @@ impl Packed {
         Self { partition, offset, timestamp, fields }
     }
 
+    #[cfg(any(test, fuzzing))]
+    pub(super) fn of(key_and_value: [Option<&[u8]>; 2], headers: &[RawHeader<'_>]) -> Self {
+        Self { fields: pack(key_and_value, headers, None), ..Self::default() }
+    }
+
     pub(super) fn size(&self) -> usize {
         self.fields.len()
     }

@@ -32,7 +32,7 @@ const PROPERTIES: [usize; 14] = [0, 0, TABLE, 1, 1, 0, 0, 0, 0, 8, 0, 0, 0, 0];
 const TABLE: usize = usize::MAX;
 
 /// Repairs one frame in place. Returns `None` for invalid AMQP, which lapin reports.
-fn repair(frame: &mut [u8]) -> Option<()> {
+pub(super) fn repair(frame: &mut [u8]) -> Option<()> {
     let (kind, len) = (*frame.first()?, frame.len());
     // The texts of `connection.close`, `channel.close` and `basic.return` follow a number.
     if kind == 1 && matches!(frame.get(HEAD..HEAD + 4)?, [0, 10, 0, 50] | [0, 20, 0, 40] | [0, 60, 0, 50]) {

@@ -157,7 +157,7 @@ async fn load_config(endpoint: &mut Endpoint) -> Result<SdkConfig> {
 }
 
 /// Returns the region, which stands in the place of the host.
-fn region(url: &Url) -> Result<Option<Region>> {
+pub(super) fn region(url: &Url) -> Result<Option<Region>> {
     let is_region = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
     match (&url.written_hosts[..], &*url.path, &url.fragment) {
         ([], "", None) => Ok(None),
@@ -172,7 +172,7 @@ fn region(url: &Url) -> Result<Option<Region>> {
 }
 
 /// Returns the parameter `endpoint`, with the host and the port of the settings.
-fn address(endpoint: &mut Endpoint) -> Result<Option<String>> {
+pub(super) fn address(endpoint: &mut Endpoint) -> Result<Option<String>> {
     let (text, url) = (endpoint.url.take("endpoint"), &endpoint.url);
     let given = text.as_deref().map(|text| Url::parse(text, Dialect::STANDARD)).transpose()?;
     if given
