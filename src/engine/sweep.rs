@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::delayed::Delay;
 use super::driver::{Action, Driver};
 use super::reply::Reply;
-use super::shared::{Locked, Shared};
+use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
 use crate::clock::after;
 

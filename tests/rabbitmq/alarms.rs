@@ -25,8 +25,10 @@ async fn drain(queue: &Foreign<'_>) {
         std::future::ready(if id.is_multiple_of(10) { Err(HandlerError::failed("test")) } else { Ok(()) })
     };
     let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
-    let consumer = QueueConsumer::with_codec(source, RawCodec, handle).max_concurrent(4).ONRESULT.start().unwrap();
-    until("the healthy messages are acked", async || consumer.stats().acked as usize == MESSAGES / 10 * 9).await;
+    let consumer =
+        QueueConsumer::with_codec(source, RawCodec, handle).max_concurrent(4).ONRESULT.start().unwrap();
+    until("the healthy messages are acked", async || consumer.stats().acked as usize == MESSAGES / 10 * 9)
+        .await;
     assert_eq!(calls.lock().unwrap().len(), MESSAGES, "{}", queue.name);
     consumer.stop().await;
     queue.until_counts(MESSAGES as u32 / 10, 0).await;

@@ -8,7 +8,8 @@ use crate::support::{Logs, Proxy, log_to, until};
 
 #[tokio::test]
 async fn a_source_adapts_to_a_queue_that_was_replaced() {
-    let (queue, handled) = (Foreign::new("migrated", json!({"x-queue-type": "quorum"})).await, Handled::default());
+    let (queue, handled) =
+        (Foreign::new("migrated", json!({"x-queue-type": "quorum"})).await, Handled::default());
     let (proxy, owner) = (Proxy::start(queue.node.amqp_port()), queue.connect(ALL).await);
     let broker = windlass::open(&queue.node.uri_at(proxy.port())).await.unwrap();
     let consumer = handled.consume(broker.source(&queue.name).await.unwrap());
@@ -58,6 +59,7 @@ async fn a_look_finds_a_deleted_dead_letter_queue_and_adds_no_other_line_to_the_
     let log = || std::fs::read_to_string(queue.node.folder().join("log/node.log")).unwrap();
     until("the broker has written its log", async || log().contains("no queue 'their-letters'")).await;
     // The first inspection has adopted two arguments, and asked for the type.
-    let refusals = log().lines().filter(|line| line.contains("exception") && line.contains("'watched'")).count();
+    let refusals =
+        log().lines().filter(|line| line.contains("exception") && line.contains("'watched'")).count();
     assert!(refusals <= 3, "{refusals} refusals");
 }

@@ -270,7 +270,8 @@ async fn a_queue_that_delays_requeues_is_not_browsed_and_a_stop_delays_few_messa
     if Node::shared().await.series() < Series(4, 3) {
         return;
     }
-    let arguments = json!({"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000});
+    let arguments =
+        json!({"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000});
     let (queue, logs) = (Foreign::new("delaying", arguments).await, Logs::default());
     queue.fill(0..1_500, 10).await;
     let (broker, _guard) = (queue.connect(ALL).await, log_to(logs.clone()));
@@ -289,7 +290,8 @@ async fn browsing_warns_if_a_policy_has_delayed_the_messages() {
     if Node::shared().await.series() < Series(4, 3) {
         return;
     }
-    let (queue, logs) = (Foreign::new("delayed-by-policy", json!({"x-queue-type": "quorum"})).await, Logs::default());
+    let (queue, logs) =
+        (Foreign::new("delayed-by-policy", json!({"x-queue-type": "quorum"})).await, Logs::default());
     queue.fill(0..20, 10).await;
     let (broker, _guard) = (queue.connect(ALL).await, log_to(logs.clone()));
     broker.browse(&queue.name, 5).await.unwrap();

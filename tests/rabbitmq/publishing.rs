@@ -196,7 +196,9 @@ async fn a_queue_that_confirms_nothing_leaves_room_for_others() {
 async fn bulk_to_a_distant_broker_keeps_its_order_and_needs_few_round_trips() {
     let queue = Foreign::new("far-bulk", json!({})).await;
     let proxy = Proxy::start(queue.node.amqp_port());
-    let broker = windlass::open(&format!("{}?publish_timeout_ms=60000", queue.node.uri_at(proxy.port()))).await.unwrap();
+    let broker = windlass::open(&format!("{}?publish_timeout_ms=60000", queue.node.uri_at(proxy.port())))
+        .await
+        .unwrap();
     proxy.delay(Direction::ToClient, Duration::from_millis(20));
     let messages = |ids: Range<usize>| ids.map(|id| Message::new("").with_id(id.to_string()));
     broker.publish_all(&queue.name, messages(0..6_000)).try_collect::<()>().await.unwrap();

@@ -71,5 +71,8 @@ async fn a_mechanism_that_the_broker_does_not_offer_is_named() {
     let url = format!("{}?auth_mechanism=external", Node::shared().await.uri());
     let error = windlass::open(&url).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unauthorized && !error.is_transient(), "{error}");
-    assert!(["EXTERNAL", "PLAIN", "auth_mechanisms"].iter().all(|word| error.to_string().contains(word)), "{error}");
+    assert!(
+        ["EXTERNAL", "PLAIN", "auth_mechanisms"].iter().all(|word| error.to_string().contains(word)),
+        "{error}"
+    );
 }

@@ -17,7 +17,8 @@ use crate::support::{receive, until};
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 async fn impatient_node() -> Node {
-    let node = Node::start(Options::new().config(format!("consumer_timeout = {}", TIMEOUT.as_millis()))).await;
+    let node =
+        Node::start(Options::new().config(format!("consumer_timeout = {}", TIMEOUT.as_millis()))).await;
     node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 500)."]).await;
     node
 }
@@ -43,7 +44,8 @@ async fn consume(queue: &Foreign<'_>, permissions: [&str; 3], slow: usize, last:
     };
     let source = queue.connect(permissions).await.source(&queue.name).await.unwrap();
     let consumer = QueueConsumer::with_codec(source, RawCodec, handle).max_concurrent(1).start().unwrap();
-    until("the last message is handled", async || calls.lock().unwrap().iter().any(|(id, _)| *id >= last)).await;
+    until("the last message is handled", async || calls.lock().unwrap().iter().any(|(id, _)| *id >= last))
+        .await;
     consumer.stop().await;
     calls.lock().unwrap().clone()
 }

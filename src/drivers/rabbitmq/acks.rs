@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn acks_that_wait_behind_a_gap_share_the_frame_that_closes_it() {
-        let (mut acks, start) = (Acks { unsettled: (1..=5).map(|tag| (tag, 0)).collect(), ..Acks::default() }, SystemClock.now());
+        let (mut acks, start) =
+            (Acks { unsettled: (1..=5).map(|tag| (tag, 0)).collect(), ..Acks::default() }, SystemClock.now());
         acks.ack(1, start);
         [4, 3].into_iter().for_each(|tag| acks.ack(tag, start + PERIOD));
         assert_eq!((acks.frame_before_gap(), acks.waiting_since()), (Some((1, true)), Some(start + PERIOD)));

@@ -44,11 +44,7 @@ struct RabbitBackend {
 
 impl RabbitBackend {
     /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.
-    async fn open_exclusive(
-        &self,
-        queue: String,
-        access: Access,
-    ) -> Result<Arc<dyn MessageSource>> {
+    async fn open_exclusive(&self, queue: String, access: Access) -> Result<Arc<dyn MessageSource>> {
         let (client, options) = (Arc::clone(&self.client), SourceOptions::default());
         let driver = RabbitDriver::new(client, queue, access, options, Profile::exclusive());
         driver.occupy().await?;

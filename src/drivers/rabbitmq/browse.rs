@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
+use lapin::Consumer;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
-use lapin::Consumer;
 
 use super::LOG;
 use super::acks::SETTLING_TIME;
@@ -40,7 +40,9 @@ pub(super) async fn scan(
     let profile = inspect(client, "browse", queue).await?;
     if profile.delays_requeues() {
         let text = "browsing requeues each message, which this queue delays because of `x-delayed-retry-type`; use `stats`";
-        return Err(Error::new(ErrorKind::Unsupported, "browse").with_message(text).with_context("queue", queue));
+        return Err(Error::new(ErrorKind::Unsupported, "browse")
+            .with_message(text)
+            .with_context("queue", queue));
     }
     if profile.counts_requeues && !profile.is_unlimited() {
         check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;
@@ -88,7 +90,9 @@ pub(super) async fn scan(
         let found = count_until(&reader.channel, queue, limit, are_back).await;
         // Only quorum queues that do not count requeues can delay them.
         if !profile.counts_requeues
-            && found.is_some_and(|found| found.consumer_count() == 0 && found.message_count() as usize + seen <= total)
+            && found.is_some_and(|found| {
+                found.consumer_count() == 0 && found.message_count() as usize + seen <= total
+            })
         {
             tracing::warn!(
                 target: LOG, queue,

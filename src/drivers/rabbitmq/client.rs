@@ -127,7 +127,7 @@ struct ChannelCounter<'a> {
 impl Counter for ChannelCounter<'_> {
     async fn ask(&mut self, queue: &str) -> Result<Count> {
         let found = self.channel.run(count(self.channel, queue)).await;
-let found = found.map_err(|error| classify(self.operation, &error))?;
+        let found = found.map_err(|error| classify(self.operation, &error))?;
         Ok(count_of(&found))
     }
 

@@ -113,7 +113,7 @@ impl Connection {
             // A connection has 2,047 channel numbers, and lapin never reuses one that the broker closed.
             open.is_retired.store(true, Ordering::Relaxed);
             let open = self.open().await?;
- Channel::open(&open.connection, &open.peer).await
+            Channel::open(&open.connection, &open.peer).await
         });
         opened.await.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "open channel")))
     }
@@ -230,7 +230,9 @@ async fn log_in(
 /// Returns an error unless the mechanism of the login is `offered`. The broker would only hang up.
 fn refuse_mechanism(config: &Config, offered: &str) -> Option<Error> {
     let (mechanism, fix) = match config.certificate_login {
-        true => ("EXTERNAL", " and enable the plugin `rabbitmq_auth_mechanism_ssl`, or log in with a password"),
+        true => {
+            ("EXTERNAL", " and enable the plugin `rabbitmq_auth_mechanism_ssl`, or log in with a password")
+        }
         false => ("PLAIN", ", or log in with a certificate and `auth_mechanism=external`"),
     };
     let text = format!(

@@ -149,7 +149,11 @@ impl BuiltinDriver for RabbitDriver {
         let facts = SourceFacts::new("rabbitmq", Capabilities::new());
         SourceFacts {
             // Each stop would delay all prefetched messages.
-            prefetch_time: if self.setup().profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
+            prefetch_time: if self.setup().profile.delays_requeues() {
+                Duration::ZERO
+            } else {
+                facts.prefetch_time
+            },
             // No other program can replace an exclusive queue.
             looks: matches!(self.access, Access::Shared),
             lost_connections: self.client.consuming.lost_connections(),

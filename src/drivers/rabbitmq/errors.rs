@@ -30,7 +30,9 @@ pub(super) fn classify(operation: &'static str, error: &lapin::Error) -> Error {
     let kind = match error.kind() {
         lapin::ErrorKind::ProtocolError(error) => match error.kind() {
             AMQPErrorKind::Soft(AMQPSoftError::CONTENTTOOLARGE) => ErrorKind::Invalid,
-            AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) if UNAVAILABLE.iter().any(|sign| text.contains(sign)) => {
+            AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND)
+                if UNAVAILABLE.iter().any(|sign| text.contains(sign)) =>
+            {
                 ErrorKind::Disconnected
             }
             AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => ErrorKind::NotFound,

@@ -60,7 +60,11 @@ impl Lanes {
         let Lane::Queue(queue) = &lane else { return Passage { lane, window, weight } };
         if self.bulk.as_ref() == Some(&lane) {
             if !is_free || has_bulk(false) {
-                return Passage { lane: Lane::Bulk(queue.clone()), window, weight: weight.min(units(BULK_UNIT)) };
+                return Passage {
+                    lane: Lane::Bulk(queue.clone()),
+                    window,
+                    weight: weight.min(units(BULK_UNIT)),
+                };
             }
             self.bulk = None;
         } else if is_free && window.is_full() && units(BULK_UNIT) < weight && has_bulk(true) {

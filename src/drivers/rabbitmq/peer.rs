@@ -34,7 +34,9 @@ impl Peer {
         let Ok((_, method)) = parse_class(&frame[HEAD..]) else { return true };
         let number = u16::from_be_bytes([high, low]);
         match method {
-            AMQPClass::Connection(connection::AMQPMethod::Start(greeting)) => drop(self.greeting.set(greeting)),
+            AMQPClass::Connection(connection::AMQPMethod::Start(greeting)) => {
+                drop(self.greeting.set(greeting))
+            }
             AMQPClass::Channel(channel::AMQPMethod::OpenOk(_)) => {
                 self.refusals().insert(number, Refusal::default());
             }
@@ -48,7 +50,9 @@ impl Peer {
             }
             // If both sides close a channel at once, each confirms the other's close. lapin has forgotten the channel
             // by then, and would end the whole connection.
-            AMQPClass::Channel(channel::AMQPMethod::CloseOk(_)) => return self.refusal(number).get().is_none(),
+            AMQPClass::Channel(channel::AMQPMethod::CloseOk(_)) => {
+                return self.refusal(number).get().is_none();
+            }
             _ => {}
         }
         true
@@ -76,8 +80,10 @@ impl Peer {
     pub(super) fn version(&self) -> Option<Version> {
         let properties = self.greeting.get()?.server_properties.inner();
         let text = |name: &str| Some(properties.get(name)?.as_long_string()?.to_string());
-        let version = text("version").filter(|_| text("product").is_some_and(|name| name.contains("RabbitMQ")))?;
-        let mut numbers = version.split(|letter: char| !letter.is_ascii_digit()).map(|part| part.parse().ok());
+        let version =
+            text("version").filter(|_| text("product").is_some_and(|name| name.contains("RabbitMQ")))?;
+        let mut numbers =
+            version.split(|letter: char| !letter.is_ascii_digit()).map(|part| part.parse().ok());
         Some([numbers.next()??, numbers.next()??, numbers.next()??])
     }
 }

@@ -59,7 +59,12 @@ pub(super) enum Tenure {
 impl Profile {
     /// Returns the profile of a queue that a source creates for itself.
     pub(super) fn exclusive() -> Self {
-        Self { kind: Kind::Classic, counts_requeues: false, declaration: Some(Declaration::default()), version: None }
+        Self {
+            kind: Kind::Classic,
+            counts_requeues: false,
+            declaration: Some(Declaration::default()),
+            version: None,
+        }
     }
 
     fn argument(&self, name: &str) -> Option<&AMQPValue> {

@@ -103,9 +103,9 @@ impl Publisher {
     pub(super) fn new(connection: Connection, bulk: Connection) -> Self {
         Self {
             connection,
-bulk,
-bulk_due: Mutex::new(SystemClock.now()),
-is_far: AtomicBool::new(false),
+            bulk,
+            bulk_due: Mutex::new(SystemClock.now()),
+            is_far: AtomicBool::new(false),
             channels: Mutex::default(),
             opening: tokio::sync::Mutex::default(),
             lanes: Mutex::default(),
@@ -127,8 +127,11 @@ is_far: AtomicBool::new(false),
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
         let mandatory = matches!(lane, Lane::Queue(_) | Lane::Exchange(_));
-        let Passage { lane, window, weight } =
-            self.lanes.lock().unwrap_or_else(PoisonError::into_inner).pass(lane, size, |helps| self.has_bulk(helps));
+        let Passage { lane, window, weight } = self
+            .lanes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .pass(lane, size, |helps| self.has_bulk(helps));
         let ready = self.ready(&lane, frame_size(&properties), size);
         let outgoing = Outgoing { route, mandatory, properties, message: message.clone() };
         let send = |outlet, place| async move {
@@ -153,7 +156,8 @@ is_far: AtomicBool::new(false),
     fn has_bulk(&self, helps: bool) -> bool {
         let is_open = self.bulk.current().is_some();
         if !is_open && helps && self.is_far.load(Ordering::Relaxed) {
-            let (mut due, now) = (self.bulk_due.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
+            let (mut due, now) =
+                (self.bulk_due.lock().unwrap_or_else(PoisonError::into_inner), SystemClock.now());
             if *due <= now {
                 *due = after(now, BULK_PAUSE);
                 self.bulk.prepare();
@@ -220,7 +224,7 @@ is_far: AtomicBool::new(false),
         let (channel, start) = (self.connection_of(lane).channel().await?, SystemClock.now());
         let selected = channel.confirm_select(ConfirmSelectOptions::default());
         channel.answer("publish", selected).await?;
-self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
+        self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
         let returns = matches!(lane, Lane::Exchange(_)).then(|| Returns::new(MAX_UNCONFIRMED as usize));
         Ok(Arc::new(Outlet { channel, returns }))
     }

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use futures::task::AtomicWaker;
 use futures::{FutureExt, StreamExt};
+use lapin::Consumer;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions};
 use lapin::types::ShortString;
-use lapin::Consumer;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -140,7 +140,12 @@ impl Wake for Signals {
 }
 
 impl Subscription {
-    pub(super) fn new(channel: Channel, reading: Reading, ceiling: Ceiling, place: &Arc<Mutex<Option<Self>>>) -> Self {
+    pub(super) fn new(
+        channel: Channel,
+        reading: Reading,
+        ceiling: Ceiling,
+        place: &Arc<Mutex<Option<Self>>>,
+    ) -> Self {
         static GENERATIONS: AtomicU64 = AtomicU64::new(1);
         let signals = Arc::<Signals>::default();
         let tending = tend(Arc::downgrade(place), Arc::clone(&signals));
@@ -161,11 +166,11 @@ impl Subscription {
             is_starting: false,
             is_ordered: false,
             may_have_returns: true,
-has_sought_returns: false,
-grows_at: None,
-events: 0,
-is_cancelled: false,
-ceiling,
+            has_sought_returns: false,
+            grows_at: None,
+            events: 0,
+            is_cancelled: false,
+            ceiling,
             signals,
             _tending: AbortOnDropHandle::new(tokio::spawn(tending)),
         }
@@ -174,7 +179,7 @@ ceiling,
     pub(super) fn add(&mut self, consumer: Consumer) {
         self.send_acks();
         self.before = self.acks.unsettled.keys().next_back().copied().unwrap_or(0);
- self.events += 1;
+        self.events += 1;
         self.consumers.push(Deliveries { consumer, is_cancelled: false, has_delivered: false });
         self.is_starting = false;
         self.signals.wake_by_ref();
@@ -222,7 +227,8 @@ ceiling,
 
     /// Returns a number that changes when a message arrives or the consumer changes. `None` if there is no consumer.
     pub(super) fn progress(&mut self) -> Option<(u64, u64)> {
-        (!self.has_ended() && self.is_consuming() && !self.consumers.is_empty()).then_some((self.generation, self.events))
+        (!self.has_ended() && self.is_consuming() && !self.consumers.is_empty())
+            .then_some((self.generation, self.events))
     }
 
     /// Returns true if at least a quarter of the prefetch is in use.
@@ -272,7 +278,7 @@ ceiling,
                     Poll::Ready(Some(Err(error))) => break classify("receive", &error),
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
- self.is_cancelled = true;
+                        self.is_cancelled = true;
                         let text = "the broker ended the consumer, because a message was not settled within \
                                     `consumer_timeout`, or because the queue was deleted or is unavailable";
                         break Error::new(ErrorKind::Disconnected, "receive").with_message(text);
@@ -293,10 +299,10 @@ ceiling,
 
     pub(super) fn accept(&mut self, delivery: Delivery) {
         let Reading { tenure, safe_requeues, has_dead_letters, .. } = self.reading;
-self.events += 1;
-if !delivery.redelivered {
-self.ceiling.set(None);
-}
+        self.events += 1;
+        if !delivery.redelivered {
+            self.ceiling.set(None);
+        }
         self.may_have_returns = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let mut message = received(delivery, has_dead_letters);
@@ -422,7 +428,9 @@ impl Drop for Subscription {
         let messages = self.acks.unsettled.len();
         if let Some(error) = self.collect().filter(|_| messages > 0).cloned() {
             let error = Chain(&error);
-            if self.is_cancelled && self.reading.cancels_late_consumers || error.to_string().contains(" timed out") {
+            if self.is_cancelled && self.reading.cancels_late_consumers
+                || error.to_string().contains(" timed out")
+            {
                 self.ceiling.set(self.acks.acks_since_oldest().map(|acks| acks / 2));
             }
             tracing::warn!(target: LOG, messages, error = %Escaped(error), "the broker has taken back unsettled messages");

@@ -170,7 +170,7 @@ impl RabbitDriver {
         // fixed consumer does that while the delivery limit allows it.
         let setup = self.setup();
         if tenure != Tenure::Fixed
- || setup.profile.delays_only_failures()
+            || setup.profile.delays_only_failures()
             || failures.is_none_or(|failures| failures >= setup.profile.spare_deliveries())
         {
             self.cancel_except(None, 0).await?;

@@ -43,7 +43,9 @@ impl Refusal {
             return Err(error.clone());
         }
         let error = match command.await {
-            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => error.with_transient(false),
+            Err(error) if lacks_permission(&error) || error.kind() == ErrorKind::NotFound => {
+                error.with_transient(false)
+            }
             Err(error) if is_at_queue_limit(&error) => error,
             done => return done,
         };

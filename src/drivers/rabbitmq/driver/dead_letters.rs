@@ -110,7 +110,13 @@ impl RabbitDriver {
         }
     }
 
-    async fn follow_rule(&self, plan: &DeadLetterPlan, native: &Native, token: &Token, copy: &Message) -> Result<()> {
+    async fn follow_rule(
+        &self,
+        plan: &DeadLetterPlan,
+        native: &Native,
+        token: &Token,
+        copy: &Message,
+    ) -> Result<()> {
         self.with(token, |_| ())?;
         let refusal = match self.publish_by_rule(plan, native, copy).await {
             // The broker would route a rerouted message by the name of its queue, for which there may be no binding.

@@ -69,7 +69,10 @@ impl RabbitDriver {
             let total = open.total_limit();
             if open.may_have_returns && is_safe { total.min(most.saturating_sub(total)) } else { 0 }
         };
-        while setup.profile.kind != Kind::Classic && self.on_open(next_limit)? > 0 && self.wait_until_full().await? {
+        while setup.profile.kind != Kind::Classic
+            && self.on_open(next_limit)? > 0
+            && self.wait_until_full().await?
+        {
             let limit = self.on_open(next_limit)?;
             if limit > 0 {
                 self.hand_over(limit).await?;

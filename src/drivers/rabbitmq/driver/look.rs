@@ -46,7 +46,10 @@ impl RabbitDriver {
                 // The broker checks the permissions of a consumer only when it starts.
                 Err(error) if lacks_permission(&error) => findings.warn(
                     "permission",
-                    format!("the source will stop receiving; allow the user to read the queue: {}", Chain(&error)),
+                    format!(
+                        "the source will stop receiving; allow the user to read the queue: {}",
+                        Chain(&error)
+                    ),
                 ),
                 checked => checked.map_err(|error| self.explain(error))?,
             }
@@ -103,7 +106,8 @@ impl RabbitDriver {
             match count.has_consumers {
                 false if may_start_again => Some(Fault::Forgotten),
                 false => Some(Fault::Silent),
-                true => (count.messages > 0 && open.credit() > 0 && !may_be_inactive).then_some(Fault::Withholding),
+                true => (count.messages > 0 && open.credit() > 0 && !may_be_inactive)
+                    .then_some(Fault::Withholding),
             }
         }))
     }
@@ -132,7 +136,8 @@ impl RabbitDriver {
         if found == current.profile || found.declaration.is_none() && is_same_kind {
             return Ok(false);
         }
-        let is_replaced = found.kind != current.profile.kind || found.declaration != current.profile.declaration;
+        let is_replaced =
+            found.kind != current.profile.kind || found.declaration != current.profile.declaration;
         *current = Setup::new(&self.queue, &self.options, found);
         if is_replaced {
             tracing::info!(target: LOG, queue = self.queue, "the source adapts to other settings of its queue");

@@ -39,7 +39,8 @@ impl RabbitDriver {
             self.test_classic_queue(self.first_fixed_limit(wanted, limits)).await?;
         }
         let tenure = self.lock().as_mut().map(|open| {
-            open.is_ordered = limits.ordered || !matches!(open.reading.tenure, Tenure::Free | Tenure::Anchored);
+            open.is_ordered =
+                limits.ordered || !matches!(open.reading.tenure, Tenure::Free | Tenure::Anchored);
             open.pushed.set_limit(limits.with_ordered(open.is_ordered));
             open.reading.tenure
         });
