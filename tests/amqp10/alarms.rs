@@ -8,9 +8,9 @@ use windlass::clock::{Clock, SystemClock};
 use windlass::source::Nack;
 
 use crate::connection::observed;
-use crate::foreign::assert_fails;
+use crate::foreign::{Foreign, assert_fails, text};
 use crate::support::rabbit::{Node, Options, QueueType, Raw};
-use crate::support::{receive, until};
+use crate::support::{receive, until, until_some};
 use crate::url;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -51,10 +51,24 @@ async fn failing_messages_hold_up_no_others_during_an_alarm() {
     assert_eq!(receive(&classic).await.message.attempt(), 2);
     assert!(SystemClock.now() - start >= MINUTE / 100);
 
-    assert_fails(broker.publish("backlog.dlq", "{}").await, ErrorKind::Disconnected, "not sent");
+    let refused = broker.publish("backlog.dlq", "{}").await;
+    assert!(assert_fails(refused, ErrorKind::Refused, "alarm").is_transient());
     node.memory_alarm(false).await;
     until("its end is reported", async || count("the broker accepts messages again") == 1).await;
     broker.publish("backlog.dlq", "{}").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_full_queue_refuses_new_messages_and_accepts_retries() {
+    let (foreign, broker) = Foreign::connect().await;
+    foreign.quorum("bounded", &[("x-max-length", 1.into()), ("x-overflow", text("reject-publish"))]).await;
+    let refused = until_some("the queue is full", async || broker.publish("bounded", "{}").await.err()).await;
+    assert!(assert_fails::<()>(Err(refused), ErrorKind::Refused, "is full").is_transient());
+    let source = broker.source("bounded").await.unwrap();
+    source.nack(receive(&source).await.receipt, Nack::retry("test")).await.unwrap();
+    source.close().await.unwrap();
+    let source = broker.source("bounded").await.unwrap();
+    until("the retry arrives", async || receive(&source).await.message.attempt() == 2).await;
 }
 
 #[tokio::test]

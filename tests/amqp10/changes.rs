@@ -6,6 +6,7 @@ use lapin::types::FieldTable;
 use windlass::source::{Health, Nack, SourceOptions};
 use windlass::{ErrorKind, MessageSource};
 
+use crate::connection::observed;
 use crate::foreign::{Foreign, assert_fails, text};
 use crate::support::rabbit::{Node, Options, QueueType};
 use crate::support::{Logs, Proxy, bounded, log_to, receive, until, until_some};
@@ -120,4 +121,24 @@ async fn a_queue_that_does_not_answer_is_not_taken_for_an_empty_one() {
     source.ack(held.receipt).await.unwrap();
     broker.publish("silent", "{}").await.unwrap();
     until_received(&source).await;
+}
+
+/// A suspended session is like one on a node that is cut off from its cluster: only its heartbeats arrive.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_host_that_cannot_reach_the_queue_is_left() {
+    let node = Node::start(Options::new()).await;
+    let (first, second) = (Proxy::start(node.amqp_port()), format!("127.0.0.1:{}", node.amqp_port()));
+    let (broker, count) = observed(format!("amqp10://127.0.0.1:{},{second}", first.port())).await;
+    broker.create_queue("cut-off").await.unwrap();
+    broker.publish("cut-off", "{}").await.unwrap();
+    let source = broker.source("cut-off").await.unwrap();
+    let _in_flight = receive(&source).await;
+    node.ctl(&["eval", "[catch sys:suspend(Pid) || Pid <- rabbit_amqp_session:list_local()]."]).await;
+
+    assert_eq!(broker.publish("cut-off", "{}").await.unwrap_err().kind(), ErrorKind::Unconfirmed);
+    until("the publisher leaves", async || count("lost") == 1).await;
+    broker.publish("cut-off", "{}").await.unwrap();
+    until_received(&source).await;
+    assert_eq!((count("lost"), count(&format!("connected to {second}"))), (2, 2));
 }

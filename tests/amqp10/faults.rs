@@ -85,7 +85,7 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
     channel.queue_declare("log".into(), durable, table(&[("x-queue-type", text("stream"))])).await.unwrap();
     node.memory_alarm(true).await;
     let error = bounded("publish", broker.publish("alarm", "late")).await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Unconfirmed), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unconfirmed), "{error}");
     open.ack(receive(&open).await.receipt).await.unwrap();
     open.release().await.unwrap();
     // A service that starts now can consume, too.

@@ -342,6 +342,14 @@ async fn headers_above_the_limit_of_a_frame_do_not_end_the_connection() {
     let (status, answer) = node.management().request("POST", path, Some(&message)).await;
     assert!(status == 200 && answer["routed"] == true, "{status} {answer}");
     until_ready(&broker, "oversized", 1).await;
-    let letter = retry_and_dead_letter(&broker, "oversized").await;
-    assert!(letter.headers().get("small").is_some() && letter.headers().get("large").is_none());
+    let received = retry(&broker.source("oversized").await.unwrap()).await;
+    assert_eq!(received.headers().get("large").and_then(|value| value.as_str()).map(str::len), Some(200_000));
+    // No copy can have all headers.
+    let letter =
+        until_some("it is dead-lettered", async || broker.browse("oversized.dlq", 1).await.unwrap().pop());
+    let letter = letter.await;
+    assert_eq!(DeadLetter::of(&letter).unwrap().cause.code(), "not_retryable");
+    let kept =
+        ["small", "large", "windlass-headers-dropped"].map(|name| letter.headers().get(name).is_some());
+    assert_eq!(kept, [true, false, true]);
 }

@@ -24,12 +24,6 @@ use crate::message::Message;
 use crate::queue::missing;
 use crate::source::Capabilities;
 
-/// After this time without the reply to a heartbeat, a source reports its queue as unavailable.
-const SILENCE_LIMIT: Duration = Duration::from_secs(10);
-
-/// After this time, it tries another host. Not earlier, because a new link loses the acks that the queue has not stored.
-const HOST_LIMIT: Duration = Duration::from_secs(30);
-
 pub(super) struct Amqp10Driver {
     subscription: Arc<Subscription>,
     publisher: Arc<Publisher>,
@@ -171,14 +165,10 @@ impl BuiltinDriver for Amqp10Driver {
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let receiver = self.connected("receive")?;
-        let (messages, silence) = receiver.slot.with(|link| Ok((link.fetch(max, bytes)?, link.silence())))?;
-        if !messages.is_empty() || silence < SILENCE_LIMIT {
-            return Ok(messages);
+        match receiver.slot.with(|link| Ok((link.fetch(max, bytes)?, link.is_silent())))? {
+            (messages, true) if messages.is_empty() => Err(unanswered("receive", self.queue_name())),
+            (messages, _) => Ok(messages),
         }
-        if silence >= HOST_LIMIT {
-            receiver.leave_host(&self.subscription.server);
-        }
-        Err(unanswered("receive", self.queue_name()))
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {

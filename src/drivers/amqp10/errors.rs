@@ -55,11 +55,19 @@ pub(super) fn unanswered(operation: &'static str, queue: &str) -> Error {
     Error::new(ErrorKind::Timeout, operation).with_message(text)
 }
 
+/// Returns the error that ends a connection to a node which cannot reach a queue.
+pub(super) fn cut_off(queue: &str) -> Error {
+    let text = format!(
+        "queue \"{queue}\" answers only on another connection; this node may be cut off from its cluster"
+    );
+    Error::new(ErrorKind::Disconnected, "receive").with_message(text)
+}
+
 /// The reason for which the broker accepts neither messages nor requests during an alarm.
 pub(super) const ALARM: &str = "it is short of memory or disk space";
 
 pub(super) fn in_alarm(operation: &'static str) -> Error {
-    let text = format!("the broker accepts no messages or requests, because {ALARM}");
+    let text = format!("the broker accepts no messages or requests during an alarm, because {ALARM}");
     Error::new(ErrorKind::Refused, operation).with_message(text)
 }
 

@@ -39,6 +39,9 @@ const RENEWALS: usize = 8;
 /// After this time without a fetch, surplus messages are requeued.
 const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
 
+/// After this time without the reply to a heartbeat, the queue counts as unavailable.
+const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+
 /// Identifies a delivery.
 #[derive(Clone)]
 pub(super) struct Token {
@@ -128,9 +131,14 @@ impl Link {
         self.session.is_blocked()
     }
 
-    /// Returns the time for which the queue has owed a reply.
-    pub(super) fn silence(&self) -> Duration {
-        self.asked_at.map_or(Duration::ZERO, |time| SystemClock.now().saturating_duration_since(time))
+    /// Returns true if the queue has owed a reply for too long.
+    pub(super) fn is_silent(&self) -> bool {
+        self.asked_at.is_some_and(|time| after(time, SILENCE_LIMIT) <= SystemClock.now())
+    }
+
+    /// Returns the time between two calls of [`queue_heartbeat`](Self::queue_heartbeat).
+    pub(super) fn heartbeat(&self) -> Duration {
+        self.session.heartbeat
     }
 
     pub(super) fn fetch(&mut self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use fe2o3_amqp::types::messaging::{DeliveryState, Rejected};
+use fe2o3_amqp::types::primitives::{Symbol, Value};
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::sync::oneshot;
 
 use super::connection::Server;
-use super::errors::{ended, explain, lost};
+use super::errors::{ended, explain, in_alarm, lost};
 use super::message::write;
 use super::names;
 use super::sender::{MAX_UNCONFIRMED, Outgoing, Sender};
@@ -78,7 +79,12 @@ impl Publisher {
             confirm(reply.map_err(lost)??, exchange)
         };
         let places = u32::try_from(message.body().len() / BYTES_PER_PLACE).unwrap_or(u32::MAX);
-        to.window.publish(self.server.options.publish_limit, places, prepare, send).await
+        let published = to.window.publish(self.server.options.publish_limit, places, prepare, send).await;
+        let is_blocked = || to.sender.current().is_some_and(|sender| sender.is_blocked());
+        published.map_err(|error| match error.kind() {
+            ErrorKind::Disconnected if is_blocked() => in_alarm("publish"),
+            _ => error,
+        })
     }
 
     fn destination(&self, name: &str) -> Arc<Destination> {
@@ -111,7 +117,9 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
         DeliveryState::Rejected(Rejected { error }) => error,
         _ => None,
     };
-    let text = explain(reason.as_ref());
+    let info = reason.as_ref().and_then(|reason| reason.info.as_ref()?.get(&Symbol::from("reason")));
+    let is_full = info == Some(&Value::Symbol("maxlen".into()));
+    let text = format!("{}{}", if is_full { "a queue is full: " } else { "" }, explain(reason.as_ref()));
     Err(match ended(reason.as_ref()).kind() {
         _ if exchange.is_empty() => fail(ErrorKind::Refused).with_message(text),
         ErrorKind::NotFound => missing_exchange("publish", exchange),

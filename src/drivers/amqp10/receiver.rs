@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::try_join;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -13,6 +14,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use super::checks::Checks;
 use super::connection::{LOG, Server, from_queue, report_end};
 use super::description::Description;
+use super::errors::cut_off;
 use super::link::Link;
 use super::management::Management;
 use crate::clock::{Clock, SystemClock, after, within};
@@ -46,13 +48,27 @@ pub(super) struct Subscription {
     pub(super) closing: TaskTracker,
 }
 
+impl Subscription {
+    /// Opens a link on a new connection. If the queue does not answer there, the next one begins with another host.
+    async fn attach(&self) -> Result<(Link, Address)> {
+        let Self { server, queue, options, .. } = self;
+        let (session, host) = server.open().await.map_err(|error| error.with_context("queue", queue))?;
+        let link = Link::attach(session, queue, options.dead_letters_of(queue) == *queue);
+        let link = from_queue("receive", queue, link).await.inspect_err(|error| {
+            if error.kind() == ErrorKind::Timeout {
+                server.pass_over(&host);
+            }
+        })?;
+        Ok((link, host))
+    }
+}
+
 /// A link with its background task. Dropping it closes the link in order, so that no delivery counts as failed.
 pub(super) struct Receiver {
     pub(super) slot: Arc<Slot>,
     /// Empty if the broker has refused to describe the queue so far.
     pub(super) description: OnceLock<Description>,
-    host: Address,
-    _writing: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl reconnect::Link for Receiver {
@@ -73,15 +89,9 @@ impl Receiver {
         let mut node = Management::new(server, "receive");
         // Both connections open at once, because each takes several round trips.
         let asking = async { if *purpose == Purpose::Consume { node.connect().await } else { Ok(()) } };
-        let ((session, host), ()) =
-            try_join(server.open(), asking).await.map_err(|error| error.with_context("queue", queue))?;
-        let heartbeat = session.heartbeat;
-        let link = Link::attach(session, queue, options.dead_letters_of(queue) == *queue);
-        let link = from_queue("receive", queue, link).await.inspect_err(|error| {
-            if error.kind() == ErrorKind::Timeout {
-                server.pass_over(&host);
-            }
-        })?;
+        let asking = asking.map_err(|error| error.with_context("queue", queue));
+        let ((link, host), ()) = try_join(subscription.attach(), asking).await?;
+        let heartbeat = link.heartbeat();
         let (mut description, mut watch) = (None, None);
         if *purpose == Purpose::Consume {
             // Asks after attaching, because the link ends if the queue is deleted and created again.
@@ -96,15 +106,15 @@ impl Receiver {
             closing: closing.clone(),
             runtime: Handle::current(),
         });
-        let writing = AbortOnDropHandle::new(tokio::spawn(write_in_background(Arc::clone(&slot), heartbeat)));
+        let (shared, subscription) = (Arc::clone(&slot), Arc::clone(&subscription));
+        let task = tokio::spawn(async move {
+            tokio::select! {
+                _ = write_in_background(&shared, heartbeat) => {}
+                _ = leave_if_cut_off(&shared, &subscription, &host) => {}
+            }
+        });
         let description = description.map(OnceLock::from).unwrap_or_default();
-        Ok(Self { slot, description, host, _writing: writing })
-    }
-
-    /// Closes the link unless it has messages in flight, so that the next one tries another host.
-    pub(super) fn leave_host(&self, server: &Server) {
-        server.pass_over(&self.host);
-        self.slot.close_if(|link| link.is_settled());
+        Ok(Self { slot, description, _task: AbortOnDropHandle::new(task) })
     }
 }
 
@@ -190,7 +200,7 @@ impl Slot {
 }
 
 /// Sends settlements in groups, keeps an idle connection open, and notices a lost one.
-async fn write_in_background(slot: Arc<Slot>, heartbeat: Duration) {
+async fn write_in_background(slot: &Slot, heartbeat: Duration) -> Result<()> {
     let mut idle_at = after(SystemClock.now(), heartbeat);
     loop {
         let left = idle_at.saturating_duration_since(SystemClock.now()).min(READ_INTERVAL);
@@ -200,13 +210,37 @@ async fn write_in_background(slot: Arc<Slot>, heartbeat: Duration) {
         // A notification does not always send a frame, so it does not postpone the heartbeat.
         if idle_at <= SystemClock.now() {
             idle_at = after(SystemClock.now(), heartbeat);
-            if slot.with(Link::queue_heartbeat).is_err() {
-                return;
+            slot.with(Link::queue_heartbeat)?;
+        }
+        slot.with(Link::read_arrived)?;
+        slot.flush()?;
+        slot.close_if(|link| link.released && link.is_settled());
+    }
+}
+
+/// Ends the link if its queue is silent there, and answers on a new connection.
+///
+/// A node that is cut off from its cluster keeps its clients, so it looks like a queue without a majority. But then no
+/// other host is better, and leaving would lose the acks that the queue has not stored yet.
+async fn leave_if_cut_off(slot: &Slot, subscription: &Subscription, host: &Address) -> Result<()> {
+    let Subscription { server, queue, .. } = subscription;
+    let is_silent = || slot.with(|link| link.read_arrived().map(|()| link.is_silent()));
+    loop {
+        while !is_silent()? {
+            SystemClock.sleep(READ_INTERVAL).await;
+        }
+        server.pass_over(host);
+        while is_silent()? {
+            // This future is large.
+            match Box::pin(subscription.attach()).await {
+                Ok(_) if is_silent()? => return slot.with(|_| Err(cut_off(queue))),
+                Ok(_) => {}
+                Err(error) => {
+                    let error = Chain(&error);
+                    tracing::debug!(target: LOG, queue, error = %Escaped(&error), "another host does not help");
+                    SystemClock.sleep(READ_INTERVAL).await;
+                }
             }
         }
-        if slot.with(Link::read_arrived).is_err() || slot.flush().is_err() {
-            return;
-        }
-        slot.close_if(|link| link.released && link.is_settled());
     }
 }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fe2o3_amqp::frames::amqp::FrameBody;
@@ -16,16 +17,20 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::{Server, in_time, report_end};
 use super::errors::{ALARM, ended, is_forbidden, lost};
 use super::wire::{Session, sending};
-use crate::clock::{SystemClock, within};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::connection::ConnectionEvent;
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect;
 use crate::drivers::common::size::check_size;
+use crate::drivers::common::url::Address;
 use crate::drivers::common::window::Place;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The limit for messages that wait for one connection, or for their outcome.
 pub(super) const MAX_UNCONFIRMED: u32 = 512;
+
+/// The shortest silence for which a host is left. Below the default time limit, so that one failed publish is enough.
+const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// A message on its way to the broker.
 pub(super) struct Outgoing {
@@ -67,10 +72,13 @@ impl Sender {
         let transfers = Transfers {
             session,
             watch: server.dialer.connected("publish", &host),
+            server,
+            host,
             blocked,
             waiting,
             partial: None,
             unconfirmed: VecDeque::new(),
+            silent_since: SystemClock.now(),
             next_delivery: 0,
             credit_end: 0,
             is_permitted: false,
@@ -88,12 +96,17 @@ impl Sender {
         })
     }
 
+    /// Returns true during an alarm of the broker.
+    pub(super) fn is_blocked(&self) -> bool {
+        *self.is_blocked.borrow()
+    }
+
     /// Returns the permit to send a message of this size.
     pub(super) async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
         check_size("publish", size, self.max_size, "send less, or raise `max_message_size` of the broker")?;
         let ended = || Error::new(ErrorKind::Disconnected, "publish");
         // A message that waits here is certainly not stored when its time is over.
-        if *self.is_blocked.borrow() {
+        if self.is_blocked() {
             let _turn = self.turn.lock().await;
             self.is_blocked.clone().wait_for(|is_blocked| !is_blocked).await.map_err(|_| ended())?;
         }
@@ -105,11 +118,15 @@ impl Sender {
 struct Transfers {
     session: Session,
     watch: Watch,
+    server: Arc<Server>,
+    host: Address,
     /// True during an alarm of the broker.
     blocked: watch::Sender<bool>,
     waiting: mpsc::Receiver<Outgoing>,
     partial: Option<Outgoing>,
     unconfirmed: VecDeque<(u32, Outgoing)>,
+    /// The time of the last outcome, or at which the broker began to owe one.
+    silent_since: Instant,
     next_delivery: u32,
     /// The number of the first delivery for which there is no credit.
     credit_end: u32,
@@ -157,14 +174,35 @@ impl Transfers {
         {
             self.session.queue_transfer(self.next_delivery, false, &mut message.payload)?;
             if message.payload.is_empty() {
+                if self.unconfirmed.is_empty() {
+                    self.silent_since = SystemClock.now();
+                }
                 self.unconfirmed.push_back((self.next_delivery, message));
                 self.next_delivery = self.next_delivery.wrapping_add(1);
             } else {
                 self.partial = Some(message);
             }
         }
+        if self.should_leave(context) {
+            self.server.pass_over(&self.host);
+            return Poll::Ready(Err(lost(
+                "the node confirms no messages, and may be cut off from its cluster",
+            )));
+        }
         std::task::ready!(self.session.poll_flush(context))?;
         Poll::Pending
+    }
+
+    /// Returns true if a caller has given up on a silent host, and there is another one. Before that, a message on a new
+    /// connection could overtake an earlier one without an error.
+    fn should_leave(&mut self, context: &mut Context<'_>) -> bool {
+        self.server.options.hosts.len() > 1
+            && !self.session.is_blocked()
+            && self
+                .unconfirmed
+                .front_mut()
+                .is_some_and(|(_, sent)| sent.outcome.poll_closed(context).is_ready())
+            && after(self.silent_since, SILENCE_LIMIT) <= SystemClock.now()
     }
 
     /// Reports the beginning or the end of an alarm.
@@ -198,7 +236,7 @@ impl Transfers {
                 self.credit_end = delivery_count.unwrap_or(0).wrapping_add(credit);
             }
             FrameBody::Disposition(Disposition { first, last, state: Some(state), .. }) => {
-                self.is_permitted = true;
+                (self.is_permitted, self.silent_since) = (true, SystemClock.now());
                 // The numbers wrap around.
                 let count_before = |end: u32| {
                     self.unconfirmed.partition_point(|(number, _)| number.wrapping_sub(end).cast_signed() < 0)
