@@ -160,6 +160,26 @@ async fn a_permission_that_is_missing_for_a_moment_does_not_end_a_consumer() {
 }
 
 #[tokio::test]
+async fn a_permission_for_acks_that_is_missing_for_a_moment_does_not_end_a_consumer() {
+    let worker = "user: worker, password: x, permissions: { publish: { deny: nothing } }";
+    let users = format!("{{ user: owner, password: x }}, {{ {worker} }}");
+    let nats = Nats::with_config(&format!("no_auth_user: owner\nauthorization {{ users: [{users}] }}"), &[]).await;
+    let owner = windlass::open(&format!("{}?lease_ms=3000", nats.url())).await.unwrap();
+    owner.create_queue("orders").await.unwrap();
+    let source = login(&nats, "worker").await.source("orders").await.unwrap();
+    let handle = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+    let consumer = QueueConsumer::with_codec(source, Raw, handle).start().unwrap();
+    nats.edit_config("nothing", "'$JS.ACK.>'").await;
+    owner.publish("orders", "lamp").await.unwrap();
+    until("it is reported", async || format!("{:?}", consumer.health()).contains("`$JS.ACK.")).await;
+    nats.edit_config("'$JS.ACK.>'", "nothing").await;
+    let plain = nats.plain().await;
+    until("the message is acked", async || plain.count("orders").await == 0).await;
+    until("the consumer is ready", async || consumer.health() == Health::Ready).await;
+    consumer.stop().await;
+}
+
+#[tokio::test]
 async fn replies_can_have_another_prefix() {
     let config = "authorization { users: [{ user: a, password: x, permissions: { subscribe: 'mine.>' } }] }";
     let nats = Nats::with_config(config, &[]).await;

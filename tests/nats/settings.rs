@@ -38,9 +38,7 @@ async fn the_first_host_that_answers_is_used() {
 
 #[tokio::test]
 async fn a_connection_has_the_name_from_the_url() {
-    let ports = Ports::claim().unwrap();
-    let config = format!("http: '127.0.0.1:{}'", ports.management);
-    let nats = Nats::on(ports, &config, &[]).await;
+    let nats = Nats::start().await;
     let _broker = windlass::open(&format!("{}?connection_name=billing%207", nats.url())).await.unwrap();
     let connections =
         until_some("the server answers", async || nats.monitor("connz").await.get("connections").cloned())

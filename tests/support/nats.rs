@@ -40,7 +40,8 @@ impl Nats {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("nats-{}", ports.plain));
         std::fs::create_dir_all(&folder).unwrap();
         let config = config.replace("FOLDER", folder.to_str().unwrap());
-        for (name, content) in files.iter().chain([&("nats.conf", &*format!("debug: false\n{config}"))]) {
+        let config = format!("http: '127.0.0.1:{}'\n{config}", ports.management);
+        for (name, content) in files.iter().chain([&("nats.conf", &*config)]) {
             std::fs::write(folder.join(name), content).unwrap();
         }
         let (file, pid) = (folder.join("nats.conf"), folder.join("pid"));
@@ -171,9 +172,9 @@ impl Cluster {
         let routes = all.each_ref().map(|ports| format!("nats://127.0.0.1:{}", ports.distribution)).join(",");
         let mut nodes = Vec::new();
         for (number, ports) in all.into_iter().enumerate() {
-            let (routing, monitor, more) = (ports.distribution, ports.management, config(number));
+            let (routing, more) = (ports.distribution, config(number));
             let config = format!(
-                "server_name: n{number}\nhttp: '127.0.0.1:{monitor}'\n\
+                "server_name: n{number}\n\
                  cluster {{ name: test, listen: '127.0.0.1:{routing}', routes: [{routes}] }}\n{more}"
             );
             nodes.push(Nats::on(ports, &config, files).await);
@@ -232,14 +233,11 @@ impl HubAndLeaf {
     pub(crate) async fn start() -> Self {
         let (of_hub, of_leaf) = (Ports::claim().unwrap(), Ports::claim().unwrap());
         let link = format!("127.0.0.1:{}", of_hub.distribution);
-        let config = |name: &str, ports: &Ports, leafnodes: String| {
-            format!(
-                "server_name: {name}\nhttp: '127.0.0.1:{}'\njetstream {{ domain: {name} }}\nleafnodes {{ {leafnodes} }}",
-                ports.management
-            )
+        let config = |name: &str, leafnodes: String| {
+            format!("server_name: {name}\njetstream {{ domain: {name} }}\nleafnodes {{ {leafnodes} }}")
         };
-        let hub = config("hub", &of_hub, format!("listen: '{link}'"));
-        let leaf = config("leaf", &of_leaf, format!("remotes: [{{ url: 'nats://{link}' }}]"));
+        let hub = config("hub", format!("listen: '{link}'"));
+        let leaf = config("leaf", format!("remotes: [{{ url: 'nats://{link}' }}]"));
         let both = Self { hub: Nats::on(of_hub, &hub, &[]).await, leaf: Nats::on(of_leaf, &leaf, &[]).await };
         both.until_linked().await;
         both

@@ -26,7 +26,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// The pause before a message is sent again to a stream without a leader.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 
-/// The time for which [`Api::store`] waits for a leader. A planned change takes far less.
+/// The time for which [`Api::through_election`] waits for a leader. A planned change takes far less.
 const ELECTION_LIMIT: Duration = Duration::from_secs(2);
 
 /// The settings of a stream. A limit of 0 or less means no limit.
@@ -183,16 +183,16 @@ impl Api<'_> {
         }
     }
 
-    /// Like [`store_once`](Self::store_once), but also waits through a planned change of the leader.
-    pub(super) async fn store(self, subject: String, headers: &[u8], body: &[u8]) -> Result<u64> {
-        let (subject, end) = (Bytes::from(subject), after(SystemClock.now(), ELECTION_LIMIT));
+    /// Repeats a step that stores messages through a planned change of the leader.
+    pub(super) async fn through_election<T, F: Future<Output = Result<T>>>(
+        self,
+        store: impl Fn() -> F,
+    ) -> Result<T> {
+        let end = after(SystemClock.now(), ELECTION_LIMIT);
+        let may_wait = || self.session.has_peers() && SystemClock.now() < end;
         loop {
-            match self.store_once(subject.clone(), headers, body).await {
-                Err(error)
-                    if error.kind() == ErrorKind::NotFound
-                        && self.session.has_peers()
-                        && SystemClock.now() < end =>
-                {
+            match store().await {
+                Err(error) if error.kind() == ErrorKind::NotFound && may_wait() => {
                     SystemClock.sleep(ELECTION_PAUSE).await;
                 }
                 stored => return stored,
@@ -201,7 +201,7 @@ impl Api<'_> {
     }
 
     /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
-    pub(super) async fn store_once(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<u64> {
+    pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<u64> {
         #[derive(Deserialize)]
         struct Confirmation {
             seq: u64,

@@ -1,10 +1,9 @@
 //! One connection: sends requests, passes each reply to its caller, and notices a silent server.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::mem::{swap, take};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use super::handshake::{Opened, REPLIES, Server, ServerInfo};
 use super::options::{LOCAL_API, Options};
 use super::servers::Servers;
 use super::wire::{self, Frame, Operation};
-use crate::clock::{SystemClock, within};
+use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect::{Link, Reconnecting};
 use crate::drivers::common::socket::Socket;
@@ -55,8 +54,6 @@ struct Shared {
     server: Server,
     state: Mutex<State>,
     has_output: Notify,
-    /// The bytes of the reads that have brought a delivered message, or a part of a long operation.
-    received: AtomicU64,
 }
 
 #[derive(Default)]
@@ -65,6 +62,8 @@ struct State {
     /// The requests without their last reply, by number. Empty once there is an `end`.
     waiters: HashMap<u64, Waiter>,
     last_number: u64,
+    /// The pings without a pong, oldest first.
+    pings: VecDeque<oneshot::Sender<()>>,
     /// True if new calls need another server. Those that have begun go on.
     is_leaving: bool,
     /// The reason for the end of the connection.
@@ -98,8 +97,8 @@ impl Session {
         let Opened { socket, input, server, info, inbox, .. } = servers.connect().await?;
         let (options, watch) =
             (Arc::clone(&servers.options), servers.dialer.connected(purpose, &server.address));
-        let (state, has_output, received) = Default::default();
-        let shared = Arc::new(Shared { servers, server, state, has_output, received });
+        let (state, has_output) = Default::default();
+        let shared = Arc::new(Shared { servers, server, state, has_output });
         let task = tokio::spawn(Arc::clone(&shared).run(socket, input, watch.clone()));
         Ok(Self { options, server: info, inbox, shared, watch, _task: AbortOnDropHandle::new(task) })
     }
@@ -144,17 +143,21 @@ impl Session {
         Replies { request: Request { session: self, number, operation, is_open: true }, receiver }
     }
 
-    /// Waits for `work`. Returns `None` after a period of `limit` in which no message has arrived, not even in part.
+    /// Waits for `work`, which needs a reply. Returns `None` if the server has not sent that within `limit`.
     ///
-    /// On a slow link, a reply waits behind large messages. Pings and short replies do not prolong the wait.
+    /// On a slow link, a reply waits behind large messages. So a ping follows the limit, because a reply that was sent in
+    /// time arrives before its pong. The wait for the pong ends with the connection, after [`SILENCE`] twice.
     pub(super) async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
-        let (mut work, received) = (pin!(work), || self.shared.received.load(Ordering::Relaxed));
-        loop {
-            let before = received();
-            let output = within(&SystemClock, limit, &mut work).await;
-            if output.is_some() || received() == before {
-                return output;
-            }
+        let mut work = pin!(work);
+        if let Some(output) = within(&SystemClock, limit, &mut work).await {
+            return Some(output);
+        }
+        let pinged_at = SystemClock.now();
+        tokio::select! {
+            biased;
+            output = &mut work => Some(output),
+            // If the request itself was slow, the server has got it only just before the ping.
+            _ = self.shared.ping() => within(&SystemClock, SystemClock.now() - pinged_at, work).await,
         }
     }
 
@@ -286,6 +289,7 @@ impl Shared {
         let waiters = {
             let mut state = self.lock();
             (state.end, state.output) = (Some(reason.clone()), BytesMut::new());
+            state.pings.clear();
             take(&mut state.waiters)
         };
         watch.lose(reason.clone());
@@ -307,22 +311,14 @@ impl Shared {
     }
 
     async fn read(&self, mut socket: ReadHalf<Socket>, mut input: BytesMut) -> Result<Infallible> {
-        let (mut is_silent, mut size) = (false, 0);
+        let mut is_silent = false;
         loop {
-            let mut is_transfer = false;
             while let Some(operation) = wire::read(&mut input)? {
-                is_transfer |=
-                    matches!(&operation, Operation::Message { frame, .. } if !frame.reply.is_empty());
                 self.handle(operation)?;
-            }
-            if is_transfer || !input.is_empty() {
-                self.received.fetch_add(size as u64, Ordering::Relaxed);
             }
             input.reserve(BUFFER);
             let read = within(&SystemClock, SILENCE, socket.read_buf(&mut input)).await;
-            let read = read.transpose().map_err(of_io)?;
-            size = read.unwrap_or(0);
-            is_silent = match read {
+            is_silent = match read.transpose().map_err(of_io)? {
                 Some(0) => return Err(socket_closed()),
                 Some(_) => false,
                 None if is_silent => {
@@ -331,7 +327,7 @@ impl Shared {
                     );
                 }
                 None => {
-                    self.put(wire::PING);
+                    drop(self.ping());
                     true
                 }
             };
@@ -341,6 +337,17 @@ impl Shared {
     fn leave(&self, reason: &'static str) {
         self.lock().is_leaving = true;
         tracing::info!(target: LOG, host = %Escaped(&self.server.address), reason, "NATS: moving to another server");
+    }
+
+    /// Sends a ping. The future ends with its pong, or with the connection.
+    fn ping(&self) -> oneshot::Receiver<()> {
+        let ((sender, pong), mut state) = (oneshot::channel(), self.lock());
+        if state.end.is_none() {
+            state.pings.push_back(sender);
+            state.output.put_slice(wire::PING);
+            self.has_output.notify_one();
+        }
+        pong
     }
 
     fn put(&self, operation: &[u8]) {
@@ -379,7 +386,8 @@ impl Shared {
                     self.leave("the server is in lame duck mode");
                 }
             }
-            Operation::Pong | Operation::Ok => {}
+            Operation::Pong => drop(self.lock().pings.pop_front()),
+            Operation::Ok => {}
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use super::api::{Api, Consumer, Stream};
 use super::checks::{self, Role};
 use super::connection::Session;
 use super::names::{self, redrive_queue};
+use super::options::LOCAL_API;
 use super::queues::{is_private, set_lease};
 use super::receiver::{Hazards, Receiver, lock};
 use super::twins;
@@ -99,7 +100,7 @@ impl Lookout {
         }
         // The search for twins takes time. Without a sign of other domains, it waits for the first messages.
         let seeks_twins =
-            !look.is_first || !session.server.domain.is_empty() || session.options.api_prefix != "$JS.API";
+            !look.is_first || !session.server.domain.is_empty() || session.options.api_prefix != LOCAL_API;
         let twins = receiver.pullers().filter(|_| seeks_twins).map(|puller| &puller.durable);
         let twins =
             try_join_all(twins.map(|durable| twins::check_existing(api, &durable.stream, &durable.name)));

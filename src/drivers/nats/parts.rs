@@ -29,7 +29,7 @@ pub(super) async fn store_copy(
     let (headers, body) = (Block::for_stream(stream).end_copy(message, group)?, message.body());
     let max_payload = api.session.server.max_payload;
     if headers.len() + body.len() <= max_payload {
-        match api.store(names::subject(stream), &headers, body).await {
+        match api.store(names::subject(stream).into(), &headers, body).await {
             Err(error) if Refusal::is(&error, &Refusal::TOO_LARGE) => {}
             stored => return stored.map(drop),
         }
@@ -37,11 +37,10 @@ pub(super) async fn store_copy(
     let (whole, mut sequences) = ([&headers[..], body].concat(), Vec::new());
     let stored = async {
         for part in whole.chunks((whole.len().min(max_payload) / 2).max(1)) {
-            sequences.push(api.store(names::parts(stream), &Block::for_stream(stream).end(), part).await?);
+            sequences.push(store_part(api, names::parts(stream), Block::for_stream(stream), part).await?);
         }
         let list: Vec<_> = sequences.iter().map(u64::to_string).collect();
-        api.store(names::subject(stream), &Block::for_stream(stream).with(PARTS, &list.join(",")).end(), b"")
-            .await
+        store_part(api, names::subject(stream), Block::for_stream(stream).with(PARTS, &list.join(",")), b"").await
     };
     let Err(error) = stored.await else { return Ok(()) };
     // Otherwise the copy may exist, and need its parts.
@@ -49,6 +48,12 @@ pub(super) async fn store_copy(
         delete(api, stream, &sequences).await;
     }
     Err(error)
+}
+
+/// Waits for a leader, because a caller that starts again would leave the earlier parts behind.
+async fn store_part(api: Api<'_>, subject: String, headers: Block, body: &[u8]) -> Result<u64> {
+    let (subject, headers) = (Bytes::from(subject), headers.end());
+    api.through_election(|| api.store(subject.clone(), &headers, body)).await
 }
 
 /// Converts a stored message, and loads its parts if it has some. Returns their sequences, too.

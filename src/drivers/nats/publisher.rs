@@ -160,7 +160,7 @@ impl Publisher {
     async fn store(&self, target: Target<'_>, block: Block, message: &Message) -> Result<()> {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
         let store = |session: Arc<Session>| async move {
-            api(&session).store_once(subject.clone(), headers, message.body()).await.map(drop)
+            api(&session).store(subject.clone(), headers, message.body()).await.map(drop)
         };
         self.send(&target, message, store).await
     }

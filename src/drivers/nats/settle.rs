@@ -229,9 +229,10 @@ impl Settler<'_> {
     async fn copy(&self, letter: &Message) -> Result<()> {
         let names @ Names { group, dead_letters, .. } = &self.receiver.names;
         let group = if names.is_dead_letter_queue() { message::group(letter) } else { Some(group.as_str()) };
-        let stored = parts::store_copy(self.api(), &names::stream(dead_letters), letter, group).await;
+        let (api, stream) = (self.api(), names::stream(dead_letters));
+        let stored = api.through_election(|| parts::store_copy(api, &stream, letter, group)).await;
         stored.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => missing("dead-letter", dead_letters),
+            ErrorKind::NotFound if !self.session.has_peers() => missing("dead-letter", dead_letters),
             _ => error.with_context("dead_letter_queue", dead_letters),
         })
     }
