@@ -28,3 +28,5 @@ mod targets;
 pub use self::options::Sqs;
 pub(crate) use self::options::connect;
 pub use self::properties::Properties;
+#[cfg(feature = "json")]
+pub(crate) use self::properties::{export, import};

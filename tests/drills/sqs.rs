@@ -32,6 +32,7 @@ drills! {
     long internal_errors "all requests fail with an internal error" => fail(logs, 500, "InternalError");
     long lost_replies "every third request fails after it took effect" => go_on(logs, lose_replies());
     long partial_batches "parts of batches fail" => go_on(logs, fail_entries());
+    long stale_servers "some receives find nothing, and some deletes have no effect" => go_on(logs, lag());
     long inconsistent "a new queue is unknown for a while" => learn_late(logs);
     long expired "the credentials expire, and are renewed" => fail(logs, 403, "ExpiredToken");
     long quota "the limit of messages in flight is reached" => reach_quota(logs);
@@ -202,6 +203,23 @@ fn fail_entries() -> impl FnMut(&Call) -> Rule {
                 let input = json!({ "QueueUrl": call.input["QueueUrl"], "Entries": others });
                 Rule::Instead(input, Box::new(Rule::edit(move |reply| reply["Failed"] = failed)))
             }
+        }
+    }
+}
+
+/// Lets every fifth request reach a server that does not have the messages.
+fn lag() -> impl FnMut(&Call) -> Rule {
+    let mut count = 0;
+    move |call| {
+        count += 1;
+        match (&*call.action, call.input["Entries"].as_array()) {
+            _ if count % 5 != 0 => Rule::Pass,
+            ("ReceiveMessage", _) => Rule::Reply((200, "{}".into())),
+            ("DeleteMessageBatch", Some(entries)) => {
+                let ids = Vec::from_iter(entries.iter().map(|entry| json!({ "Id": entry["Id"] })));
+                Rule::Reply((200, json!({ "Successful": ids, "Failed": [] }).to_string()))
+            }
+            _ => Rule::Pass,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Copies of the messages of other programs, also of those that use up a limit of SQS.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 
 use aws_sdk_sqs::Client;
@@ -10,15 +11,16 @@ use aws_sdk_sqs::types::{
     MessageSystemAttributeValue,
 };
 use serde_json::{Value, json};
+use windlass::broker::Copying;
 use windlass::dead_letters::DeadLetters;
-use windlass::source::{Body, DeadLetter, SourceOptions};
+use windlass::source::{Body, DeadLetter, Nack, SourceOptions};
 use windlass::{Broker, json_lines};
 
 use crate::gateway::{Call, Gateway, Rule};
 use crate::native::ENVELOPE;
 use crate::plain::Plain;
 use crate::support::copy_cases::{Peer, Seen, Way};
-use crate::support::{Logs, log_to};
+use crate::support::{Logs, log_to, receive};
 use crate::{broker, config, dead_letter_next, shared_server};
 
 /// Returns this many attributes, of all data types.
@@ -203,4 +205,46 @@ async fn an_edit_of_an_export_is_not_undone_by_its_envelope() {
     line["body"] = json!("corrected");
     json_lines::Import::new(&broker, &next.name).run(line.to_string().as_bytes()).await.unwrap();
     assert_eq!(next.peek().await.body(), Some("corrected"));
+}
+
+#[tokio::test]
+async fn a_message_without_room_for_its_origin_is_reported_and_redriven_by_its_id() {
+    let (queue, dead) = (Plain::new("nameless").await, Plain::new("nameless-letters").await);
+    let broker = broker(shared_server().await);
+    let options = SourceOptions::default().with_dead_letter_queue(&dead.name);
+    queue.send(&"a".repeat(1 << 20)).await;
+    dead_letter_next(broker.source_with(&queue.name, &options).await).await;
+    let letters = DeadLetters::new(&broker, &queue.name).options(options);
+    let summary = letters.redrive().await.unwrap();
+    assert_eq!((summary.done, summary.left_behind), (0, 1));
+    let id = dead.peek().await.message_id.unwrap();
+    assert_eq!(letters.id(&id).redrive().await.unwrap().done, 1);
+    assert_eq!((queue.count().await, dead.count().await), (1, 0));
+}
+
+#[tokio::test]
+async fn a_listing_that_cannot_see_a_whole_group_says_so() {
+    let (queue, _dead) = (Plain::new("deep.fifo").await, Plain::new("deep-dlq.fifo").await);
+    let broker = broker(shared_server().await);
+    let source = broker.source(&queue.name).await.unwrap();
+    for number in (0..12).map(|number| number.to_string()) {
+        queue.message(&number).message_group_id("a").message_deduplication_id(&number).send().await.unwrap();
+        source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
+    }
+    source.close().await.unwrap();
+    let letters = DeadLetters::new(&broker, &queue.name);
+    assert!(letters.scan(|_| ControlFlow::Continue(())).await.unwrap().ended_early);
+    for command in [Copying::Export, Copying::Redrive] {
+        assert!(broker.caveats(command, &queue.name).concat().contains("only the first 10"));
+    }
+    assert_eq!(letters.redrive().await.unwrap().done, 12);
+}
+
+#[test]
+fn an_export_with_malformed_native_parts_is_refused() {
+    for native in [json!("text"), json!({ "group": 1 }), json!({ "types": { "a": 1 } }), json!({ "b": "" })] {
+        let line = json!({ "windlass_message": 1, "headers": { "windlass-native-sqs": native } });
+        let error = json_lines::read(line.to_string().as_bytes()).unwrap_err();
+        assert!(error.to_string().contains("windlass-native-sqs"), "{error}");
+    }
 }

@@ -16,12 +16,13 @@ pub(super) type Form = (Message, Attributes);
 
 pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
     const NEW_ID: &str = "each copy gets a new deduplication id, because SQS would drop it as a duplicate";
-    const HIDDEN: &str = "only the first 10 dead letters of a group can be read if another program has set the group, or \
-                          if SQS has moved them; redrive or purge those to reach the others";
+    const HIDDEN: &str = "SQS shows only the first 10 dead letters of a group, if another program has published them or \
+                          SQS has moved them; redrive or purge those to reach the others";
     match command {
         _ if !Name::new(queue).is_fifo() => Vec::new(),
         Copying::Export => vec![HIDDEN],
-        Copying::Redrive | Copying::Import | Copying::Move => vec![NEW_ID],
+        Copying::Redrive => vec![NEW_ID, HIDDEN],
+        Copying::Import | Copying::Move => vec![NEW_ID],
     }
 }
 

@@ -33,18 +33,19 @@ pub(super) async fn gather(deliveries: &Deliveries, max: usize) -> (Vec<(Message
     loop {
         let wanted = (max - all.len()).min(all.len().clamp(BATCH, MAX_RECEIVES * BATCH));
         let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));
-        let mut goes_on = true;
+        let mut are_all_busy = true;
         for reply in join_all(receives).await {
             let messages = reply.unwrap_or_else(|error| {
                 result = Err(error);
                 Vec::new()
             });
-            // SQS itself keeps the order of the other messages.
-            goes_on &= messages.iter().any(|(message, _)| sent(message, |sent| sent.group.is_none()));
+            are_all_busy &= !messages.is_empty();
             bytes += messages.iter().map(|(message, _)| message.size()).sum::<usize>();
             all.extend(messages);
         }
-        if !goes_on || all.len() >= max {
+        // SQS itself keeps the order of the messages that are still in their group.
+        let needs_sorting = all.iter().any(|(message, _)| sent(message, |sent| sent.group.is_none()));
+        if !are_all_busy || !needs_sorting || all.len() >= max {
             break;
         }
         if SystemClock.now() >= end || bytes >= MAX_BYTES {

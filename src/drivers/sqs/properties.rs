@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;
 
+#[cfg(feature = "json")]
+use crate::message::{HeaderValue, Headers, Message};
+
 /// The system attributes of a message. Received messages have them as [`metadata`](crate::Message::metadata).
 ///
 /// Publishing uses only `trace_header`.
@@ -38,34 +41,36 @@ pub struct Properties {
     pub(super) body: Option<String>,
 }
 
+/// Returns the parts that a copy needs beside the body and the headers. `None` if there are none.
 #[cfg(feature = "json")]
-impl Properties {
-    /// Returns the parts that a copy needs. `None` if there are none.
-    pub(crate) fn export(&self) -> Option<serde_json::Value> {
-        let texts = [("trace_header", &self.trace_header), ("group", &self.group), ("body", &self.body)];
-        let texts = texts.into_iter().filter_map(|(name, text)| Some((name.into(), text.as_deref()?.into())));
-        let mut fields: serde_json::Map<_, _> = texts.collect();
-        if !self.types.is_empty() {
-            fields.insert("types".into(), serde_json::json!(self.types));
-        }
-        (!fields.is_empty()).then(|| fields.into())
+pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
+    let Properties { trace_header, group, body, types, .. } = message.metadata()?;
+    let texts = [("trace_header", trace_header), ("group", group), ("body", body)];
+    let mut exported: Headers = texts.iter().filter_map(|(name, text)| Some((*name, text.as_deref()?))).collect();
+    if !types.is_empty() {
+        exported.insert("types", Headers::from_iter(types.clone()));
     }
+    (!exported.is_empty()).then(|| exported.into())
+}
 
-    /// Reads the result of [`export`](Self::export). Returns `None` if it is malformed.
-    pub(crate) fn import(exported: serde_json::Value) -> Option<Self> {
-        use serde_json::{Map, from_value};
-        let mut properties = Self::default();
-        for (name, value) in from_value::<Map<_, _>>(exported).ok()? {
-            match &*name {
-                "trace_header" => properties.trace_header = from_value(value).ok()?,
-                "group" => properties.group = from_value(value).ok()?,
-                "body" => properties.body = from_value(value).ok()?,
-                "types" => properties.types = from_value(value).ok()?,
-                _ => return None,
+/// Adds the result of [`export`] to a message. Returns `None` if it is malformed.
+#[cfg(feature = "json")]
+pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::Table(exported) = exported else { return None };
+    let mut sent = Properties::default();
+    for field in exported.iter() {
+        match field {
+            ("trace_header", HeaderValue::Text(text)) => sent.trace_header = Some(text.clone()),
+            ("group", HeaderValue::Text(text)) => sent.group = Some(text.clone()),
+            ("body", HeaderValue::Text(text)) => sent.body = Some(text.clone()),
+            ("types", HeaderValue::Table(types)) => {
+                let types = types.iter().map(|(name, text)| Some((name.into(), text.as_str()?.into())));
+                sent.types = types.collect::<Option<_>>()?;
             }
+            _ => return None,
         }
-        Some(properties)
     }
+    Some(message.with_metadata(sent))
 }
 
 /// Leaves out the body, which is private data.

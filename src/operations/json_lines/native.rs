@@ -29,6 +29,8 @@ const DRIVERS: &[Native] = &[
     Native { name: "nats", export: crate::nats::export, import: crate::nats::import },
     #[cfg(feature = "redis")]
     Native { name: "redis", export: crate::redis::export, import: crate::redis::import },
+    #[cfg(feature = "sqs")]
+    Native { name: "sqs", export: crate::sqs::export, import: crate::sqs::import },
 ];
 
 fn export_numbers(message: &Message) -> Option<HeaderValue> {
