@@ -107,7 +107,9 @@ fn restore_numbers(value: &mut Value, numbers: &[u64]) {
         Value::Array(list) => list.iter_mut().for_each(|value| restore_numbers(value, numbers)),
         Value::Object(table) => table.values_mut().for_each(|value| restore_numbers(value, numbers)),
         Value::String(text) => {
-            if let Some(number) = text.parse().ok().filter(|number| numbers.binary_search(number).is_ok()) {
+            let was_read =
+                |number: &u64| numbers.binary_search(number).is_ok() && number.to_string() == *text;
+            if let Some(number) = text.parse().ok().filter(was_read) {
                 *value = json!(number);
             }
         }

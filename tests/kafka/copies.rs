@@ -126,17 +126,21 @@ impl Peer for Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_moved_record_gets_a_new_timestamp_if_the_topic_would_soon_delete_it() {
+async fn a_moved_record_has_its_timestamp_in_a_header_if_the_topic_cannot_keep_it() {
     let client = Client::new().await;
     let (from, broker) = (client.create("copy-old").await, &client.broker);
-    client.kafka.create_topic("copy-brief", 1, &[("retention.ms", "3600000")]).await;
-    let count = client.send(&from).await;
-    until("all are counted", async || broker.stats(&from).await.unwrap().ready == count as u64).await;
-    Transfer::new(broker, &from, broker, "copy-brief").run().await.unwrap();
-    for record in client.read("copy-brief", 1, count).await {
-        let first: i64 =
-            String::from_utf8(header(&record, "windlass-timestamp").unwrap()).unwrap().parse().unwrap();
-        assert!((client.time..client.time + 30).contains(&first));
-        assert!(record.timestamp().to_millis().unwrap() >= client.time + 3_600_000);
+    for (to, setting) in [
+        ("copy-brief", ("retention.ms", "3600000")),
+        ("copy-stamped", ("message.timestamp.type", "LogAppendTime")),
+    ] {
+        client.kafka.create_topic(to, 1, &[setting]).await;
+        let count = client.send(&from).await;
+        until("all are counted", async || broker.stats(&from).await.unwrap().ready == count as u64).await;
+        Transfer::new(broker, &from, broker, to).run().await.unwrap();
+        for record in client.read(to, 1, count).await {
+            let first = String::from_utf8(header(&record, "windlass-timestamp").unwrap()).unwrap();
+            assert!((client.time..client.time + 30).contains(&first.parse().unwrap()));
+            assert!(record.timestamp().to_millis().unwrap() >= client.time + 3_600_000);
+        }
     }
 }

@@ -25,11 +25,12 @@ async fn each_command_names_the_caveats_of_its_broker_before_it_acts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redrive_that_leaves_a_message_behind_is_incomplete() {
+async fn a_redrive_that_only_leaves_messages_behind_is_incomplete() {
     let site = Site::redis().await;
     site.fail("orders", numbered(1), |_| Cause::new("terminal")).await;
     site.broker.publish("orders.dlq", Message::new("{}").with_id("stray")).await.unwrap();
     site.program.run("dlq redrive orders --dry-run").await.expect(0, &["`--id`"]);
-    site.program.run("dlq redrive orders").await.expect(4, &["1 of 2", "`--id`"]);
+    site.program.run("dlq redrive orders").await.expect(0, &["1 of 2", "`--id`"]);
+    site.program.run("dlq redrive orders").await.expect(4, &["0 of 1", "`--id`"]);
     site.program.run("dlq redrive orders --id stray").await.expect(0, &["1 of 1"]);
 }

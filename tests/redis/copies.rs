@@ -56,16 +56,9 @@ impl Peer for Client {
 
     async fn send(&self, queue: &str) -> usize {
         for number in 0..30 {
-            let mut add = cmd("XADD");
-            add.arg(queue)
-                .arg("*")
-                .arg("item")
-                .arg(number)
-                .arg("binary")
-                .arg(&b"\xff\x00"[..])
-                .arg("empty")
-                .arg("");
-            add.arg(&["tag", "b", "tag", "a", "id", "7"]);
+            let mut add = cmd("XADD").arg(queue).arg("*").arg(("item", number)).take();
+            add.arg(("binary", &b"\xff\x00"[..])).arg((&b"n\xff"[..], "name"));
+            add.arg(&["empty", "", "tag", "b", "tag", "a", "tag", "a", "id", "7"]);
             if self.body == Body::Standard {
                 add.arg("body").arg(number);
             } else {
@@ -82,26 +75,24 @@ impl Peer for Client {
             Way::DeadLetter => cmd("XRANGE").arg(format!("{{{queue}}}.dlq")).arg(&["-", "+"]).take(),
             _ => cmd("XRANGE").arg(queue).arg(&["-", "+"]).take(),
         };
-        let entries: Vec<(String, Vec<(String, Bytes)>)> =
+        let entries: Vec<(String, Vec<(Bytes, Bytes)>)> =
             read.query_async(&mut self.redis.clone()).await.unwrap();
-        let see = |(_, fields): (String, Vec<(String, Bytes)>)| {
+        let see = |(_, fields): (String, Vec<(Bytes, Bytes)>)| {
             let seen = Seen::new(fields.iter().find(|(name, _)| name == "item")).ordered_by("stream");
-            fields.iter().fold(seen, |seen, (name, value)| seen.with(format!("field {name}"), value))
+            let part = |name: &Bytes| format!("field {}", name.escape_ascii());
+            fields.iter().fold(seen, |seen, (name, value)| seen.with(part(name), value))
         };
         entries.into_iter().map(see).collect()
     }
 
     fn impossible(&self, way: Way) -> Vec<(&'static str, &'static str)> {
-        let repeated = ("field tag", "repeated field");
-        match way {
-            // windlass needs these names while the message fails.
-            Way::Retry | Way::DeadLetter if self.body != Body::Standard => {
-                vec![repeated, ("field id", ""), ("field attempt", ""), ("field properties", "")]
-            }
-            Way::Retry | Way::DeadLetter | Way::Redrive => vec![repeated],
-            Way::Export if self.body == Body::Standard => vec![repeated],
-            _ => Vec::new(),
-        }
+        // While a message fails, windlass needs its own names, and keeps one value under each of the others.
+        let displaced = match way {
+            Way::Retry | Way::DeadLetter if self.body == Body::Standard => &["field tag"][..],
+            Way::Retry | Way::DeadLetter => &["field tag", "field id", "field attempt", "field properties"],
+            _ => &[],
+        };
+        displaced.iter().map(|part| (*part, "")).collect()
     }
 
     fn may_add(&self, part: &str) -> bool {

@@ -48,7 +48,9 @@ pub(crate) async fn run(
             Ok(preview(&plan, "redriven"))
         }
         Dlq::Redrive { rate, .. } => {
-            Ok(report(&rate.iter().copied().fold(letters, DeadLetters::rate).redrive().await?, "redriven"))
+            let summary = rate.iter().copied().fold(letters, DeadLetters::rate).redrive().await?;
+            Ok(report(&summary, "redriven")
+                .exit_if(summary.done == 0 && summary.left_behind > 0, Exit::Incomplete))
         }
         Dlq::Purge { dry_run: true, .. } => Ok(preview(&letters.plan_purge().await?, "deleted")),
         Dlq::Purge { yes: true, .. } => Ok(report(&letters.purge().await?, "deleted")),
@@ -162,7 +164,7 @@ fn preview(plan: &Plan, done: &str) -> Output {
 fn report(summary: &Summary, done: &str) -> Output {
     Output::new(describe(summary, done), to_json(summary, done))
         .with_notes(left_behind(summary))
-        .exit_if(summary.ended_early || summary.left_behind > 0, Exit::Incomplete)
+        .exit_if(summary.ended_early, Exit::Incomplete)
 }
 
 fn left_behind(Summary { left_behind: count, .. }: &Summary) -> Option<String> {

@@ -1,6 +1,6 @@
 //! Converts between messages and records. Does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -40,7 +40,7 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const PARTITION: &str = "a record with a key goes to the partition that Java's producer would choose, so records \
         with different keys can lose their common partition";
     const AGE: &str = "a record gets the current time, and the header `windlass-timestamp`, if it is older than half \
-        of the `retention.ms` of the topic, or if you may not read that setting";
+        of the `retention.ms` of the topic, if that setting cannot be read, or if the topic has `LogAppendTime`";
     match command {
         Copying::Redrive => vec![RETRY_TOPIC],
         Copying::Move | Copying::Import => vec![PARTITION, AGE],
@@ -273,10 +273,11 @@ fn private_headers<'a>(record: &'a Packed, topic: &Topic) -> [Option<&'a str>; P
 
 fn read_headers(raw: &[RawHeader<'_>], as_json: Option<&str>) -> Headers {
     // Without a valid list, the values stay text.
-    let as_json: Vec<String> = as_json.and_then(|names| serde_json::from_str(names).ok()).unwrap_or_default();
+    let as_json: BTreeSet<String> =
+        as_json.and_then(|names| serde_json::from_str(names).ok()).unwrap_or_default();
     let mut headers = Headers::new();
     for &(name, value) in raw {
-        let json = value.filter(|_| as_json.iter().any(|listed| listed == name));
+        let json = value.filter(|_| as_json.contains(name));
         let json = json.and_then(|json| serde_json::from_slice(json).ok());
         headers.insert(
             name,

@@ -44,7 +44,10 @@ impl Timestamps {
 }
 
 fn highest_age(settings: &Settings) -> Duration {
-    let Some(retention) = settings.number("retention.ms") else { return Duration::ZERO };
+    let overwrites = settings.0.get("message.timestamp.type").is_some_and(|kind| kind == "LogAppendTime");
+    let Some(retention) = settings.number("retention.ms").filter(|_| !overwrites) else {
+        return Duration::ZERO;
+    };
     let accepted = ["message.timestamp.before.max.ms", "message.timestamp.difference.max.ms"];
     let limits = accepted.into_iter().filter_map(|name| settings.number(name)).chain([retention]);
     // A negative number stands for no limit.

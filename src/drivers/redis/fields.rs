@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use serde_json::Value;
 
 use super::message::{Fields, OWN_FIELDS, as_object, text};
 #[cfg(feature = "json")]
@@ -14,6 +15,8 @@ use crate::message::HeaderValue;
 use crate::message::{Headers, Message};
 
 const NAMES: &str = "windlass-fields";
+/// Takes the place of [`NAMES`] if the producer has added repeated fields to an entry in the format of windlass.
+const EXTRA_NAMES: &str = "windlass-extra-fields";
 const DISPLACED: &str = "windlass-field-";
 
 /// A script can pass only some thousand fields. Those of a larger entry stay headers.
@@ -27,7 +30,7 @@ pub(super) struct Foreign {
 }
 
 pub(super) fn is_bookkeeping(name: &[u8]) -> bool {
-    name == NAMES.as_bytes() || name.starts_with(DISPLACED.as_bytes())
+    name == NAMES.as_bytes() || name == EXTRA_NAMES.as_bytes() || name.starts_with(DISPLACED.as_bytes())
 }
 
 fn is_own(name: &[u8]) -> bool {
@@ -44,25 +47,35 @@ impl Foreign {
             let marks: [&[u8]; 3] = [b"windlass-id", b"windlass-unsettled", b"windlass-properties"];
             has_own_format && is_own(name) || is_bookkeeping(name) || marks.contains(&name)
         };
-        let found = match Self::listed(entry).filter(|_| has_own_format) {
-            Some(fields) => Self { fields, is_whole: true },
-            None => Self {
-                fields: entry.iter().filter(|(name, _)| !is_added(name)).cloned().collect(),
-                is_whole: !has_own_format,
-            },
+        let unlisted = || {
+            let fields = entry.iter().filter(|(name, _)| !is_added(name)).cloned().collect();
+            Self::new(fields, !has_own_format)
         };
-        (1..=MAX_FIELDS).contains(&found.fields.len()).then_some(found)
+        has_own_format.then(|| Self::listed(entry)).flatten().or_else(unlisted)
     }
 
-    fn listed(entry: &Fields) -> Option<Fields> {
-        let (_, names) = entry.iter().find(|(name, _)| name == NAMES.as_bytes())?;
-        let values = last_values(entry);
-        let field = |(index, name): (usize, String)| {
-            let value =
-                values.get(format!("{DISPLACED}{index}").as_bytes()).or(values.get(name.as_bytes()))?;
-            Some((name.into_bytes(), (*value).clone()))
+    fn new(fields: Fields, is_whole: bool) -> Option<Self> {
+        let is_valid = (1..=MAX_FIELDS).contains(&fields.len())
+            && (is_whole || !fields.iter().any(|(name, _)| is_own(name)));
+        is_valid.then_some(Self { fields, is_whole })
+    }
+
+    fn listed(entry: &Fields) -> Option<Self> {
+        let mut values = last_values(entry);
+        let is_whole = values.contains_key(NAMES.as_bytes());
+        let names = values.get(if is_whole { NAMES } else { EXTRA_NAMES }.as_bytes())?;
+        let names: Vec<Value> = serde_json::from_slice(names).ok()?;
+        // Each value serves once, so a false list cannot multiply the size of the entry.
+        let field = |(index, name)| {
+            let name = match name {
+                Value::String(text) => text.into_bytes(),
+                bytes => serde_json::from_value(bytes).ok()?,
+            };
+            let displaced = values.remove(format!("{DISPLACED}{index}").as_bytes());
+            let value = displaced.or_else(|| values.remove(&name[..]))?;
+            Some((name, value.clone()))
         };
-        serde_json::from_slice::<Vec<String>>(names).ok()?.into_iter().enumerate().map(field).collect()
+        Self::new(names.into_iter().enumerate().map(field).collect::<Option<_>>()?, is_whole)
     }
 
     /// Returns the fields of a message, unless its body or one of their headers was changed, as in an edited export.
@@ -83,17 +96,19 @@ impl Foreign {
 
     /// Returns the fields to add to those of windlass.
     pub(super) fn beside_own(&self) -> Fields {
-        if !self.is_whole {
+        let last: BTreeMap<_, _> = self.fields.iter().map(|(name, _)| name).zip(0..).collect();
+        if !self.is_whole && last.len() == self.fields.len() {
             return self.fields.clone();
         }
-        let (last, mut stored) = (last_values(&self.fields), Vec::new());
+        let mut stored = Vec::new();
         for (index, (name, value)) in self.fields.iter().enumerate() {
-            let has_place = !is_own(name) && str::from_utf8(name).is_ok() && last[&name[..]] == value;
+            let has_place = !is_own(name) && last[name] == index;
             let name = if has_place { name.clone() } else { format!("{DISPLACED}{index}").into() };
             stored.push((name, value.clone()));
         }
-        let names = serde_json::Value::from_iter(self.fields.iter().map(|(name, _)| text(name)));
-        stored.push((NAMES.into(), names.to_string().into()));
+        let as_json = |name: &[u8]| str::from_utf8(name).map_or_else(|_| Value::from(name), Value::from);
+        let names = Value::from_iter(self.fields.iter().map(|(name, _)| as_json(name)));
+        stored.push((if self.is_whole { NAMES } else { EXTRA_NAMES }.into(), names.to_string().into()));
         stored
     }
 
@@ -124,8 +139,5 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     let field = |pair: &[HeaderValue]| {
         Some((pair.first()?.as_bytes()?.to_vec(), Bytes::copy_from_slice(pair.get(1)?.as_bytes()?)))
     };
-    let fields: Fields = texts.chunks(2).map(field).collect::<Option<_>>()?;
-    let is_valid = (1..=MAX_FIELDS).contains(&fields.len())
-        && (*is_whole || !fields.iter().any(|(name, _)| is_own(name)));
-    is_valid.then(|| message.with_metadata(Foreign { fields, is_whole: *is_whole }))
+    Some(message.with_metadata(Foreign::new(texts.chunks(2).map(field).collect::<Option<_>>()?, *is_whole)?))
 }

@@ -21,7 +21,6 @@ fn check(input: &[u8]) -> Option<()> {
         for place in [Body::Standard, Body::Field("data".into()), Body::AllFields] {
             let message = read(&id, fields.clone(), &place, "orders");
             let copy = must("write a copy", copy(&message, 2, 0));
-            let copy = copy.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
             assert_same(&read("9-9", copy, &place, "orders"), &message);
         }
     }

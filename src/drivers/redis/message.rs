@@ -26,8 +26,8 @@ pub(super) const GROUP_HEADER: &str = "windlass-group";
 pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
 
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
-    const GROUP: &str = "a redrive can change the order of the fields of an entry, and keeps one value of a repeated \
-        field; if the stream has other groups or keeps acked entries, it goes to a stream that only windlass reads";
+    const GROUP: &str = "if the stream has other groups or keeps acked entries, a redrive goes to a stream that only \
+        windlass reads, so that no other reader gets an entry twice";
     if command == Copying::Redrive { vec![GROUP] } else { Vec::new() }
 }
 
@@ -157,23 +157,19 @@ pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
 
 /// Returns a [`copy`] as MessagePack, in the form of a delayed message. `unique` keeps equal messages apart.
 pub(super) fn pack(unique: &str, message: &Message, attempt: u32, unsettled: u32) -> Result<Vec<u8>> {
-    Ok(pack_fields(unique, &copy(message, attempt, unsettled)?))
-}
-
-pub(super) fn pack_fields(unique: &str, fields: &Fields) -> Vec<u8> {
     fn write(packed: &mut ByteBuf, text: &[u8]) {
         let Ok(_) = write_str_len(packed, text.len() as u32);
         packed.as_mut_vec().extend_from_slice(text);
     }
-    let mut packed = ByteBuf::new();
+    let (fields, mut packed) = (copy(message, attempt, unsettled)?, ByteBuf::new());
     let Ok(_) = write_array_len(&mut packed, 2);
     write(&mut packed, unique.as_bytes());
     let Ok(_) = write_map_len(&mut packed, fields.len() as u32);
     for (name, value) in fields {
-        write(&mut packed, name);
-        write(&mut packed, value);
+        write(&mut packed, &name);
+        write(&mut packed, &value);
     }
-    packed.into_vec()
+    Ok(packed.into_vec())
 }
 
 /// Returns fields as the arguments of a command.

@@ -82,8 +82,7 @@ impl Publisher {
     /// Publishes a message for the group of `queue` only.
     pub(super) async fn republish(&self, queue: &Queue, message: &Message) -> Result<()> {
         let fields = restore(queue, message)?.map_or_else(|| message::copy(message, 1, 0), Ok)?;
-        let copy = message::pack_fields("", &fields);
-        self.add(queue, queue.script(&scripts::REPUBLISH).arg(copy), false).await
+        self.add(queue, queue.script(&scripts::REPUBLISH).arg(message::arguments(&fields)), false).await
     }
 
     async fn add(&self, queue: &Queue, command: &Cmd, may_repeat: bool) -> Result<()> {

@@ -109,9 +109,12 @@ end
 -- Adds a message to a stream. Returns false if the stream does not exist.
 local function add(key, message) return redis.call('XADD', key, 'NOMKSTREAM', '*', unpack(fields_of(message))) end
 
--- Adds a message for this group only.
-local function requeue(message)
-  if is_exclusive then return add(stream, message) end
+-- Returns a stream that only this group reads.
+local function lane_for_copies()
+  if is_exclusive then return stream end
   create(retries, group)
-  return add(retries, message)
+  return retries
 end
+
+-- Adds a message for this group only.
+local function requeue(message) return add(lane_for_copies(), message) end
