@@ -117,11 +117,16 @@ fn skip(rest: &mut &[u8], code: Option<u8>, depth: u32) -> Option<()> {
         kind @ 5..=9 => take(rest, 1 << (kind - 5)).map(drop),
         0xa | 0xb => take_size(rest, code).and_then(|size| rest.split_off(..size)).map(drop),
         0xc | 0xd => {
-            let count = take_count(rest, code)?;
+            // For a key without a value, `serde_amqp` would take the bytes after the map.
+            let count = take_count(rest, code).filter(|count| code & 1 == 0 || count % 2 == 0)?;
             (0..count).try_for_each(|_| skip(rest, None, depth))
         }
         0xe | 0xf => {
-            let count = take_count(rest, code)?;
+            let size = take_size(rest, code)?;
+            let (end, count) = (rest.len().checked_sub(size)?, take_size(rest, code)?);
+            if count == 0 {
+                return Some(()); // `serde_amqp` takes the type code of an empty array for the next value
+            }
             let mut code = take(rest, 1)? as u8;
             while code == 0 {
                 skip(rest, None, depth)?; // the descriptor of all elements
@@ -131,7 +136,9 @@ fn skip(rest: &mut &[u8], code: Option<u8>, depth: u32) -> Option<()> {
                 return None; // `serde_amqp` reads the content of such elements as further elements, without end
             }
             let count = if code >> 4 == 4 { 0 } else { count }; // such elements have no bytes
-            (0..count).try_for_each(|_| skip(rest, Some(code), depth))
+            (0..count).try_for_each(|_| skip(rest, Some(code), depth))?;
+            // `serde_amqp` creates as many elements as the size allows, so the size must be true.
+            (rest.len() == end).then_some(())
         }
         _ => None,
     }

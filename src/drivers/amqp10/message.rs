@@ -178,7 +178,10 @@ fn read_body(body: Body<Value>) -> Vec<u8> {
         Body::Data(parts) => parts
             .into_iter()
             .map(|Data(part)| part.into_vec())
-            .reduce(|whole, part| [whole, part].concat())
+            .reduce(|mut whole, part| {
+                whole.extend(part);
+                whole
+            })
             .unwrap_or_default(),
         Body::Value(AmqpValue(Value::String(text))) => text.into_bytes(),
         Body::Value(AmqpValue(Value::Binary(bytes))) => bytes.into_vec(),

@@ -115,8 +115,9 @@ impl Url {
         self.extra_slashes = path.len() - path.trim_start_matches('/').len();
         for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            self.has_secret_parameter |= name.ends_with("password");
-            self.parameters.push((decode("a parameter", name)?, decode("a parameter", value)?));
+            let name = decode("a parameter", name)?;
+            self.has_secret_parameter |= names_a_password(&name);
+            self.parameters.push((name, decode("a parameter", value)?));
         }
         Ok(())
     }
@@ -143,6 +144,11 @@ impl Url {
     }
 }
 
+/// Returns true for the name of a password, also if a mistyped `=` has made the value a part of that name.
+fn names_a_password(name: &str) -> bool {
+    name.to_ascii_lowercase().split(['=', ':']).any(|part| part.ends_with("password"))
+}
+
 /// Returns the login, and the text after its `@`.
 fn split_login(text: &str, dialect: Dialect) -> Result<(&str, &str)> {
     let Some(first) = text.find('@') else { return Ok(("", text)) };
@@ -151,7 +157,7 @@ fn split_login(text: &str, dialect: Dialect) -> Result<(&str, &str)> {
     let has_hosts = address.split_once('/').is_some_and(|(hosts, _)| Host::list(hosts).is_ok());
     let parameter = query.rsplit('&').next().and_then(|parameter| parameter.split_once('='));
     let is_in_parameter =
-        parameter.is_some_and(|(name, _)| has_hosts || name == "user" || name.ends_with("password"));
+        parameter.is_some_and(|(name, _)| has_hosts || name == "user" || names_a_password(name));
     if is_in_parameter || start.contains(['/', '?']) && !start.contains(':') {
         return Ok(("", text));
     }
