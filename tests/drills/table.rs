@@ -23,12 +23,7 @@ macro_rules! drills {
 }
 pub(crate) use drills;
 
-const GUIDE: &str = concat!(
-    include_str!("../../src/guide/drills.md"),
-    include_str!("nats.md"),
-    include_str!("rabbitmq.md"),
-    include_str!("sqs.md"),
-);
+const GUIDE: &str = include_str!("../../src/guide/drills.md");
 
 /// Returns the text for each event and broker that has one, from all tables.
 pub(crate) fn cells() -> BTreeMap<(&'static str, &'static str), &'static str> {

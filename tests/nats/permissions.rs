@@ -163,7 +163,8 @@ async fn a_permission_that_is_missing_for_a_moment_does_not_end_a_consumer() {
 async fn a_permission_for_acks_that_is_missing_for_a_moment_does_not_end_a_consumer() {
     let worker = "user: worker, password: x, permissions: { publish: { deny: nothing } }";
     let users = format!("{{ user: owner, password: x }}, {{ {worker} }}");
-    let nats = Nats::with_config(&format!("no_auth_user: owner\nauthorization {{ users: [{users}] }}"), &[]).await;
+    let nats =
+        Nats::with_config(&format!("no_auth_user: owner\nauthorization {{ users: [{users}] }}"), &[]).await;
     let owner = windlass::open(&format!("{}?lease_ms=3000", nats.url())).await.unwrap();
     owner.create_queue("orders").await.unwrap();
     let source = login(&nats, "worker").await.source("orders").await.unwrap();

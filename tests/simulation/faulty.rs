@@ -1,6 +1,6 @@
 //! A driver with faults, which records the settlements that reach the broker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ pub(crate) struct Truth {
     pub(crate) attempts: BTreeMap<String, u32>,
     /// True if the run has outages or retries in place. Then the attempts do not follow from the settlements.
     pub(crate) hides_attempts: bool,
+    /// The messages whose retry was refused. They count their attempts in the process, until it lets them go.
+    pub(crate) held: BTreeSet<String>,
     pub(crate) acked: Vec<String>,
     pub(crate) dead: Vec<(String, DeadLetter)>,
     /// The delays of the retries and delayed requeues of each message.
@@ -27,7 +29,7 @@ pub(crate) struct Truth {
 
 impl Truth {
     pub(crate) fn attempt(&self, id: &str) -> Option<u32> {
-        (!self.hides_attempts).then(|| self.attempts.get(id).copied().unwrap_or(1))
+        (!self.hides_attempts && !self.held.contains(id)).then(|| self.attempts.get(id).copied().unwrap_or(1))
     }
 
     /// Returns the number of acks and dead letters.
@@ -209,7 +211,13 @@ impl<D: Driver<Token = u64>> Driver for Faulty<D> {
             }
             Ok(results)
         };
-        self.with_fault(settle).await
+        let results = self.with_fault(settle).await;
+        if results.as_ref().is_err_and(|error| error.kind() == ErrorKind::Refused) {
+            let ids = self.ids.lock().unwrap();
+            let retries = batch.iter().filter(|(_, action)| matches!(action, Action::Retry { .. }));
+            self.truth.lock().unwrap().held.extend(retries.map(|(delivery, _)| ids[delivery].clone()));
+        }
+        results
     }
 
     fn largest_fetch(&self) -> usize {

@@ -236,8 +236,7 @@ async fn leave_if_cut_off(slot: &Slot, subscription: &Subscription, host: &Addre
                 Ok(_) if is_silent()? => return slot.with(|_| Err(cut_off(queue))),
                 Ok(_) => {}
                 Err(error) => {
-                    let error = Chain(&error);
-                    tracing::debug!(target: LOG, queue, error = %Escaped(&error), "another host does not help");
+                    tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "another host does not help");
                     SystemClock.sleep(READ_INTERVAL).await;
                 }
             }

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::driver::position;
+use super::delivery::Numbers;
 use super::message::{self, Block, Place};
 use super::names;
 use super::options::Options;
@@ -43,7 +43,7 @@ fn check_wire(input: &[u8]) -> Option<()> {
     for operation in &whole.0 {
         if let Operation::Message { frame, .. } = operation {
             frame.status();
-            position(&frame.reply);
+            Numbers::of(frame);
             read(frame.subject.clone(), frame.headers.clone());
         }
     }

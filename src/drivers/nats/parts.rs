@@ -40,7 +40,8 @@ pub(super) async fn store_copy(
             sequences.push(store_part(api, names::parts(stream), Block::for_stream(stream), part).await?);
         }
         let list: Vec<_> = sequences.iter().map(u64::to_string).collect();
-        store_part(api, names::subject(stream), Block::for_stream(stream).with(PARTS, &list.join(",")), b"").await
+        store_part(api, names::subject(stream), Block::for_stream(stream).with(PARTS, &list.join(",")), b"")
+            .await
     };
     let Err(error) = stored.await else { return Ok(()) };
     // Otherwise the copy may exist, and need its parts.

@@ -46,7 +46,8 @@ pub struct Properties {
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
     let Properties { trace_header, group, body, types, .. } = message.metadata()?;
     let texts = [("trace_header", trace_header), ("group", group), ("body", body)];
-    let mut exported: Headers = texts.iter().filter_map(|(name, text)| Some((*name, text.as_deref()?))).collect();
+    let mut exported: Headers =
+        texts.iter().filter_map(|(name, text)| Some((*name, text.as_deref()?))).collect();
     if !types.is_empty() {
         exported.insert("types", Headers::from_iter(types.clone()));
     }
