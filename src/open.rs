@@ -166,7 +166,7 @@ impl Connector {
     async fn run_registered(self, scheme: &str) -> Result<Broker> {
         let (connect, url) = (schemes::find_registered(scheme)?, self.settings.url.clone());
         self.run(Dialect::STANDARD, |endpoint| async move {
-            let (dialer, request) = (Dialer::for_startup(&endpoint), ConnectRequest::new(url, endpoint));
+            let (dialer, request) = (Dialer::silent(&endpoint), ConnectRequest::new(url, endpoint));
             let attempt = || async {
                 connect(request.clone()).await.map_err(|error| request.passwords().conceal(error))
             };

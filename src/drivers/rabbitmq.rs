@@ -17,6 +17,7 @@ mod lanes;
 mod message;
 mod options;
 mod peer;
+mod probes;
 mod profile;
 mod publisher;
 mod returns;

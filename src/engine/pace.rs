@@ -88,7 +88,7 @@ impl Pace {
         let mut needed = self.received as f64 * self.horizon.as_secs_f64() / elapsed.as_secs_f64();
         // A short measurement says little: one late worker would empty the reserve, which takes several round trips to
         // grow again. So the old pace stands for the rest of the horizon.
-        if elapsed < self.horizon {
+        if elapsed < self.horizon && self.received > 0 {
             let rest = 1.0 - elapsed.div_duration_f64(self.horizon);
             needed = needed.max(self.received as f64 + self.ahead as f64 * rest);
         }

@@ -10,7 +10,12 @@ fn check(input: &[u8]) -> Option<()> {
     let message = read(input).ok()?;
     let line = write(&message);
     assert!(!line.contains(char::is_control), "{line:?}");
-    let found = must("read the line back", read(line.as_bytes()));
+    let found = read(line.as_bytes());
+    // The export wraps a float, which can exceed the limit of 127 levels.
+    if found.as_ref().is_err_and(|error| error.to_string().contains("recursion limit")) {
+        return None;
+    }
+    let found = must("read the line back", found);
     assert_same(&found, &message);
     assert_eq!(write(&found), line);
     Some(())

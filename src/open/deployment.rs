@@ -74,7 +74,7 @@ async fn prepare(admin: Admin, deployment: Deployment, endpoint: Endpoint) -> Re
     })?;
     deployment.check("open")?;
     let access = deployment.access();
-    Dialer::for_startup(&endpoint).start(|| admin.apply_within(Scope::Missing, &access)).await?;
+    Dialer::silent(&endpoint).start(|| admin.apply_within(Scope::Missing, &access)).await?;
     Ok(Some(Box::new(move |queues| {
         // A deployment has a dead-letter queue only as a part of its queue.
         let queues = queues.iter().filter(|queue| !is_dead_letter_queue(queue));

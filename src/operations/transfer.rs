@@ -40,7 +40,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
-use crate::source::{BackgroundKeeper, Delivery, MessageSource, Receipt, SourceOptions};
+use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions};
 
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;
@@ -195,6 +195,7 @@ impl Transfer {
     /// Moves up to `wanted` messages with a new source. Returns false if fewer have arrived.
     async fn run_round(&self, wanted: u64, progress: &mut Progress) -> Result<bool> {
         let source = self.from.source_with(&self.queue, &self.options).await?;
+        source.set_prefetch(Prefetch::default().with_ordered(true));
         let round = Round { source, refused: AtomicU64::new(0), halt: CancellationToken::new() };
         let (sender, deliveries) = mpsc::channel(8);
         let receiving = async {
@@ -226,13 +227,19 @@ impl Transfer {
     /// Returns `None` if no further message is to be expected.
     async fn next(&self, Round { source, refused, .. }: &Round) -> Result<Option<Delivery>> {
         let patience = source.capabilities().lease.unwrap_or_default().saturating_add(PATIENCE);
-        for _ in 0..patience.as_secs() / QUIET.as_secs() {
+        for round in 0..patience.as_secs() / QUIET.as_secs() {
             if let Some(delivery) = within(&*self.from.clock(), QUIET, source.receive()).await {
                 return delivery.map(Some);
             }
             let stats = self.from.stats_with(&self.queue, &self.options).await?;
             if stats.ready + stats.in_flight.unwrap_or(0) <= refused.load(Ordering::Relaxed) {
                 break;
+            }
+            if round == 2 {
+                tracing::warn!(
+                    target: "windlass::transfer", queue = self.queue, limit = ?patience,
+                    "waiting for messages that another receiver holds; stop the consumers of the queue"
+                );
             }
         }
         Ok(None)

@@ -31,6 +31,10 @@ impl DeadLetter {
     /// The headers of the record, and the mark of [`mark_pending`](Self::mark_pending).
     pub(crate) const HEADERS: [&str; 6] = [CAUSE, DETAIL, ATTEMPTS, QUEUE, AT, PENDING];
 
+    /// The header with the detail of the cause, which a record can lack.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) const DETAIL: &str = DETAIL;
+
     /// Returns the record on `message`. `None` if it is no dead letter.
     ///
     /// If the broker itself has dead-lettered a message, it gets a record when it is read from a dead-letter queue.

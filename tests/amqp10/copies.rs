@@ -104,7 +104,7 @@ fn see(message: Amqp<Body<Value>>) -> Seen {
     }
     for (name, value) in message.message_annotations.unwrap_or_default().0 {
         let name = format!("{name:?}");
-        if !["x-exchange", "x-routing-key", "-death", "x-opt-delivery-time"]
+        if !["x-exchange", "x-routing-key", "-death", "x-opt-delivery-time", "x-acquired-count"]
             .iter()
             .any(|own| name.contains(own))
         {
@@ -174,5 +174,9 @@ async fn a_handler_reads_the_properties_and_the_nested_headers() {
     assert_eq!(message.headers().get("x-list"), Some(&HeaderValue::List(vec!["a".into()])));
 
     broker.publish("readable", Message::new("{}").with_metadata(found.clone())).await.unwrap();
-    assert_eq!(receive(&source).await.message.metadata(), Some(found));
+    let copy = receive(&source).await.message;
+    assert_eq!(
+        format!("{:?}", copy.metadata::<windlass::amqp10::Properties>().unwrap()),
+        format!("{found:?}")
+    );
 }

@@ -183,7 +183,7 @@ async fn opening_a_healthy_queue_logs_no_complaint() {
     let _guard = log_to(logs.clone());
     for broker in [broker, foreign.user("healthy-reader", ["", "", "^healthy$"]).await] {
         let source = broker.source("healthy").await.unwrap();
-        receive(&source).await;
+        let _delivery = receive(&source).await;
         source.close().await.unwrap();
     }
     assert_eq!((logs.count("ERROR"), logs.count("WARN")), (0, 0), "{}", logs.text());

@@ -100,8 +100,9 @@ impl Drill {
         let reached = until_at_most(limit, async || condition().then_some(())).await;
         assert!(
             reached.is_some(),
-            "not within {limit:?}: {what}; {:?}\n{}",
+            "not within {limit:?}: {what}; {:?}; not handled: {:?}\n{}",
             self.consumer.health(),
+            self.traffic().owed,
             self.logs.text()
         );
     }

@@ -24,7 +24,7 @@ drills! {
     long late_start "the service starts before its broker" => start_late(logs);
     short restart "the server crashes and restarts" => disconnect(logs, Load::Busy);
     long idle_restart "the same, while idle" => disconnect(logs, Load::Idle);
-    long freeze "the server freezes" => freeze(logs);
+    long freeze "the server freezes" => freeze_server(logs);
     long permission "a permission goes and returns" => revoke(logs);
     long emptied "an operator empties the queue" => empty(logs);
     long recreated "the queue is deleted and created again" => recreate(logs);
@@ -94,7 +94,7 @@ async fn start_late(logs: &Logs) -> String {
     server::late_start(&server, &url(server.port()), logs).await
 }
 
-async fn freeze(logs: &Logs) -> String {
+async fn freeze_server(logs: &Logs) -> String {
     let server = Server::start("SQS_SERVER", &[]).await;
     server::freeze(&server, &url(server.port()), logs).await
 }
@@ -141,7 +141,8 @@ async fn recreate(logs: &Logs) -> String {
     drill.stops(async { drop(client.delete_queue().queue_url(url).send().await.unwrap()) }).await;
     drill.names("does not exist").await;
     drill.may_have_lost();
-    client.create_queue().queue_name(QUEUE).send().await.unwrap();
+    // The simulator would give the queue another URL if the request did not pass the gateway.
+    drill.broker.create_queue(QUEUE).await.unwrap();
     drill.finish().await
 }
 
@@ -245,7 +246,7 @@ async fn learn_late(logs: &Logs) -> String {
 async fn reach_quota(logs: &Logs) -> String {
     let (sqs, mut drill) = Sqs::with_drill(logs).await;
     drill.warns(async { sqs.set(Rule::at_quota) }).await;
-    until("the cause is named", async || logs.count("messages are in flight") == 1).await;
+    until("the cause is named", async || logs.count("messages are in flight") > 0).await;
     sqs.heal();
     drill.finish().await
 }

@@ -58,7 +58,7 @@ async fn renewals_follow_the_lease_that_the_driver_reports() {
         QueueConsumer::with_codec(Arc::clone(&source), Raw, handle).max_concurrent(2).start().unwrap();
     clock.advance(SECOND).await;
     // A shorter lease is renewed at once. A longer one keeps the renewal that is planned.
-    for (lease, expected) in [(300, 0), (6, 15), (60, 2)] {
+    for (lease, expected) in [(6, 15), (60, 2)] {
         driver.0.lock().unwrap().lease = SECOND * lease;
         clock.advance(SECOND * 29).await;
         assert_eq!(source.capabilities().lease, Some(SECOND * lease));

@@ -13,6 +13,7 @@ async fn run(url: &str, command: &str, code: i32) -> String {
     program.args(command.split(' ')).args(["--url", url]).kill_on_drop(true);
     let output = bounded(command, program.output()).await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let text = String::from_iter(text.split_inclusive('\n').filter(|line| !line.contains("WARN")));
     assert_eq!(output.status.code(), Some(code), "{command}: {text}");
     text
 }

@@ -91,6 +91,9 @@ impl Peer for Client {
 async fn an_imported_dead_letter_returns_to_its_own_consumer() {
     let Client { plain, broker, _nats } = Client::new().await;
     plain.add_stream("EVENTS", json!({ "subjects": ["events.>"] })).await;
+    for name in ["billing", "mail"] {
+        plain.add_consumer("EVENTS", name, json!({})).await;
+    }
     broker.create_queue("failed").await.unwrap();
     plain.publish("events.paid", "lamp").await;
     let options = |name| group(name).with_dead_letter_queue("failed");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::json;
 use windlass::codec::Raw as RawCodec;
-use windlass::source::Nack;
+use windlass::consumer::RetryPolicy;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::foreign::{ALL, Foreign};
@@ -25,8 +25,12 @@ async fn drain(queue: &Foreign<'_>) {
         std::future::ready(if id.is_multiple_of(10) { Err(HandlerError::failed("test")) } else { Ok(()) })
     };
     let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
-    let consumer =
-        QueueConsumer::with_codec(source, RawCodec, handle).max_concurrent(4).ONRESULT.start().unwrap();
+    let retries = RetryPolicy::delays([Duration::from_secs(3_600)]);
+    let consumer = QueueConsumer::with_codec(source, RawCodec, handle)
+        .max_concurrent(4)
+        .retry_policy(retries)
+        .start()
+        .unwrap();
     until("the healthy messages are acked", async || consumer.stats().acked as usize == MESSAGES / 10 * 9)
         .await;
     assert_eq!(calls.lock().unwrap().len(), MESSAGES, "{}", queue.name);

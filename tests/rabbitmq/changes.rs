@@ -4,6 +4,7 @@ use serde_json::json;
 use windlass::source::{Health, SourceOptions};
 
 use crate::foreign::{ALL, Foreign, Handled};
+use crate::support::rabbit::Node;
 use crate::support::{Logs, Proxy, log_to, until};
 
 #[tokio::test]
@@ -62,4 +63,30 @@ async fn a_look_finds_a_deleted_dead_letter_queue_and_adds_no_other_line_to_the_
     let refusals =
         log().lines().filter(|line| line.contains("exception") && line.contains("'watched'")).count();
     assert!(refusals <= 3, "{refusals} refusals");
+}
+
+#[tokio::test]
+async fn a_deleted_virtual_host_is_named() {
+    let node = Node::shared().await;
+    node.management().put_vhost("short-lived").await;
+    let url = format!("amqp://guest:guest@127.0.0.1:{}/short-lived", node.amqp_port());
+    let broker = windlass::open(&url).await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let deleting = async {
+        assert_eq!(node.management().request("DELETE", "/api/vhosts/short-lived", None).await.0, 204);
+        until("the health names the virtual host", async || {
+            format!("{:?}", source.health()).contains("short-lived not found")
+        })
+        .await;
+    };
+    let receiving = async {
+        loop {
+            source.receive().await.unwrap_err();
+        }
+    };
+    tokio::select! {
+        () = deleting => {}
+        () = receiving => {}
+    }
 }

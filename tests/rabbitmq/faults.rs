@@ -221,12 +221,11 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
     }
     node.memory_alarm(true).await;
     let error = broker.publish("alarm", "{}").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Unconfirmed), "{error}");
-    // A retry needs a copy of the message. It is refused at once, and does not hold up the others.
+    assert!(matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unconfirmed), "{error}");
+    // A retry needs a copy of the message. It waits in the process, and does not hold up the others.
     let source = broker.source("alarm").await.unwrap();
     let failed = receive(&source).await;
-    let error = source.nack(failed.receipt, Nack::retry("failed")).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
+    source.nack(failed.receipt, Nack::retry("failed")).await.unwrap();
     source.close().await.unwrap();
     let ledger = Ledger::default();
     let consumer = ledger.consume(&broker, "alarm").await;

@@ -9,7 +9,7 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use windlass::rabbitmq::Properties;
-use windlass::source::{DeadLetter, Delivery, Nack};
+use windlass::source::{Cause, DeadLetter, Delivery, Nack};
 use windlass::{Broker, ErrorKind, Message, MessageSource};
 
 use crate::support::rabbit::{Node, QueueType, Raw};
@@ -352,4 +352,20 @@ async fn headers_above_the_limit_of_a_frame_do_not_end_the_connection() {
     let kept =
         ["small", "large", "windlass-headers-dropped"].map(|name| letter.headers().get(name).is_some());
     assert_eq!(kept, [true, false, true]);
+}
+
+#[tokio::test]
+async fn a_dead_letter_drops_the_detail_of_its_cause_before_a_header_of_the_producer() {
+    let (_, broker) = broker_with("nearly-full").await;
+    broker
+        .publish("nearly-full", Message::new("{}").with_header("large", "x".repeat(130_200)))
+        .await
+        .unwrap();
+    let source = broker.source("nearly-full").await.unwrap();
+    let nack = Nack::dead_letter(Cause::new("test").with_detail("y".repeat(2_000)));
+    source.nack(receive(&source).await.receipt, nack).await.unwrap();
+    let letter = async || broker.browse("nearly-full.dlq", 1).await.unwrap().pop();
+    let letter = until_some("it is dead-lettered", letter).await;
+    assert!(letter.headers().get("large").is_some());
+    assert_eq!(DeadLetter::of(&letter).unwrap().cause, Cause::new("test"));
 }

@@ -1,16 +1,19 @@
 //! Publishing: each message has its own outcome, and no password is logged.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::join_all;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use lapin::types::{AMQPValue, FieldTable};
+use serde_json::json;
 use windlass::clock::{SystemClock, within};
 use windlass::error::Chain;
 use windlass::rabbitmq::{Config, Properties, RabbitMq};
 use windlass::source::Nack;
 use windlass::{Error, ErrorKind, Message};
 
+use crate::foreign::{ALL, Foreign, Handled};
 use crate::support::rabbit::{QueueType, Raw};
 use crate::support::{Direction, Logs, Proxy, bounded, log_to, receive, until};
 use crate::{broker_with, broker_with_losses, until_ready};

@@ -59,7 +59,8 @@ async fn the_documented_rules_are_enough() {
     }
     owner.create_queue("orders").await.unwrap();
     owner.delete_queue("orders").await.unwrap();
-    assert!(!logs.text().contains("WARN"), "{}", logs.text());
+    // The only warning is the caveat of a redrive.
+    assert_eq!(logs.count("WARN"), logs.count("a redrive goes to a stream"), "{}", logs.text());
 }
 
 #[tokio::test]

@@ -106,7 +106,7 @@ async fn a_shorter_retention_is_reported_and_the_visibility_timeout_of_the_queue
     queue.set("VisibilityTimeout", "0").await;
     watched.look_for("retention period was shortened").await;
     queue.send("{}").await;
-    receive(&watched.source).await;
+    let _delivery = receive(&watched.source).await;
     assert_eq!(watched.broker.stats(&queue.name).await.unwrap().in_flight, Some(1));
 }
 
@@ -193,5 +193,9 @@ async fn a_dead_letter_queue_that_is_deleted_later_is_named() {
     queue.send("{}").await;
     let receipt = receive(&source).await.receipt;
     source.nack(receipt, Nack::dead_letter("test")).await.unwrap_err();
-    until("the queue is named", async || logs.count("dead letters stay in their queue") == 1).await;
+    // Only a source that is in use looks.
+    tokio::select! {
+        received = source.receive() => panic!("{received:?}"),
+        () = until("the queue is named", async || logs.count("dead letters stay in their queue") == 1) => {}
+    }
 }

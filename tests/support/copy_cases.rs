@@ -10,7 +10,7 @@ use windlass::Broker;
 use windlass::broker::Copying;
 use windlass::dead_letters::DeadLetters;
 use windlass::json_lines::{self, Import};
-use windlass::source::{Nack, SourceOptions};
+use windlass::source::{Nack, Prefetch, SourceOptions};
 use windlass::transfer::Transfer;
 
 use super::wait::{bounded, receive, until, until_some};
@@ -135,6 +135,7 @@ impl<'a, P: Peer> Trial<'a, P> {
     /// Settles each message once, in the order of their arrival.
     async fn settle_all(&self, nack: Nack) {
         let source = self.peer.broker().source_with(&self.queue, &self.peer.options()).await.unwrap();
+        source.set_prefetch(Prefetch::default().with_ordered(true));
         let mut done = 0;
         while done < self.count() {
             let delivery = receive(&source).await;

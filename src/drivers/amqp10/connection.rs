@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::errors::unanswered;
 use super::options::{ANSWER_LIMIT, Options};
 use super::wire::Session;
 use crate::clock::{SystemClock, within};
+use crate::drivers::common::amqp::unanswered;
 use crate::drivers::common::dialer::{Dialer, Watch, log_events};
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::socket;

@@ -9,12 +9,13 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::connection::from_queue;
 use super::description::Description;
-use super::errors::{ALARM, in_alarm, unanswered};
+use super::errors::{ALARM, in_alarm};
 use super::link::{Link, Token};
 use super::management::Management;
 use super::outcome;
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Receiver, Subscription};
+use crate::drivers::common::amqp::unanswered;
 use crate::drivers::common::backend::View;
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::common::reconnect::Reconnecting;

@@ -49,12 +49,6 @@ pub(super) fn forbidden(text: &str) -> Error {
     Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false).for_missing_permission()
 }
 
-/// Returns the error for a queue that is silent, although its connection works.
-pub(super) fn unanswered(operation: &'static str, queue: &str) -> Error {
-    let text = format!("queue \"{queue}\" does not answer; check that the majority of its nodes is running");
-    Error::new(ErrorKind::Timeout, operation).with_message(text)
-}
-
 /// Returns the error that ends a connection to a node which cannot reach a queue.
 pub(super) fn cut_off(queue: &str) -> Error {
     let text = format!(

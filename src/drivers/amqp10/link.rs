@@ -40,7 +40,7 @@ const RENEWALS: usize = 8;
 const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
 
 /// After this time without the reply to a heartbeat, the queue counts as unavailable.
-const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Identifies a delivery.
 #[derive(Clone)]

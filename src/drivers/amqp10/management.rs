@@ -13,10 +13,11 @@ use serde_amqp::read::SliceReader;
 
 use super::connection::{Server, in_time};
 use super::description::{Description, arguments_for};
-use super::errors::{ended, forbidden, in_alarm, is_forbidden, lost, unanswered};
+use super::errors::{ended, forbidden, in_alarm, is_forbidden, lost};
 use super::names;
 use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::common::amqp::unanswered;
 use crate::drivers::common::amqp::{Count, Counter, count_reliably};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};

@@ -17,6 +17,7 @@ use super::description::Description;
 use super::errors::cut_off;
 use super::link::Link;
 use super::management::Management;
+use super::options::ANSWER_LIMIT;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::dialer::Watch;
 use crate::drivers::common::reconnect;
@@ -91,7 +92,7 @@ impl Receiver {
         let asking = async { if *purpose == Purpose::Consume { node.connect().await } else { Ok(()) } };
         let asking = asking.map_err(|error| error.with_context("queue", queue));
         let ((link, host), ()) = try_join(subscription.attach(), asking).await?;
-        let heartbeat = link.heartbeat();
+        let heartbeat = link.heartbeat().min(ANSWER_LIMIT); // it also shows if the queue answers
         let (mut description, mut watch) = (None, None);
         if *purpose == Purpose::Consume {
             // Asks after attaching, because the link ends if the queue is deleted and created again.

@@ -94,3 +94,9 @@ fn annotations_replace_headers() {
     headers.insert(ATTEMPT, i64::MAX);
     assert_eq!(take_counts(&mut headers, -1), (1, 0));
 }
+
+/// Returns the error for a queue that is silent, although its connection works.
+pub(crate) fn unanswered(operation: &'static str, queue: &str) -> Error {
+    let text = format!("queue \"{queue}\" does not answer; check that the majority of its nodes is running");
+    Error::new(ErrorKind::Timeout, operation).with_message(text)
+}

@@ -47,20 +47,24 @@ pub(crate) struct Dialer {
 
 impl Dialer {
     pub(crate) fn new(endpoint: &Endpoint, log: Log) -> Arc<Self> {
+        Self::reporting_to(endpoint, log, endpoint.on_event.clone())
+    }
+
+    /// Creates a dialer that reports no events.
+    pub(crate) fn silent(endpoint: &Endpoint) -> Arc<Self> {
+        Self::reporting_to(endpoint, |_, _| {}, None)
+    }
+
+    fn reporting_to(endpoint: &Endpoint, log: Log, on_event: Option<OnEvent>) -> Arc<Self> {
         Arc::new(Self {
             log,
-            on_event: endpoint.on_event.clone(),
+            on_event,
             startup_limit: endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT),
             clarity: endpoint.url.clarity,
             first_host: AtomicUsize::new(0),
             has_started: AtomicBool::new(false),
             lost_connections: AtomicU64::new(0),
         })
-    }
-
-    /// Creates a dialer only for [`start`](Self::start), which reports no events.
-    pub(crate) fn for_startup(endpoint: &Endpoint) -> Arc<Self> {
-        Self::new(endpoint, |_, _| {})
     }
 
     /// Opens the first connection. Tries again after transient errors, until the time for the startup is over.

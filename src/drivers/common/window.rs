@@ -42,6 +42,12 @@ impl Window {
         self.places.available_permits() == 0
     }
 
+    /// Returns true if nothing was confirmed for this time.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn is_silent(&self, time: Duration) -> bool {
+        after(*self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner), time) <= SystemClock.now()
+    }
+
     /// Publishes a message that needs `weight` places.
     ///
     /// `prepare` connects, and must not send the message. `send` sends it and waits for the broker. Its errors

@@ -128,7 +128,8 @@ impl Checkpoint {
                 checkpoint.set(start..end, state);
                 start = end;
             }
-            Some(checkpoint)
+            // The record at the committed offset is never finished.
+            (checkpoint.offset == offset).then_some(checkpoint)
         };
         parse().unwrap_or_else(|| Self::at(offset))
     }

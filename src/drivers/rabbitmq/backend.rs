@@ -10,11 +10,10 @@ use super::browse::scan;
 use super::channel::Channel;
 use super::checks::inspect;
 use super::client::Client;
-use super::connection::Connection;
 use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
 use super::errors::lacks_permission;
 use super::profile::Profile;
-use super::publisher::{Publisher, Target};
+use super::publisher::Target;
 use super::wait::Wait;
 use crate::broker::{Broker, QueueStats, Visitor};
 use crate::drivers::common::amqp::{delivery_limit_advice, refuse_reserved_name};
@@ -33,8 +32,7 @@ const LONGEST_NAME: usize = 251;
 const LONGEST_UNICODE: usize = 100;
 
 /// Creates a broker on its connections.
-pub(super) fn broker(consuming: Connection, publisher: Publisher) -> Broker {
-    let client = Client { consuming, publisher };
+pub(super) fn broker(client: Client) -> Broker {
     RabbitBackend { client: Arc::new(client) }.into_broker()
 }
 
@@ -196,8 +194,8 @@ impl BuiltinBackend for RabbitBackend {
     }
 
     async fn close(&self) {
-        let Client { consuming, publisher } = &*self.client;
-        futures::join!(consuming.close(), publisher.close());
+        let Client { consuming, probes, publisher } = &*self.client;
+        futures::join!(consuming.close(), probes.close(), publisher.close());
     }
 }
 

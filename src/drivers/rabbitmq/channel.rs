@@ -1,11 +1,13 @@
 //! A channel that knows why the broker has closed it.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::errors::classify;
 use super::peer::{Peer, Refusal};
 use crate::clock::{SystemClock, within};
+use crate::drivers::common::url::Address;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
@@ -16,12 +18,17 @@ pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 pub(super) struct Channel {
     inner: lapin::Channel,
     refusal: Refusal,
+    pub(super) host: Arc<Address>,
 }
 
 impl Channel {
-    pub(super) async fn open(connection: &lapin::Connection, peer: &Peer) -> Result<Self> {
+    pub(super) async fn open(
+        connection: &lapin::Connection,
+        peer: &Peer,
+        host: &Arc<Address>,
+    ) -> Result<Self> {
         let inner = answer("open channel", connection.create_channel()).await?;
-        Ok(Self { refusal: peer.refusal(inner.id()), inner })
+        Ok(Self { refusal: peer.refusal(inner.id()), inner, host: Arc::clone(host) })
     }
 
     /// Returns the error with which the broker has closed the channel.

@@ -10,6 +10,7 @@ use super::channel::Channel;
 use super::connection::Connection;
 use super::errors::{classify, lacks_permission};
 use super::message::{short, table, text};
+use super::probes::Probes;
 use super::publisher::{Publisher, Target};
 use super::wait::Wait;
 use crate::clock::{Clock, SystemClock, within};
@@ -24,6 +25,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 /// The parts that all sources of a broker share.
 pub(super) struct Client {
     pub(super) consuming: Connection,
+    pub(super) probes: Probes,
     pub(super) publisher: Publisher,
 }
 
@@ -109,10 +111,9 @@ impl Client {
 }
 
 fn name_queue(error: Error, operation: &'static str, queue: &str) -> Error {
-    match error.kind() {
-        ErrorKind::NotFound => missing(operation, queue),
-        _ => error.with_context("queue", queue),
-    }
+    // A connect does not find a virtual host.
+    let is_missing = error.kind() == ErrorKind::NotFound && error.operation() != "connect";
+    if is_missing { missing(operation, queue) } else { error.with_context("queue", queue) }
 }
 
 pub(super) fn count_of(found: &Queue) -> Count {

@@ -47,6 +47,7 @@ pub(super) struct Connection {
 pub(super) struct Open {
     pub(super) connection: lapin::Connection,
     config: Config,
+    host: Arc<Address>,
     opened_at: Instant,
     peer: Arc<Peer>,
     /// New channels need a new connection. This one closes with its last channel.
@@ -62,11 +63,16 @@ impl Link for Open {
 }
 
 impl Connection {
-    /// `purpose` is a word such as `consume`, for the management UI.
-    pub(super) fn new(dialer: &Arc<Dialer>, config: &GetConfig, purpose: &'static str) -> Self {
+    /// `purpose` is a word such as `consume`, for the management UI. `only` replaces the hosts of the settings.
+    pub(super) fn new(
+        dialer: &Arc<Dialer>,
+        config: &GetConfig,
+        purpose: &'static str,
+        only: Option<Address>,
+    ) -> Self {
         let connect = {
             let (dialer, config) = (Arc::clone(dialer), Arc::clone(config));
-            move || Open::connect(Arc::clone(&dialer), Arc::clone(&config), purpose)
+            move || Open::connect(Arc::clone(&dialer), Arc::clone(&config), purpose, only.clone())
         };
         Self {
             dialer: Arc::clone(dialer),
@@ -96,6 +102,23 @@ impl Connection {
         self.dialer.lost_connections()
     }
 
+    /// Returns the other hosts in the settings of the open connection.
+    pub(super) fn hosts_except(&self, host: &Address) -> Vec<Address> {
+        let mut hosts = self.current().and_then(|open| open.config.hosts().ok()).unwrap_or_default();
+        hosts.retain(|other| other != host);
+        hosts
+    }
+
+    /// Opens further channels on another host, if they would use this one. Those that are open stay.
+    pub(super) fn leave(&self, host: &Address) {
+        if let Some(open) = self.current().filter(|open| *open.host == *host)
+            && let Ok(hosts @ [_, _, ..]) = open.config.hosts().as_deref()
+        {
+            self.dialer.pass_over(hosts, host);
+            open.is_retired.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Begins to connect, and does not wait for the result.
     pub(super) fn prepare(&self) {
         let _ = self.link.get().now_or_never();
@@ -105,7 +128,7 @@ impl Connection {
     pub(super) async fn channel(&self) -> Result<Channel> {
         let opened = self.closed.run_until_cancelled(async {
             let open = self.open().await?;
-            let opened = Channel::open(&open.connection, &open.peer).await;
+            let opened = Channel::open(&open.connection, &open.peer, &open.host).await;
             let lost = [ErrorKind::Disconnected, ErrorKind::Timeout];
             if opened.as_ref().err().is_none_or(|error| lost.contains(&error.kind())) {
                 return opened;
@@ -113,7 +136,7 @@ impl Connection {
             // A connection has 2,047 channel numbers, and lapin never reuses one that the broker closed.
             open.is_retired.store(true, Ordering::Relaxed);
             let open = self.open().await?;
-            Channel::open(&open.connection, &open.peer).await
+            Channel::open(&open.connection, &open.peer, &open.host).await
         });
         opened.await.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "open channel")))
     }
@@ -158,23 +181,27 @@ async fn settings(config: &GetConfig) -> Result<Config> {
 }
 
 impl Open {
-    async fn connect(dialer: Arc<Dialer>, config: GetConfig, purpose: &'static str) -> Result<Self> {
+    async fn connect(
+        dialer: Arc<Dialer>,
+        config: GetConfig,
+        purpose: &'static str,
+        only: Option<Address>,
+    ) -> Result<Self> {
         let config = settings(&config).await?;
         let connecting = async {
             config.check()?;
             let tls =
                 config.tls.as_ref().map(|tls| Encryption::load(tls, Trust::FileAndSystem)).transpose()?;
             let limit = Duration::from_millis(config.connect_timeout_ms);
-            dialer
-                .any(&config.hosts()?, limit, |host| Box::pin(log_in(&config, tls.as_ref(), host, purpose)))
-                .await
+            let hosts = only.map_or_else(|| config.hosts(), |host| Ok(vec![host]))?;
+            dialer.any(&hosts, limit, |host| Box::pin(log_in(&config, tls.as_ref(), host, purpose))).await
         };
         let ((connection, peer), host) = connecting.await.map_err(|error| config.clarity.conceal(error))?;
         let watch = dialer.connected(purpose, &host);
         let events = report(connection.events_listener(), watch.clone());
         let _events = AbortOnDropHandle::new(tokio::spawn(events));
         let (opened_at, is_retired) = (SystemClock.now(), AtomicBool::new(false));
-        Ok(Self { connection, config, opened_at, peer, is_retired, watch, _events })
+        Ok(Self { connection, config, host: Arc::new(host), opened_at, peer, is_retired, watch, _events })
     }
 }
 

@@ -7,6 +7,7 @@ mod fixed;
 mod look;
 mod prefetch;
 mod settle;
+mod vigil;
 
 use std::borrow::Cow;
 use std::future::poll_fn;
@@ -16,6 +17,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use lapin::options::BasicQosOptions;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::copies::Copies;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
@@ -24,6 +26,7 @@ use super::client::Client;
 use super::profile::{Profile, Tenure};
 use super::subscription::{Ceiling, Subscription, Token};
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::common::amqp::unanswered;
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
@@ -59,6 +62,8 @@ pub(super) struct RabbitDriver {
     /// the queue for the lost connection.
     is_claiming: AtomicBool,
     subscription: Arc<Mutex<Option<Subscription>>>,
+    /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
+    vigil: Mutex<Option<AbortOnDropHandle<()>>>,
     /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
     changing: tokio::sync::Mutex<()>,
     closed: AtomicBool,
@@ -87,6 +92,7 @@ impl RabbitDriver {
             access,
             is_claiming,
             subscription: Arc::default(),
+            vigil: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             closed: AtomicBool::new(false),
         }
@@ -177,6 +183,9 @@ impl BuiltinDriver for RabbitDriver {
         }
         if open.reading.tenure == Tenure::AnchoredOrFixed {
             return Ok(Vec::new()); // the next call of `adapt` needs the first message
+        }
+        if open.is_silent && open.pushed.is_empty() {
+            return Err(unanswered("receive", &self.queue));
         }
         open.fetched_at = SystemClock.now();
         Ok(open.pushed.fetch(max, bytes))

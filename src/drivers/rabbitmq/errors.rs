@@ -61,3 +61,9 @@ pub(super) fn classify(operation: &'static str, error: &lapin::Error) -> Error {
         None => Error::new(kind, operation).with_source(error.clone()),
     }
 }
+
+/// Returns the error for a message that was not sent, because the broker has blocked its connection.
+pub(super) fn alarm(operation: &'static str) -> Error {
+    let text = "the broker has an alarm, because it is short of memory or disk space";
+    Error::new(ErrorKind::Refused, operation).with_message(text)
+}

@@ -3,8 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::client::Client;
 use super::config::Config;
 use super::connection::{Connection, GetConfig};
+use super::probes::Probes;
 use super::publisher::Publisher;
 use crate::broker::Broker;
 use crate::connection::ConnectionEvent;
@@ -72,12 +74,13 @@ impl RabbitMq {
         Box::pin(async move {
             let dialer =
                 Dialer::new(&self.endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
-            let [consuming, publishing, bulk] =
-                ["consume", "publish", "bulk"].map(|purpose| Connection::new(&dialer, &self.config, purpose));
+            let [consuming, publishing, bulk] = ["consume", "publish", "bulk"]
+                .map(|purpose| Connection::new(&dialer, &self.config, purpose, None));
             let channel = dialer.start(|| consuming.channel()).await?;
             let _ = channel.close(200, "".into()).await;
             publishing.set_publish_timeout(consuming.publish_timeout());
-            Ok(super::broker(consuming, Publisher::new(publishing, bulk)))
+            let probes = Probes::new(Dialer::silent(&self.endpoint), self.config);
+            Ok(super::broker(Client { consuming, probes, publisher: Publisher::new(publishing, bulk) }))
         })
     }
 }

@@ -12,16 +12,18 @@ use lapin::types::ShortString;
 use lapin::{BasicProperties, Confirmation};
 use tokio_util::task::TaskTracker;
 
+use super::LOG;
 use super::channel::Channel;
 use super::connection::{CLOSE_LIMIT, Connection};
-use super::errors::{classify, is_forbidden};
+use super::errors::{alarm, classify, is_forbidden};
 use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
 use super::message::{frame_size, invalid, properties, short};
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::size::check_size;
+use crate::drivers::common::url::Address;
 use crate::drivers::common::window::Place;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
 /// The round trip from which a connection for bulk is worth opening.
@@ -149,7 +151,43 @@ impl Publisher {
                 Err(error) => Err(explain(&error, key, size)),
             }
         };
-        window.publish(self.connection.publish_timeout(), weight, ready, send).await.map_err(name_target)
+        let limit = self.connection.publish_timeout();
+        let published = window.publish(limit, weight, ready, send).await;
+        published.map_err(|error| match error.kind() {
+            ErrorKind::Disconnected if self.is_blocked() => name_target(alarm("publish")),
+            ErrorKind::Unconfirmed if !self.is_blocked() && window.is_silent(limit) => {
+                self.leave_silent_host(&lane);
+                name_target(error)
+            }
+            _ => name_target(error),
+        })
+    }
+
+    fn leave_silent_host(&self, lane: &Lane) {
+        if let Some(outlet) = self.known_channel(lane)
+            && !self.connection_of(lane).hosts_except(&outlet.channel.host).is_empty()
+        {
+            let host = &outlet.channel.host;
+            tracing::warn!(
+                target: LOG, host = %Escaped(host),
+                "a node confirms no messages, so publishing moves to the next one; it may be cut off from its cluster"
+            );
+            self.leave(host, |other| other == lane);
+        }
+    }
+
+    /// Closes the channels of some lanes on this host. They open again on another one.
+    pub(super) fn leave(&self, host: &Address, leaves: impl Fn(&Lane) -> bool) {
+        self.connection.leave(host);
+        self.bulk.leave(host);
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|lane, outlet| {
+            let is_left = *outlet.channel.host == *host && leaves(lane);
+            if is_left {
+                // The first poll queues the frame. Its reply frees the places of the unconfirmed messages.
+                let _ = outlet.channel.close(200, "".into()).now_or_never();
+            }
+            !is_left
+        });
     }
 
     /// Returns true if the connection for bulk is open. Otherwise, begins to open it if it `helps`.

@@ -92,6 +92,8 @@ pub(super) struct Subscription {
     last_failures: Option<u32>,
     /// The time of the last fetch.
     pub(super) fetched_at: Instant,
+    /// True while the queue does not answer its probes.
+    pub(super) is_silent: bool,
     pub(super) reading: Reading,
     pub(super) burst: Burst,
     pub(super) turnover: Turnover,
@@ -156,6 +158,7 @@ impl Subscription {
             pushed: Pushed::new(),
             last_failures: None,
             fetched_at: SystemClock.now(),
+            is_silent: false,
             reading,
             burst: Burst::default(),
             turnover: Turnover::default(),

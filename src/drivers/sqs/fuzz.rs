@@ -8,6 +8,7 @@ use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::fuzz::{Parser, join, numbered};
 use crate::error::Result;
 use crate::message::Message;
+use crate::source::Body;
 
 pub(crate) const MESSAGE: Parser = Parser { check, samples, extremes };
 
@@ -20,11 +21,12 @@ pub(crate) fn options(mut endpoint: Endpoint) -> Result<()> {
 
 /// Any published body is read back. Any text becomes a message, also if it should be an envelope.
 fn check(input: &[u8]) -> Option<()> {
-    let receive = |text: &str, opens_envelope| {
-        received(&mut SqsMessage::builder().body(text).build(), "orders", opens_envelope)
-    };
-    assert_eq!(receive(&body(&Message::new(input.to_vec())), false).body(), input);
-    receive(str::from_utf8(input).ok()?, true);
+    let receive =
+        |text: &str, option| received(&mut SqsMessage::builder().body(text).build(), "orders", &option);
+    assert_eq!(receive(&body(&Message::new(input.to_vec())), Body::Standard).body(), input);
+    let text = str::from_utf8(input).ok()?;
+    receive(text, Body::Sns);
+    receive(text, Body::EventBridge);
     Some(())
 }
 

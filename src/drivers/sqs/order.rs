@@ -69,9 +69,11 @@ async fn receive(deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, To
     received.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "receive")))
 }
 
+type Held = VecDeque<(Message, Token)>;
+
 /// The sorted messages that a source has not fetched yet, and the start of their leases.
 #[derive(Default)]
-pub(super) struct Sorted(Mutex<(VecDeque<(Message, Token)>, Option<Instant>)>);
+pub(super) struct Sorted(Mutex<(Held, Option<Instant>)>);
 
 impl Sorted {
     pub(super) async fn take(&self, deliveries: &Deliveries, max: usize) -> Result<Vec<(Message, Token)>> {

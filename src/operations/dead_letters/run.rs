@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::message::Message;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
-use crate::source::Delivery;
+use crate::source::{Delivery, Prefetch};
 
 /// The limits for the dead letters whose action has started.
 const MAX_CONCURRENT: usize = 256;
@@ -29,6 +29,7 @@ impl DeadLetters {
                 self.broker.warn_of(self.caveats(action), &self.queue);
             }
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
+            source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));
             let actor =
                 Actor { broker: &self.broker, queue: &self.queue, options: &self.options, location, source };
             let result = self.act_on_each(&actor, action, total).await;

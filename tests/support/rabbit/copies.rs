@@ -4,7 +4,8 @@ use lapin::BasicProperties;
 use lapin::types::{AMQPValue as V, FieldTable};
 use windlass::Broker;
 
-use super::{Node, Raw, RawMessage};
+use super::raw::RawMessage;
+use super::{Node, Raw};
 use crate::support::copy_cases::{Peer, Seen, Way};
 use crate::support::until_some;
 
@@ -26,7 +27,9 @@ impl Lapin {
 
 fn table<const N: usize>(entries: [(&str, V); N]) -> FieldTable {
     let mut table = FieldTable::default();
-    entries.into_iter().for_each(|(name, value)| table.insert(name.into(), value));
+    for (name, value) in entries {
+        table.insert(name.into(), value);
+    }
     table
 }
 

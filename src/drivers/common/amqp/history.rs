@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::Properties;
 use crate::message::{HeaderValue, Headers, Message, Route};
 use crate::queue::is_dead_letter_queue;
 use crate::source::{Cause, DeadLetter};
@@ -110,7 +111,14 @@ pub(crate) fn record_death(message: Message, deaths: &[Death]) -> Message {
     let cause = Cause::new(death.reason.clone()).with_detail("dead-lettered by RabbitMQ");
     let record =
         DeadLetter { cause, attempts: message.attempt(), queue: death.queue.clone(), at: death.at() };
-    record.write_to(&message)
+    match message.metadata::<Properties>().filter(|_| death.reason == "expired").cloned() {
+        // After a redrive, it would only expire again.
+        Some(mut own) => {
+            own.for_copies.expiration = None;
+            record.write_to(&message.with_metadata(own))
+        }
+        None => record.write_to(&message),
+    }
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
 //! Opens and closes the channel of a source, and starts and ends its consumers.
 
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Consumer, ExchangeKind};
+use tokio_util::task::AbortOnDropHandle;
 
+use super::vigil::Vigil;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
@@ -32,6 +35,22 @@ impl RabbitDriver {
             cancels_late_consumers: setup.profile.kind != Kind::Classic,
         };
         let channel = self.client.consuming.channel().await?;
+        let other_hosts = self.client.consuming.hosts_except(&channel.host);
+        // The majority activates another consumer in place of a single active one.
+        let is_watched = matches!(self.access, Access::Shared)
+            && setup.profile.kind != Kind::Classic
+            && tenure == Tenure::Free
+            && !other_hosts.is_empty();
+        *self.vigil.lock().unwrap_or_else(PoisonError::into_inner) = is_watched.then(|| {
+            let vigil = Vigil {
+                client: Arc::clone(&self.client),
+                queue: self.queue.clone(),
+                host: Arc::clone(&channel.host),
+                other_hosts,
+                subscription: Arc::downgrade(&self.subscription),
+            };
+            AbortOnDropHandle::new(tokio::spawn(vigil.keep()))
+        });
         *self.lock() = Some(Subscription::new(channel, reading, self.ceiling.clone(), &self.subscription));
         Ok(())
     }
@@ -79,6 +98,9 @@ impl RabbitDriver {
             if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
                 // The name belongs to the lost connection for as long as a node of the cluster is down.
                 self.renamed.fetch_add(1, Ordering::Relaxed);
+            }
+            if error.kind() == ErrorKind::Timeout {
+                self.client.consuming.leave(&channel.host); // it may be cut off from its cluster
             }
             self.explain(error)
         })?;
@@ -136,6 +158,7 @@ impl RabbitDriver {
 
     /// Closes the channel, and deletes an exclusive queue.
     pub(super) async fn end(&self) -> Result<()> {
+        *self.vigil.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let exclusive = !matches!(self.access, Access::Shared);
         if exclusive && self.lock().is_none() && self.client.consuming.current().is_some() {
             let _ = self.occupy().await; // The queue outlives its channel, but not its connection.

@@ -10,7 +10,7 @@ use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::rabbitmq::errors::{is_at_queue_limit, lacks_permission};
+use crate::rabbitmq::errors::{alarm, is_at_queue_limit, lacks_permission};
 use crate::rabbitmq::publisher::Target;
 use crate::rabbitmq::subscription::Token;
 use crate::rabbitmq::wait::Wait;
@@ -104,10 +104,7 @@ impl RabbitDriver {
         };
         tokio::select! {
             biased;
-            () = blocked => {
-                let text = "the broker is short of memory or disk space";
-                Err(Error::new(ErrorKind::Refused, "settle").with_message(text))
-            }
+            () = blocked => Err(alarm("settle")),
             published = refusal.guard(Box::pin(self.client.publisher.publish(target, copy))) => published,
         }
     }

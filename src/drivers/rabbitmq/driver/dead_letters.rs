@@ -15,6 +15,7 @@ use crate::rabbitmq::errors::lacks_permission;
 use crate::rabbitmq::profile::Profile;
 use crate::rabbitmq::publisher::Target;
 use crate::rabbitmq::subscription::Token;
+use crate::source::DeadLetter;
 use crate::source::SourceOptions;
 
 /// The time in which the first rejected message must reach the dead-letter queue.
@@ -88,7 +89,8 @@ fn is_out_of_reach(error: &Error) -> bool {
 }
 
 impl RabbitDriver {
-    /// Moves a dead letter. Drops the largest headers of a copy until it fits into a frame.
+    /// Moves a dead letter. Until its copy fits into a frame, drops the detail of the cause, and then the largest
+    /// headers.
     pub(super) async fn dead_letter(&self, token: &Token, copy: Message) -> Result<()> {
         let mut copy = copy.with_attempt(1).with_unsettled_deliveries(0);
         let plan = &self.setup().dead_letters;
@@ -101,9 +103,17 @@ impl RabbitDriver {
                 return moved;
             }
             let mut headers = copy.headers().clone();
+            if headers.remove(DeadLetter::DETAIL).is_some() {
+                copy = copy.with_headers(headers);
+                continue;
+            }
             let others = headers.iter().filter(|(name, _)| !name.starts_with("windlass-"));
             let largest = others.max_by_key(|(_, value)| format!("{value:?}").len());
             let Some(largest) = largest.map(|(name, _)| name.to_owned()) else { return moved };
+            tracing::warn!(
+                target: LOG, queue = self.queue, id = copy.id(), header = largest,
+                "a dead letter loses a header, because its headers exceed a frame; raise `frame_max` of the broker"
+            );
             headers.remove(&largest);
             headers.insert("windlass-headers-dropped", true);
             copy = copy.with_headers(headers);

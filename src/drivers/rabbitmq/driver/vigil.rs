@@ -1,0 +1,94 @@
+//! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
+//!
+//! Such a node keeps its clients, and reports the last numbers that it knows. So its queues look empty.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::url::Address;
+use crate::error::Escaped;
+use crate::rabbitmq::LOG;
+use crate::rabbitmq::client::Client;
+use crate::rabbitmq::probes::{Answer, Probe};
+use crate::rabbitmq::subscription::Subscription;
+
+/// The time without a delivery after which the queue is probed.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+const TICK: Duration = Duration::from_secs(1);
+
+pub(super) struct Vigil {
+    pub(super) client: Arc<Client>,
+    pub(super) queue: String,
+    /// The node of the source.
+    pub(super) host: Arc<Address>,
+    pub(super) other_hosts: Vec<Address>,
+    pub(super) subscription: Weak<Mutex<Option<Subscription>>>,
+}
+
+impl Vigil {
+    /// Marks the subscription while its queue does not answer. Closes it if the queue answers on another node.
+    pub(super) async fn keep(self) {
+        let (mut own, mut is_silent) = (self.probe(&self.host), false);
+        loop {
+            // A source may stop its consumer after an error, so only an answer ends the silence.
+            let before = if is_silent { self.waiting() } else { self.until_idle().await };
+            is_silent = false;
+            if own.ask().await == Answer::Silent {
+                let others = self.other_hosts.iter().map(async |host| self.probe(host).ask().await);
+                let works_elsewhere = join_all(others).await.contains(&Answer::Works);
+                // An election may have ended meanwhile.
+                is_silent = own.ask().await != Answer::Works && self.waiting() == before;
+                if is_silent && works_elsewhere {
+                    return self.leave();
+                }
+            }
+            self.with(|open| open.is_silent = is_silent);
+            if is_silent {
+                SystemClock.sleep(TICK).await;
+            }
+        }
+    }
+
+    fn probe(&self, host: &Address) -> Probe<'_> {
+        self.client.probes.of(host, &self.queue)
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
+        self.subscription.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(work)
+    }
+
+    /// Returns the progress of the consumer, if the broker may push a message to it.
+    fn waiting(&self) -> Option<(u64, u64)> {
+        self.with(|open| open.progress().filter(|_| open.credit() > 0))?
+    }
+
+    /// Waits until the consumer has waited for an [`INTERVAL`], and returns its progress.
+    async fn until_idle(&self) -> Option<(u64, u64)> {
+        let (mut before, mut since) = (None, SystemClock.now());
+        loop {
+            let (progress, now) = (self.waiting(), SystemClock.now());
+            if progress.is_none() || progress != before {
+                (before, since) = (progress, now);
+            } else if after(since, INTERVAL) <= now {
+                return progress;
+            }
+            SystemClock.sleep(TICK).await;
+        }
+    }
+
+    fn leave(&self) {
+        tracing::warn!(
+            target: LOG, queue = self.queue, host = %Escaped(&self.host),
+            "the queue works only on another node, so the source moves; this node may be cut off from its cluster"
+        );
+        self.client.publisher.leave(&self.host, |_| true);
+        self.client.consuming.leave(&self.host);
+        if let Some(subscription) = self.subscription.upgrade() {
+            *subscription.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        }
+    }
+}

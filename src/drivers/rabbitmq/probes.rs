@@ -1,0 +1,102 @@
+//! Asks a chosen node if a quorum queue works there.
+//!
+//! The probe is `basic.get`, which needs the majority of the queue. It finds no message while a consumer has credit.
+//! Probes have their own connections, because the broker ends a connection on which that command fails.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use lapin::options::{BasicGetOptions, BasicNackOptions};
+
+use super::LOG;
+use super::channel::Channel;
+use super::connection::{Connection, GetConfig};
+use crate::clock::{SystemClock, within};
+use crate::drivers::common::dialer::Dialer;
+use crate::drivers::common::url::Address;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The time limit for opening a channel, and for the probe.
+const LIMIT: Duration = Duration::from_secs(3);
+
+/// The connections for probes, one for each node that was asked.
+pub(super) struct Probes {
+    dialer: Arc<Dialer>,
+    config: GetConfig,
+    connections: Mutex<Vec<(Address, Arc<Connection>)>>,
+}
+
+impl Probes {
+    pub(super) fn new(dialer: Arc<Dialer>, config: GetConfig) -> Self {
+        Self { dialer, config, connections: Mutex::default() }
+    }
+
+    pub(super) fn of<'a>(&self, host: &Address, queue: &'a str) -> Probe<'a> {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = connections.iter().find(|(known, _)| known == host).map(|(_, found)| Arc::clone(found));
+        let connection = known.unwrap_or_else(|| {
+            let new = Arc::new(Connection::new(&self.dialer, &self.config, "probe", Some(host.clone())));
+            connections.push((host.clone(), Arc::clone(&new)));
+            new
+        });
+        Probe { connection, queue, channel: None }
+    }
+
+    pub(super) async fn close(&self) {
+        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        join_all(connections.iter().map(|(_, connection)| connection.close())).await;
+    }
+}
+
+#[derive(PartialEq)]
+pub(super) enum Answer {
+    Works,
+    /// The node is reached, and cannot reach the queue.
+    Silent,
+    /// The node is not reached, or has refused the probe.
+    Unknown,
+}
+
+/// A queue on one node.
+pub(super) struct Probe<'a> {
+    connection: Arc<Connection>,
+    queue: &'a str,
+    /// Closing it returns a message that has arrived too late.
+    channel: Option<Channel>,
+}
+
+impl Probe<'_> {
+    pub(super) async fn ask(&mut self) -> Answer {
+        let opened = match self.channel.take().filter(|kept| kept.status().connected()) {
+            Some(kept) => Ok(kept),
+            None => limited(Box::pin(self.connection.channel())).await,
+        };
+        let (error, answer) = match opened {
+            Ok(channel) => match limited(get(&channel, self.queue)).await {
+                Ok(()) => {
+                    self.channel = Some(channel);
+                    return Answer::Works;
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
+                    (error, Answer::Silent)
+                }
+                Err(error) => (error, Answer::Unknown),
+            },
+            Err(error) => (error, Answer::Unknown),
+        };
+        tracing::debug!(target: LOG, queue = self.queue, error = %Escaped(Chain(&error)), "a probe has failed");
+        answer
+    }
+}
+
+async fn limited<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "probe")))
+}
+
+async fn get(channel: &Channel, queue: &str) -> Result<()> {
+    let taking = channel.basic_get(queue.into(), BasicGetOptions::default());
+    let Some(taken) = channel.answer("probe", taking).await? else { return Ok(()) };
+    let requeue = BasicNackOptions { requeue: true, multiple: false };
+    channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await
+}
