@@ -244,8 +244,20 @@ async fn learn_late(logs: &Logs) -> String {
 }
 
 async fn reach_quota(logs: &Logs) -> String {
-    let (sqs, mut drill) = Sqs::with_drill(logs).await;
-    drill.warns(async { sqs.set(Rule::at_quota) }).await;
+    let sqs = Sqs::start().await;
+    // A minute of traffic would be a backlog for more than the time limit.
+    let mut drill = Drill::start(&url(sqs.gateway.port), logs, Load::Idle).await;
+    sqs.set(Rule::at_quota);
+    let broker = drill.broker.clone();
+    // A long poll that has passed the gateway takes the first message.
+    let publishing = async {
+        until("a message waits", async || {
+            broker.publish(QUEUE, "0").await.unwrap();
+            broker.stats(QUEUE).await.unwrap().ready > 1
+        })
+        .await;
+    };
+    drill.warns(publishing).await;
     until("the cause is named", async || logs.count("messages are in flight") > 0).await;
     sqs.heal();
     drill.finish().await

@@ -107,7 +107,7 @@ impl Peer for Sdk {
             [("bare", 0), ("typed", 6), ("nine", 9), ("ten", 10), (ENVELOPE, 2), ("data:;base64,aGk=", 0)];
         let (url, is_fifo) = (self.url(queue).await, queue.ends_with(".fifo"));
         // The simulator shows one message of each group.
-        let groups = if queue.contains("export") { messages.len() } else { 2 };
+        let groups = if queue.contains("export") || queue.contains("retry") { messages.len() } else { 2 };
         for (index, (body, count)) in messages.into_iter().enumerate() {
             let trace = MessageSystemAttributeValue::builder().data_type("String");
             let trace = trace.string_value(format!("Root=1-5759e988-bd862e3fe1be46a99427279{index}"));

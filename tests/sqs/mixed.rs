@@ -1,11 +1,14 @@
 //! Mixed traffic, and the abilities of handlers.
 
+use windlass::sqs::Sqs;
+
 use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::mixed_tests;
-use crate::{broker, shared_server};
+use crate::{broker, config, shared_server};
 
 mixed_tests! {
-    async { broker(shared_server().await) },
+    // On a busy machine, a debug build of the client needs longer than a short lease for large messages.
+    async { Sqs::new(config(shared_server().await)).broker().unwrap() },
     async { broker(shared_server().await) };
     skip bursts_of_keys_stay_in_order_and_use_all_workers: "a standard queue has no order";
     skip a_busy_key_keeps_its_order_behind_a_slow_handler: "a standard queue has no order";

@@ -156,7 +156,7 @@ fn split_login(text: &str, dialect: Dialect) -> Result<(&str, &str)> {
     let (address, query) = start.split_once('?').unwrap_or_default();
     let has_hosts = address.split_once('/').is_some_and(|(hosts, _)| Host::list(hosts).is_ok());
     let parameter = query.rsplit('&').next().unwrap_or_default();
-    let is_in_parameter = names_a_password(&parameter.replace("%3D", "=").replace("%3d", "="))
+    let is_in_parameter = query.to_ascii_lowercase().replace("%3d", "=").split('&').any(names_a_password)
         || parameter.split_once('=').is_some_and(|(name, _)| has_hosts || name == "user");
     if is_in_parameter || start.contains(['/', '?']) && !start.contains(':') {
         return Ok(("", text));

@@ -220,7 +220,7 @@ pub(super) fn warn_of_stream(
         }
         return;
     }
-    // Such a stream has only unacked messages.
+    // From here on, the stream has only unacked messages.
     if stream.max_age > 0 {
         warn("age", "deletes old messages; remove its `max_age`");
     }

@@ -381,7 +381,7 @@ impl Shared {
             Operation::Info(json) => {
                 let info = ServerInfo::read(&json)?;
                 self.servers.learn(&info.connect_urls, &self.server, self.server.certified.is_some());
-                // Such a server accepts no new connections, so the next one reaches another server.
+                // A lame duck accepts no new connections, so the next one reaches another server.
                 if info.is_lame_duck {
                     self.leave("the server is in lame duck mode");
                 }

@@ -1,4 +1,4 @@
-//! A delivery, and the facts that tell whether the server still knows it.
+//! A delivery, and the facts that show whether the server still knows it.
 
 use std::iter::successors;
 use std::sync::{Arc, OnceLock};

@@ -257,7 +257,7 @@ impl Settler<'_> {
     /// Sends commands until each has a result, or the time is up.
     ///
     /// A command reaches no server during an election. And the server silently ignores an ack beyond the position of
-    /// its consumer, as after a reset. Only reading the consumer tells these cases from a slow reply.
+    /// its consumer, as after a reset. Only reading the consumer distinguishes these cases from a slow reply.
     async fn confirm(&self, commands: &[Command<'_>]) -> Vec<Option<Result<()>>> {
         let (mut results, mut replies) = (vec![None; commands.len()], FuturesUnordered::new());
         let (mut is_due, mut patience) = (vec![true; commands.len()], FIRST_PATIENCE);

@@ -1,7 +1,7 @@
 //! Repeats the first calls of a broker whose server answers before its JetStream is ready.
 //!
-//! A cluster accepts connections before it has elected its leaders. A check while connecting would need a permission
-//! of its own, so the calls wait instead.
+//! A cluster accepts connections before it has elected its leaders. A check while connecting would need another
+//! permission, so the calls wait instead.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ impl Startup {
         if self.served_at.get().is_some() { call().await } else { Box::pin(self.repeat(call)).await }
     }
 
-    /// Repeats a call while JetStream is not ready, until the startup is over. Each stream has an election of its own.
+    /// Repeats a call while JetStream is not ready, until the startup is over. Each stream has its own election.
     pub(super) async fn repeat<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         let mut next_warning = SystemClock.now();
         loop {

@@ -2,7 +2,7 @@
 //!
 //! RabbitMQ stops reading from a connection after 400 messages to a queue that cannot store them. So each target has at
 //! most 200 unconfirmed messages on the shared connection. At a round trip of 20 ms, that allows only 10,000 messages a
-//! second. One queue at a time can therefore move to a connection of its own, where it holds up no others.
+//! second. One queue at a time can therefore move to a separate connection, where it holds up no others.
 
 use std::collections::HashMap;
 use std::sync::Arc;

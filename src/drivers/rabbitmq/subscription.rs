@@ -179,9 +179,12 @@ impl Subscription {
         }
     }
 
-    pub(super) fn add(&mut self, consumer: Consumer) {
+    /// Adds a consumer. The `limit` of one with the lowest priority never applies, so it leaves the count as it is.
+    pub(super) fn add(&mut self, consumer: Consumer, priority: i32) {
         self.send_acks();
-        self.before = self.acks.unsettled.keys().next_back().copied().unwrap_or(0);
+        if priority > i32::MIN {
+            self.before = self.acks.unsettled.keys().next_back().copied().unwrap_or(0);
+        }
         self.events += 1;
         self.consumers.push(Deliveries { consumer, is_cancelled: false, has_delivered: false });
         self.is_starting = false;

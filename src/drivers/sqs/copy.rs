@@ -60,7 +60,7 @@ pub(super) fn is_own(name: &str) -> bool {
 
 /// Returns the forms of a copy, from the most complete to the shortest.
 ///
-/// `needs_origin` is true for a dead letter whose queue does not tell where it belongs.
+/// `needs_origin` is true for a dead letter whose queue does not show where it belongs.
 pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> {
     let sent = message.metadata::<Properties>();
     let mut native = Attributes::new();

@@ -195,7 +195,7 @@ pub(super) fn received(received: &mut SqsMessage, queue: &str, option: &Body) ->
     message = apply_own_headers(message, attribute(ID).is_some(), &mut sent);
     let attributes = received.message_attributes().into_iter().flatten();
     let group = system(received, System::MessageGroupId);
-    // A dead letter can have a group of its own. Then its properties have the original one.
+    // A dead letter can have a separate group. Then its properties have the original one.
     if let Some(group) = group.filter(|_| message.headers().get(GROUP).is_none()) {
         sent.group = (group != DEFAULT_GROUP).then(|| group.into());
         message = message.with_header(GROUP, group);

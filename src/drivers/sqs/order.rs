@@ -1,7 +1,7 @@
 //! Reads the dead letters of a FIFO queue in the order of their arrival.
 //!
 //! SQS hides the rest of a group while one of its messages is in flight. So a dead letter that windlass has published
-//! gets a group of its own, which lets the tools see all of them. SQS keeps no order between groups, so a reader takes
+//! gets a separate group, which lets the tools see all of them. SQS keeps no order between groups, so a reader takes
 //! all that it can get, and sorts them.
 
 use std::collections::VecDeque;

@@ -17,7 +17,7 @@ impl Cluster {
         let options = options
             .config("cluster_formation.peer_discovery_backend = classic_config")
             .config(format!("cluster_formation.classic_config.nodes.1 = {}", first.name()));
-        // Nodes that start together can form a cluster of their own.
+        // Nodes that start together can form a separate cluster.
         let second = Node::start(options.clone()).await;
         let cluster = Self { nodes: [first, second, Node::start(options).await] };
         cluster.until_whole().await;

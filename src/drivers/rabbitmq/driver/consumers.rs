@@ -107,7 +107,7 @@ impl RabbitDriver {
         self.is_claiming.store(false, Ordering::Relaxed);
         self.is_outdated.store(true, Ordering::Relaxed);
         let tag = consumer.tag();
-        self.on_open(|open| open.add(consumer))?;
+        self.on_open(|open| open.add(consumer, priority))?;
         Ok(tag)
     }
 

@@ -1,6 +1,6 @@
 //! Raises the prefetch of a consumer that must stay active and in order.
 //!
-//! Such a consumer cannot requeue a message, and the broker takes back all that wait for longer than `consumer_timeout`.
+//! It cannot requeue a message, and the broker takes back all that wait for longer than `consumer_timeout`.
 //! So it starts with the messages that are needed at once, and passes its place to a successor when more are needed.
 
 use std::time::Duration;

@@ -101,7 +101,7 @@ impl RabbitDriver {
             // A queue without a leader reports no messages and no consumers. A new channel would return the unsettled
             // messages, which counts towards their delivery limit.
             let may_start_again = count.messages > 0 || is_certain && open.acks.unsettled.is_empty();
-            // Such a consumer may be waiting for its turn.
+            // A single active consumer may be waiting for its turn.
             let may_be_inactive = matches!(open.reading.tenure, Tenure::Fixed | Tenure::AnchoredOrFixed);
             match count.has_consumers {
                 false if may_start_again => Some(Fault::Forgotten),

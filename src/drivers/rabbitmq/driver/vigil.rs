@@ -1,6 +1,6 @@
 //! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
 //!
-//! Such a node keeps its clients, and reports the last numbers that it knows. So its queues look empty.
+//! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
