@@ -4,7 +4,6 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ConnectRequest, invalid, schemes};
 use crate::connection::Settings;
-use crate::drivers;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::fuzz::{Parser, join, must, numbered};
 use crate::drivers::common::url::{Dialect, Url, split_scheme};
@@ -51,23 +50,23 @@ fn read(url: &str) -> Result<()> {
     };
     match schemes::feature(&split_scheme(url).0) {
         #[cfg(feature = "amqp10")]
-        Some("amqp10") => read(Dialect::STANDARD, drivers::amqp10::fuzz::options),
+        Some("amqp10") => read(Dialect::STANDARD, crate::drivers::amqp10::fuzz::options),
         #[cfg(feature = "bullmq")]
-        Some("bullmq") => read(Dialect::STANDARD, drivers::bullmq::fuzz::options),
+        Some("bullmq") => read(Dialect::STANDARD, crate::drivers::bullmq::fuzz::options),
         #[cfg(feature = "kafka")]
-        Some("kafka") => read(Dialect::STANDARD, drivers::kafka::fuzz::options),
+        Some("kafka") => read(Dialect::STANDARD, crate::drivers::kafka::fuzz::options),
         #[cfg(feature = "nats")]
-        Some("nats") => read(Dialect::STANDARD, drivers::nats::fuzz::options),
+        Some("nats") => read(Dialect::STANDARD, crate::drivers::nats::fuzz::options),
         #[cfg(feature = "postgres")]
-        Some("postgres") => read(drivers::postgres::DIALECT, drivers::postgres::fuzz::options),
+        Some("postgres") => read(crate::drivers::postgres::DIALECT, crate::drivers::postgres::fuzz::options),
         #[cfg(feature = "rabbitmq")]
-        Some("rabbitmq") => read(drivers::rabbitmq::DIALECT, drivers::rabbitmq::fuzz::options),
+        Some("rabbitmq") => read(crate::drivers::rabbitmq::DIALECT, crate::drivers::rabbitmq::fuzz::options),
         #[cfg(feature = "redis")]
-        Some("redis") => read(Dialect::STANDARD, drivers::redis::fuzz::options),
+        Some("redis") => read(Dialect::STANDARD, crate::drivers::redis::fuzz::options),
         #[cfg(feature = "sqs")]
-        Some("sqs") => read(Dialect::STANDARD, drivers::sqs::fuzz::options),
+        Some("sqs") => read(Dialect::STANDARD, crate::drivers::sqs::fuzz::options),
         Some("memory") => read(Dialect::STANDARD, |endpoint| {
-            let connected = futures::FutureExt::now_or_never(drivers::memory::connect(endpoint));
+            let connected = futures::FutureExt::now_or_never(crate::drivers::memory::connect(endpoint));
             must("open the memory broker at once", connected.ok_or(())).map(drop)
         }),
         _ => read_registered(url),

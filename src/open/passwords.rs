@@ -16,7 +16,8 @@ impl Passwords {
     pub(super) fn new<'a>(passwords: impl Iterator<Item = &'a String>) -> Self {
         let spellings = passwords.filter(|password| !password.is_empty()).flat_map(|password| {
             let quoted = format!("{password:?}");
-            [password.clone(), decode(password), quoted[1..quoted.len() - 1].to_owned()]
+            let quoted = &quoted[1..quoted.len() - 1];
+            [password.clone(), decode(password), quoted.to_owned(), decode(quoted)]
         });
         let mut all = Vec::from_iter(spellings.collect::<BTreeSet<_>>());
         all.sort_by_key(|password| Reverse(password.len()));

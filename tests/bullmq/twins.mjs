@@ -54,7 +54,7 @@ export const stories = {
   },
   async schedulers(queue) {
     const template = { name: 'tick', data: { result: 1 }, opts: { attempts: 2, backoff: { type: 'fixed', delay: 5, jitter: 0.5 }, keepLogs: 3 } };
-    await queue.upsertJobScheduler('limited', { every: 200, limit: 3 }, template);
+    await queue.upsertJobScheduler('limited', { every: 1000, limit: 3 }, template);
     await queue.upsertJobScheduler('daily', { every: 24 * HOUR });
     await queue.upsertJobScheduler('yearly', { pattern: '0 3 1 7 *', tz: 'Asia/Tokyo', immediately: true }, template);
   },

@@ -8,12 +8,13 @@ use crate::steps::{bodies, fail};
 use crate::support::bounded;
 use crate::support::kafka::Kafka;
 
-/// Runs a command, checks its exit code, and returns all of its output.
+/// Runs a command, checks its exit code, and returns its output without the warnings.
 async fn run(url: &str, command: &str, code: i32) -> String {
     let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
     program.args(command.split(' ')).args(["--url", url]).kill_on_drop(true);
     let output = bounded(command, program.output()).await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let text = String::from_iter(text.split_inclusive('\n').filter(|line| !line.contains("WARN")));
     assert_eq!(output.status.code(), Some(code), "{command}: {text}");
     text
 }

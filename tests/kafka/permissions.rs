@@ -12,8 +12,10 @@ use crate::support::{Logs, bounded, log_to, receive, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
+/// Leaves out the warning of the first producer on a broker that has just started.
 fn warnings(logs: &Logs) -> Vec<String> {
-    logs.text().lines().filter(|line| line.starts_with("WARN")).map(Into::into).collect()
+    let is_warning = |line: &&str| line.starts_with("WARN") && !line.contains("Coordinator load in progress");
+    logs.text().lines().filter(is_warning).map(Into::into).collect()
 }
 
 #[tokio::test]
@@ -47,7 +49,8 @@ async fn the_permissions_of_the_table_suffice_and_cause_no_warning() {
     assert_eq!(DeadLetters::new(&operator, "orders").purge().await.unwrap().done, 1);
     assert_eq!(viewer.stats("orders").await.unwrap().delayed, Some(1));
     assert_eq!(viewer.browse("orders", 9).await.unwrap().len(), 1);
-    assert_eq!(warnings(&logs), [""; 0]);
+    // The only warning is the caveat of a redrive.
+    assert_eq!(warnings(&logs).len(), logs.count("a redrive goes to the retry topic"), "{}", logs.text());
 
     user("remover", &["Delete topic *"]).await.delete_queue("orders").await.unwrap();
 }

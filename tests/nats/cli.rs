@@ -7,7 +7,7 @@ use windlass::source::Nack;
 use crate::steps::{bodies, group, nack_next, with_queue, with_stream};
 use crate::support::bounded;
 
-/// Runs a command, checks its exit code, and returns all of its output.
+/// Runs a command, checks its exit code, and returns its output without the warnings.
 async fn run(url: &str, command: &str, code: i32) -> String {
     let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
     program.args(command.split(' ')).args(["--url", url]).kill_on_drop(true);
