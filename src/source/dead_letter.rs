@@ -32,7 +32,7 @@ impl DeadLetter {
     pub(crate) const HEADERS: [&str; 6] = [CAUSE, DETAIL, ATTEMPTS, QUEUE, AT, PENDING];
 
     /// The header with the detail of the cause, which a record can lack.
-    #[cfg(feature = "rabbitmq")]
+    #[cfg(any(feature = "rabbitmq", feature = "sqs"))]
     pub(crate) const DETAIL: &str = DETAIL;
 
     /// Returns the record on `message`. `None` if it is no dead letter.

@@ -76,6 +76,12 @@ pub(crate) fn take_counts(headers: &mut Headers, returned: i64) -> (u32, u32) {
     (attempt as u32, u32::try_from(unsettled).unwrap_or(u32::MAX))
 }
 
+/// Returns the error for a queue that is silent, although its connection works.
+pub(crate) fn unanswered(operation: &'static str, queue: &str) -> Error {
+    let text = format!("queue \"{queue}\" does not answer; check that the majority of its nodes is running");
+    Error::new(ErrorKind::Timeout, operation).with_message(text)
+}
+
 #[test]
 fn annotations_replace_headers() {
     let mut headers: Headers = [
@@ -93,10 +99,4 @@ fn annotations_replace_headers() {
     assert_eq!(headers, [("new", "a")].into_iter().collect());
     headers.insert(ATTEMPT, i64::MAX);
     assert_eq!(take_counts(&mut headers, -1), (1, 0));
-}
-
-/// Returns the error for a queue that is silent, although its connection works.
-pub(crate) fn unanswered(operation: &'static str, queue: &str) -> Error {
-    let text = format!("queue \"{queue}\" does not answer; check that the majority of its nodes is running");
-    Error::new(ErrorKind::Timeout, operation).with_message(text)
 }

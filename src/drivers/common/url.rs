@@ -156,7 +156,8 @@ fn split_login(text: &str, dialect: Dialect) -> Result<(&str, &str)> {
     let (address, query) = start.split_once('?').unwrap_or_default();
     let has_hosts = address.split_once('/').is_some_and(|(hosts, _)| Host::list(hosts).is_ok());
     let parameter = query.rsplit('&').next().unwrap_or_default();
-    let is_in_parameter = query.to_ascii_lowercase().replace("%3d", "=").split('&').any(names_a_password)
+    let query = query.to_ascii_lowercase();
+    let is_in_parameter = ["password=", "password:", "password%3d"].iter().any(|start| query.contains(start))
         || parameter.split_once('=').is_some_and(|(name, _)| has_hosts || name == "user");
     if is_in_parameter || start.contains(['/', '?']) && !start.contains(':') {
         return Ok(("", text));
@@ -280,4 +281,11 @@ mod tests {
             assert!(url.hosts[0].name == "host" && url.clarity == Clarity::Ambiguous, "{text}");
         }
     }
+}
+
+#[test]
+fn a_password_may_end_with_that_word() {
+    let dialect = Dialect { plain_in_login: "?", ..Dialect::STANDARD };
+    let url = Url::parse("postgres://me:my?password@host/shop", dialect).unwrap();
+    assert_eq!(url.password.as_deref(), Some("my?password"));
 }

@@ -6,10 +6,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use super::LOG;
 use super::admin::{Admin, Settings};
 use super::connection::Cluster;
 use super::threads::lock;
 use crate::clock::{Clock, SystemClock, after};
+use crate::error::{Chain, Escaped};
 
 /// The time for which the settings of a topic are reused.
 const VALID: Duration = Duration::from_secs(600);
@@ -33,7 +35,11 @@ impl Timestamps {
                 // Without the settings, no timestamp is safe.
                 let limit = match Box::pin(Admin::open(cluster)).await {
                     Ok(admin) => highest_age(&Box::pin(admin.settings(topic)).await),
-                    Err(_) => Duration::ZERO,
+                    Err(error) => {
+                        let error = Chain(&error);
+                        tracing::warn!(target: LOG, topic, error = %Escaped(&error), "cannot read the retention, so copies get the current time");
+                        Duration::ZERO
+                    }
                 };
                 lock(&self.limits).insert(topic.to_owned(), (limit, after(SystemClock.now(), VALID)));
                 limit

@@ -80,7 +80,7 @@ pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> 
     }
     let mut messages = Vec::new();
     if native.len() < MAX_ATTRIBUTES || needs_origin {
-        let brief = without(message, &["windlass-cause-detail"]);
+        let brief = without(message, &[DeadLetter::DETAIL]);
         let has_id_of_sqs = sent.is_some_and(|sent| sent.message_id.as_deref() == Some(message.id()));
         messages.extend([message.clone(), brief.clone()]);
         messages.extend(has_id_of_sqs.then(|| brief.with_id("")));

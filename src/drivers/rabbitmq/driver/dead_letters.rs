@@ -15,8 +15,7 @@ use crate::rabbitmq::errors::lacks_permission;
 use crate::rabbitmq::profile::Profile;
 use crate::rabbitmq::publisher::Target;
 use crate::rabbitmq::subscription::Token;
-use crate::source::DeadLetter;
-use crate::source::SourceOptions;
+use crate::source::{DeadLetter, SourceOptions};
 
 /// The time in which the first rejected message must reach the dead-letter queue.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(3);
