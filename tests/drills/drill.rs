@@ -188,6 +188,12 @@ impl Drill {
         }
     }
 
+    /// Returns when a call hangs, so that its message is in flight during the next event.
+    pub(crate) async fn keep_one_in_flight(&self) {
+        self.traffic().is_to_hang = true;
+        until("a call hangs", async || !self.traffic().is_to_hang).await;
+    }
+
     /// Waits until 100 new messages are confirmed, and checks that none of them is handled.
     pub(crate) async fn holds(&mut self) {
         let first = self.traffic().next;

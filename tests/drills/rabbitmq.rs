@@ -91,6 +91,9 @@ async fn kill_leader(site: &Site, logs: &Logs) -> String {
 
 async fn freeze_leader(site: &Site, logs: &Logs, load: Load) -> String {
     let mut drill = site.start(logs, load).await;
+    if load == Load::Busy {
+        drill.keep_one_in_flight().await;
+    }
     drill.warns(site.first().freeze()).await;
     until_replaced(site).await;
     let seen = drill.finish().await;

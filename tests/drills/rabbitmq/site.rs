@@ -25,8 +25,11 @@ impl Site {
         let mut turn = CLUSTER.lock().await;
         let cluster = match turn.take() {
             Some(cluster) => cluster,
-            // The others give up a frozen node, and return its deliveries, after this many seconds instead of 60.
-            None => Cluster::start(Options::new().config("net_ticktime = 20")).await,
+            // The others give up a frozen node, and then return its deliveries. By default, each step takes 60 s.
+            None => {
+                let options = Options::new().config("net_ticktime = 20");
+                Cluster::start(options.config("consumer_disconnected_timeout = 10000")).await
+            }
         };
         let site =
             Self { cluster, scheme, vhost: format!("drill-{}", COUNT.fetch_add(1, Ordering::Relaxed)) };
