@@ -9,9 +9,11 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::{Health, Nack};
 use windlass::{Broker, Context, ErrorKind, HandlerError, QueueConsumer};
 
-use crate::steps::{ack_next, assert_error, assert_works, dead_letter_next, group, nack_next};
+use crate::steps::{
+    ack_next, ack_when_ready, assert_error, assert_works, dead_letter_next, group, nack_next,
+};
 use crate::support::nats::Nats;
-use crate::support::{receive, until};
+use crate::support::{bounded, receive, until};
 
 /// The subjects to which each task publishes, if `NAME` stands for each stream that it uses.
 const PUBLISH: &str = "windlass.NAME";
@@ -159,12 +161,39 @@ async fn a_permission_that_is_missing_for_a_moment_does_not_end_a_consumer() {
     assert_eq!(consumer.stop().await.stats.acked, 1);
 }
 
-#[tokio::test]
-async fn a_permission_for_acks_that_is_missing_for_a_moment_does_not_end_a_consumer() {
+/// Starts a server whose user `worker` is denied the subject `nothing`, which a test can replace with another one.
+async fn start_editable() -> Option<Nats> {
     let worker = "user: worker, password: x, permissions: { publish: { deny: nothing } }";
     let users = format!("{{ user: owner, password: x }}, {{ {worker} }}");
     let nats =
         Nats::with_config(&format!("no_auth_user: owner\nauthorization {{ users: [{users}] }}"), &[]).await;
+    if !nats.plain().await.client.is_server_compatible(2, 11, 0) {
+        println!("skipped: a reload of this server ends JetStream, if only a flag has turned it on");
+        return None;
+    }
+    Some(nats)
+}
+
+#[tokio::test]
+async fn a_message_without_its_body_reaches_no_handler_while_the_settings_cannot_be_read() {
+    let Some(nats) = start_editable().await else { return };
+    let (owner, plain) = (nats.broker().await, nats.plain().await);
+    owner.create_queue("orders").await.unwrap();
+    let source = login(&nats, "worker").await.source("orders").await.unwrap();
+    nats.edit_config("nothing", "'$JS.API.CONSUMER.INFO.>'").await;
+    let edit = |headers_only| json!({ "filter_subject": "windlass.orders", "headers_only": headers_only });
+    plain.add_consumer("orders", "windlass", edit(true)).await;
+    owner.publish("orders", "lamp").await.unwrap();
+    let refused = bounded("the error", source.receive()).await;
+    assert!(assert_error(refused, ErrorKind::Unsupported, "`headers_only`").is_transient());
+    plain.add_consumer("orders", "windlass", edit(false)).await;
+    nats.edit_config("'$JS.API.CONSUMER.INFO.>'", "nothing").await;
+    assert_eq!(ack_when_ready(&source).await.body(), "lamp");
+}
+
+#[tokio::test]
+async fn a_permission_for_acks_that_is_missing_for_a_moment_does_not_end_a_consumer() {
+    let Some(nats) = start_editable().await else { return };
     let owner = windlass::open(&format!("{}?lease_ms=3000", nats.url())).await.unwrap();
     owner.create_queue("orders").await.unwrap();
     let source = login(&nats, "worker").await.source("orders").await.unwrap();

@@ -150,6 +150,20 @@ impl Durable {
         }
     }
 
+    /// Returns an error unless the consumer is known to deliver bodies. Fetching then stops until it has been read.
+    pub(super) async fn check_bodies(&self, session: &Arc<Session>) -> Result<()> {
+        let text = "messages arrive without bodies, and the settings of the consumer cannot be read; turn off \
+                    `headers_only`, and let the source read its consumer";
+        let unknown = Error::new(ErrorKind::Unsupported, "receive").with_message(text);
+        match self.read_briefly(session, "receive").await {
+            Ok(Some(found)) if found.config.headers_only => checks::may_fetch(&found, self.is_own),
+            Ok(Some(_)) => Ok(()),
+            // The next fetch names the deleted consumer.
+            Ok(None) => Err(unknown),
+            Err(cause) => Err(self.lock().fault.insert(unknown.with_source(cause)).clone()),
+        }
+    }
+
     pub(super) fn mark(&self) -> Mark {
         let state = self.lock();
         Mark { epoch: Arc::clone(&state.epoch), newest: state.newest }

@@ -174,14 +174,15 @@ impl Receiver {
             }
         };
         let Some(first) = frames.first() else { return Ok(Vec::new()) };
-        let lacks_body = |frame: &Frame| frame.body.is_empty() && frame.header(BODY_SIZE).is_some();
-        if Numbers::of(first).is_some_and(|numbers| mark.is_ahead_of(numbers))
-            || frames.iter().any(lacks_body)
-        {
+        if Numbers::of(first).is_some_and(|numbers| mark.is_ahead_of(numbers)) {
             durable.refresh(session, "receive").await;
         }
         let epoch = durable.note_deliveries(mark, frames.iter().filter_map(Numbers::of));
-        if let Some(fault) = durable.fault().filter(|_| durable.known().config.headers_only) {
+        // A stream that republishes only headers stores such messages, too. So the consumer decides.
+        let lacks_body = |frame: &Frame| frame.body.is_empty() && frame.header(BODY_SIZE).is_some();
+        if frames.iter().any(lacks_body)
+            && let Err(fault) = durable.check_bodies(session).await
+        {
             // If a requeue fails, the message returns when its lease ends.
             frames.into_iter().for_each(|frame| drop(session.send("receive", frame.reply, b"", b"-NAK")));
             return Err(fault);
