@@ -7,7 +7,7 @@ use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::transfer::{Progress, Transfer};
 use windlass::{Error, ErrorKind, Message, Result};
 
-use crate::support::{drive, receive};
+use crate::support::{Logs, drive, log_to, receive};
 
 struct Fixture {
     clock: ControlledClock,
@@ -80,7 +80,10 @@ async fn the_messages_of_a_killed_run_are_awaited_and_delayed_ones_are_reported(
     let killed = fixture.from.source();
     let _held = receive(&killed).await;
     fixture.memory.broker().publish_after("old", "", Duration::from_secs(3_000)).await.unwrap();
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     assert_eq!(result(fixture.run(|transfer| transfer).await), (2, 1, true));
+    assert_eq!(logs.count("messages that another receiver holds"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

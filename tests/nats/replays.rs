@@ -48,12 +48,10 @@ async fn acks_that_the_server_ignores_do_not_hold_up_a_replay() {
             true => drop(plain.call("CONSUMER.RESET.ORDERS.billing", json!({ "seq": 1 })).await),
             false => replace(&plain).await,
         }
-        let start = SystemClock.now();
+        // An ack that waited for its confirmation would return `Timeout`.
         for delivery in old.split_off(15) {
             assert_eq!(source.ack(delivery.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
         }
-        // Each of these acks would otherwise wait for 6 s.
-        assert!(SystemClock.now() - start < Duration::from_secs(20));
         for number in 0..20 {
             assert_eq!(ack_when_ready(&source).await.body(), &number.to_string());
         }
