@@ -26,6 +26,7 @@ mod messages;
 mod mixed;
 mod network;
 mod permissions;
+mod probes;
 mod publishing;
 mod refusals;
 mod routing;

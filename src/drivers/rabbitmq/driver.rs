@@ -65,7 +65,7 @@ pub(super) struct RabbitDriver {
     /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
     vigil: Mutex<Option<AbortOnDropHandle<()>>>,
     /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
-    changing: tokio::sync::Mutex<()>,
+    changing: Arc<tokio::sync::Mutex<()>>,
     closed: AtomicBool,
 }
 
@@ -93,7 +93,7 @@ impl RabbitDriver {
             is_claiming,
             subscription: Arc::default(),
             vigil: Mutex::default(),
-            changing: tokio::sync::Mutex::default(),
+            changing: Arc::default(),
             closed: AtomicBool::new(false),
         }
     }
@@ -234,6 +234,7 @@ impl BuiltinDriver for RabbitDriver {
 
     async fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::Relaxed);
+        self.set_vigil(None); // it may hold the lock while it waits for a silent node
         let _guard = self.changing.lock().await;
         self.end().await
     }

@@ -11,6 +11,7 @@ use lapin::options::{BasicGetOptions, BasicNackOptions};
 
 use super::LOG;
 use super::channel::Channel;
+use super::client::count;
 use super::connection::{Connection, GetConfig};
 use crate::clock::{SystemClock, within};
 use crate::drivers::common::dialer::Dialer;
@@ -98,5 +99,7 @@ async fn get(channel: &Channel, queue: &str) -> Result<()> {
     let taking = channel.basic_get(queue.into(), BasicGetOptions::default());
     let Some(taken) = channel.answer("probe", taking).await? else { return Ok(()) };
     let requeue = BasicNackOptions { requeue: true, multiple: false };
-    channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await
+    channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
+    // A nack has no reply. The queue has the message again when it replies to the next command.
+    channel.answer("probe", count(channel, queue)).await.map(drop)
 }

@@ -109,7 +109,7 @@ impl Profile {
     }
 
     /// Returns false if the queue is known to have no single active consumer.
-    fn may_be_single(&self) -> bool {
+    pub(super) fn may_be_single(&self) -> bool {
         self.declaration.is_none() || self.argument("x-single-active-consumer") == Some(&true.into())
     }
 

@@ -35,24 +35,33 @@ impl RabbitDriver {
             cancels_late_consumers: setup.profile.kind != Kind::Classic,
         };
         let channel = self.client.consuming.channel().await?;
-        let other_hosts = self.client.consuming.hosts_except(&channel.host);
-        // The majority activates another consumer in place of a single active one.
-        let is_watched = matches!(self.access, Access::Shared)
-            && setup.profile.kind != Kind::Classic
-            && tenure == Tenure::Free
-            && !other_hosts.is_empty();
-        *self.vigil.lock().unwrap_or_else(PoisonError::into_inner) = is_watched.then(|| {
-            let vigil = Vigil {
-                client: Arc::clone(&self.client),
-                queue: self.queue.clone(),
-                host: Arc::clone(&channel.host),
-                other_hosts,
-                subscription: Arc::downgrade(&self.subscription),
-            };
-            AbortOnDropHandle::new(tokio::spawn(vigil.keep()))
-        });
+        self.set_vigil(None);
         *self.lock() = Some(Subscription::new(channel, reading, self.ceiling.clone(), &self.subscription));
         Ok(())
+    }
+
+    /// Begins to probe the queue, if the source can move to another node.
+    pub(super) fn start_vigil(&self) -> Result<()> {
+        let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.reading.tenure))?;
+        let (setup, other_hosts) = (self.setup(), self.client.consuming.hosts_except(&host));
+        // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
+        let may_be_single = tenure == Tenure::Fixed && setup.profile.may_be_single();
+        if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
+            self.set_vigil(Some(Vigil {
+                client: Arc::clone(&self.client),
+                queue: self.queue.clone(),
+                host,
+                other_hosts,
+                subscription: Arc::downgrade(&self.subscription),
+                changing: Arc::clone(&self.changing),
+            }));
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_vigil(&self, vigil: Option<Vigil>) {
+        *self.vigil.lock().unwrap_or_else(PoisonError::into_inner) =
+            vigil.map(|vigil| AbortOnDropHandle::new(tokio::spawn(vigil.keep())));
     }
 
     /// Creates an exclusive queue, and consumes it.
@@ -158,7 +167,7 @@ impl RabbitDriver {
 
     /// Closes the channel, and deletes an exclusive queue.
     pub(super) async fn end(&self) -> Result<()> {
-        *self.vigil.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.set_vigil(None);
         let exclusive = !matches!(self.access, Access::Shared);
         if exclusive && self.lock().is_none() && self.client.consuming.current().is_some() {
             let _ = self.occupy().await; // The queue outlives its channel, but not its connection.

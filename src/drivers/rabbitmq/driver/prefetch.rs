@@ -58,7 +58,8 @@ impl RabbitDriver {
             Tenure::Fixed => self.subscribe(fixed).await,
             Tenure::AnchoredOrFixed => self.add_consumer(1, 0).await.map(drop),
             Tenure::FreeOrFixed => self.test_quorum_queue(fixed).await,
-        }
+        }?;
+        self.start_vigil()
     }
 
     /// Fetches the first message without a consumer. A quorum queue with a single active consumer refuses that.

@@ -27,6 +27,8 @@ pub(super) struct Vigil {
     pub(super) host: Arc<Address>,
     pub(super) other_hosts: Vec<Address>,
     pub(super) subscription: Weak<Mutex<Option<Subscription>>>,
+    /// The lock of the driver for changes of its consumer.
+    pub(super) changing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Vigil {
@@ -37,11 +39,11 @@ impl Vigil {
             // A source may stop its consumer after an error, so only an answer ends the silence.
             let before = if is_silent { self.waiting() } else { self.until_idle().await };
             is_silent = false;
-            if own.ask().await == Answer::Silent {
+            if self.keeping_order(own.ask()).await == Answer::Silent {
                 let others = self.other_hosts.iter().map(async |host| self.probe(host).ask().await);
-                let works_elsewhere = join_all(others).await.contains(&Answer::Works);
+                let works_elsewhere = self.keeping_order(join_all(others)).await.contains(&Answer::Works);
                 // An election may have ended meanwhile.
-                is_silent = own.ask().await != Answer::Works && self.waiting() == before;
+                is_silent = self.keeping_order(own.ask()).await != Answer::Works && self.waiting() == before;
                 if is_silent && works_elsewhere {
                     return self.leave();
                 }
@@ -51,6 +53,21 @@ impl Vigil {
                 SystemClock.sleep(TICK).await;
             }
         }
+    }
+
+    /// Runs probes. An ordered source gets no new credit meanwhile, by an ack or by another consumer.
+    ///
+    /// A burst can use up the credit just before a probe arrives. The probe then holds the next message for a round
+    /// trip, and later ones would overtake it.
+    async fn keeping_order<T>(&self, probes: impl Future<Output = T>) -> T {
+        if self.with(|open| open.is_ordered) != Some(true) {
+            return probes.await;
+        }
+        let _guard = self.changing.lock().await;
+        self.with(|open| open.acks.are_withheld = true);
+        let answers = probes.await;
+        self.with(Subscription::resume_acks);
+        answers
     }
 
     fn probe(&self, host: &Address) -> Probe<'_> {
