@@ -25,6 +25,7 @@ macro_rules! on_rabbitmq {
             lost_majority "the cluster loses its majority" => lose_majority();
             partition "the node of the service is cut off from the others" => cut_off(Busy);
             idle_partition "the node of the service is cut off from the others, while idle" => cut_off(Idle);
+            restricted_partition "the same, for a user who may not configure the queue" => cut_off_restricted();
             maintenance "a node enters maintenance mode" => drain();
             disk_alarm "the disk is full" => raise_alarm("rabbit_disk_monitor:set_disk_free_limit", ["1 bsl 60", "1000000"]);
             memory_alarm "the memory is full" => raise_alarm("vm_memory_monitor:set_vm_memory_high_watermark", ["{absolute, 1}", "{absolute, 2000000000}"]);
@@ -169,6 +170,12 @@ async fn cut_off(site: &Site, logs: &Logs, load: Load) -> String {
     );
     site.first().ctl(&["eval", &heal]).await;
     seen
+}
+
+/// The source cannot learn the type of its queue by declaring it. Retries still need their own queues.
+async fn cut_off_restricted(site: &Site, logs: &Logs) -> String {
+    site.first().management().put_permissions(&site.vhost, "guest", [r"\.wait\.", ".*", ".*"]).await;
+    cut_off(site, logs, Load::Idle).await
 }
 
 async fn drain(site: &Site, logs: &Logs) -> String {

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::sync::Mutex;
 
 use crate::drill::{Drill, Load, QUEUE};
+use crate::support::Logs;
 use crate::support::rabbit::{Cluster, Node, Options};
-use crate::support::{Logs, until};
 
 /// Is empty after a drill has failed, because that may have left nodes dead.
 static CLUSTER: Mutex<Option<Cluster>> = Mutex::const_new(None);
@@ -41,11 +41,7 @@ impl Site {
         assert_eq!(site.cluster.leader(&site.vhost, QUEUE).await.name(), site.first().name());
         let seen = drill(&site).await;
         site.cluster.until_whole().await;
-        let path = format!("/api/vhosts/{}", site.vhost);
-        until("the virtual host is deleted", async || {
-            matches!(management.request("DELETE", &path, None).await.0, 204 | 404)
-        })
-        .await;
+        management.delete_vhost(&site.vhost).await;
         *turn = Some(site.cluster);
         seen
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::wait::{bounded, until_some};
+use super::wait::{bounded, until, until_some};
 
 /// Escapes a segment of a path.
 pub(crate) fn segment(text: &str) -> String {
@@ -96,6 +96,13 @@ impl Management {
     pub(crate) async fn put_vhost(&self, vhost: &str) {
         self.done("PUT", &format!("/api/vhosts/{}", segment(vhost)), None).await;
         self.put_permissions(vhost, "guest", [".*"; 3]).await;
+    }
+
+    /// Deletes a virtual host. A node that has just joined its cluster again may drop the request, so it is repeated.
+    pub(crate) async fn delete_vhost(&self, vhost: &str) {
+        let path = format!("/api/vhosts/{}", segment(vhost));
+        let is_deleted = async || matches!(self.send("DELETE", &path, None).await, Ok((204 | 404, _)));
+        until("the virtual host is deleted", is_deleted).await;
     }
 
     /// Creates a user without permissions, or changes the password of an existing one.
