@@ -85,7 +85,13 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         in_flight.notes = state.notes.get(&in_flight.message);
         in_flight.decision.began = now;
         let nack = if let Some(loss) = in_flight.loss {
-            if rules.retries_in_place(in_flight) && capabilities.lease.is_some() {
+            if rules.keeps_order(in_flight) && capabilities.lease.is_some() {
+                if !state.scheduler.is_releasing() {
+                    tracing::warn!(
+                        target: LOG, queue = &*control.queue, id = in_flight.message.id(),
+                        "a waiting message has lost its lease, so the later ones return to the queue; their order may change"
+                    );
+                }
                 // Later messages of the key may still have their lease, and would overtake this one.
                 state.scheduler.release_unpinned();
             }

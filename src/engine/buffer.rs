@@ -62,6 +62,11 @@ impl<T> Buffer<T> {
         self.ready.front().map(|(_, held)| held.since)
     }
 
+    /// Returns the claim of the next message.
+    pub(super) fn next_claim(&self) -> Option<&Claim<T>> {
+        self.ready.front().map(|(_, held)| &held.claim)
+    }
+
     pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
         let size = message.size();
         self.bytes += size;

@@ -10,7 +10,7 @@ use super::buffer::Claim;
 use super::driver::Driver;
 use super::pace::MAX_AHEAD;
 use super::recovery::Call;
-use super::shared::{Locked, Shared};
+use super::shared::{LOG, Locked, Shared};
 use super::state::Phase;
 use crate::error::{ErrorKind, Result};
 use crate::source::Delivery;
@@ -87,11 +87,33 @@ impl<D: Driver> Shared<D> {
     fn deliveries(&self, state: &mut Locked<'_, D>) -> impl Iterator<Item = Delivery> {
         let owns = self.ownership();
         let may_start = move |claim: &Claim<_>| owns(claim) && self.driver.set_in_use(&claim.token, true);
-        from_fn(move || state.buffer.deliver(&may_start).inspect(|_| state.pace.count_received()))
+        let has_gap = self.gap();
+        from_fn(move || {
+            let delivery = if has_gap(state) { None } else { state.buffer.deliver(&may_start) };
+            delivery.inspect(|_| state.pace.count_received())
+        })
+    }
+
+    /// Returns a test for whether the next message of an ordered source has lost its lease. Later ones may still have
+    /// theirs, and must not overtake it.
+    fn gap(&self) -> impl Fn(&Locked<'_, D>) -> bool {
+        let (owns, has_leases) = (self.ownership(), self.capabilities.lease.is_some());
+        move |state| {
+            has_leases
+                && state.budget.limits.ordered
+                && state.buffer.next_claim().is_some_and(|next| !owns(next))
+        }
     }
 
     /// Counts the caller as waiting, until it drops a [`Waiting`].
     fn begin_waiting(self: &Arc<Self>, state: &mut Locked<'_, D>, wanted: usize) {
+        if self.gap()(state) {
+            tracing::warn!(
+                target: LOG, queue = self.driver.queue_name(),
+                "a prefetched message has lost its lease, so the later ones return to the queue; their order may change"
+            );
+            drop(self.start_release(state)); // wakes the caller at its end
+        }
         state.receivers.count += 1;
         state.receivers.wanted += wanted;
         if state.receivers.count == 2 {

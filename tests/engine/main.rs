@@ -10,6 +10,7 @@ mod distance;
 mod faults;
 mod hooked;
 mod leases;
+mod order;
 mod outages;
 mod parallel;
 mod prefetch;

@@ -27,6 +27,11 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
+    /// Returns true if later messages of the key must not start before this one.
+    pub(in crate::consumer) fn keeps_order(&self, in_flight: &InFlight) -> bool {
+        self.per_key == 1 && in_flight.place.key.is_some() || self.retries_in_place(in_flight)
+    }
+
     pub(in crate::consumer) fn retries_in_place(&self, in_flight: &InFlight) -> bool {
         self.order == Order::ByKeyThroughRetries && in_flight.place.key.is_some()
     }
