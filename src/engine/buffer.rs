@@ -15,6 +15,14 @@ pub(super) struct Claim<T> {
     pub(super) token: T,
     /// The time at which the lease began or was renewed.
     pub(super) leased_at: Instant,
+    /// True if a renewal has shown that the broker has taken the message back.
+    pub(super) is_stale: bool,
+}
+
+impl<T> Claim<T> {
+    pub(super) fn new(token: T, leased_at: Instant) -> Self {
+        Self { token, leased_at, is_stale: false }
+    }
 }
 
 pub(super) struct Held<T> {
@@ -170,7 +178,7 @@ mod tests {
     fn buffer() -> Buffer<u32> {
         let (mut buffer, now) = (Buffer::new(), SystemClock.now());
         for token in 0..5 {
-            buffer.push(Message::new("12345678").with_id("id"), Claim { token, leased_at: now }, now);
+            buffer.push(Message::new("12345678").with_id("id"), Claim::new(token, now), now);
         }
         buffer
     }

@@ -110,7 +110,7 @@ impl<D: Driver> Shared<D> {
     ) {
         let late = within(&*self.clock, LATE_LIMIT, fetch);
         if let Some(Some(Ok(late))) = self.closing.run_until_cancelled(late).await {
-            let claims = late.into_iter().map(|(_, token)| Claim { token, leased_at });
+            let claims = late.into_iter().map(|(_, token)| Claim::new(token, leased_at));
             self.with(|state| claims.for_each(|claim| self.start(state, claim, Action::Requeue)));
         }
     }
@@ -181,7 +181,7 @@ impl<D: Driver> Shared<D> {
         }
         state.pace.feed(now);
         for (message, token) in messages {
-            let claim = Claim { token, leased_at };
+            let claim = Claim::new(token, leased_at);
             state.budget.observe(message.size());
             if state.is_closing() {
                 self.start(state, claim, Action::Requeue);

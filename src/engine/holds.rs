@@ -49,7 +49,8 @@ impl<D: Driver> Shared<D> {
         let wait = if refusal.is_transient() { delay.min(NEXT_OFFER) } else { delay };
         let (end, bytes) = (after(now, wait), message.size() + HOLD_OVERHEAD);
         let receipt = state.buffer.hold(message.with_unsettled_deliveries(0), claim, end);
-        self.renew_hold(state, receipt.number(), now);
+        // At once, because the broker may have stored an earlier try of this retry, whose reply was lost.
+        self.renew(state, receipt.number(), Reply::Unwanted);
         self.delay(state, end, Delay::Hold { receipt, bytes, rest: delay - wait });
         self.start_reviews(state);
         if state.delayed.held_bytes() > state.budget.limits.bytes

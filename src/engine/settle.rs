@@ -114,7 +114,7 @@ impl<D: Driver> Shared<D> {
     /// Renews the lease that belongs to the number of a receipt, if the broker has leases.
     pub(super) fn renew(self: &Arc<Self>, state: &mut Locked<'_, D>, number: u64, reply: Reply) {
         let claim = state.buffer.claim(number).filter(|_| self.capabilities.lease.is_some());
-        if let Some(Claim { token, leased_at }) = claim.cloned() {
+        if let Some(Claim { token, leased_at, .. }) = claim.cloned() {
             self.push(state, token, Action::Extend, Pending { leased_at, renews: Some(number), reply });
         }
     }
@@ -127,7 +127,7 @@ impl<D: Driver> Shared<D> {
     pub(super) fn start_with_reply(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
-        Claim { token, leased_at }: Claim<D::Token>,
+        Claim { token, leased_at, .. }: Claim<D::Token>,
         action: Action,
         reply: Reply,
     ) {
@@ -255,12 +255,15 @@ impl<D: Driver> Shared<D> {
     ) {
         let (mut failed, mut last_error) = (Vec::new(), None);
         for (((token, action), pending), result) in actions.zip(results) {
-            if let Some(claim) =
-                pending.renews.filter(|_| result.is_ok()).and_then(|number| state.buffer.claim(number))
-            {
-                claim.leased_at = started;
+            match (pending.renews.and_then(|number| state.buffer.claim(number)), &*result, &pending.reply) {
+                (Some(claim), Ok(()), _) => claim.leased_at = started,
+                // The message waits here, and no caller learns that it must not be handled.
+                (Some(claim), Err(error), Reply::Unwanted) => {
+                    claim.is_stale |= error.kind() == ErrorKind::Stale
+                }
+                _ => {}
             }
-            let claim = Claim { token, leased_at: pending.leased_at };
+            let claim = Claim::new(token, pending.leased_at);
             let Some(error) =
                 Self::note(state, &action, result).filter(|_| self.ownership()(&claim)).cloned()
             else {

@@ -148,7 +148,8 @@ impl<D: Driver> Shared<D> {
     pub(super) fn ownership(&self) -> impl Fn(&Claim<D::Token>) -> bool {
         let lease = self.lease.get().map(|length| (length, self.clock.now()));
         move |claim| {
-            !self.driver.is_lost(&claim.token)
+            !claim.is_stale
+                && !self.driver.is_lost(&claim.token)
                 && lease.is_none_or(|(length, now)| now < after(claim.leased_at, length))
         }
     }

@@ -51,6 +51,20 @@ async fn a_forbidden_retry_waits_in_the_process_with_one_warning() {
 }
 
 #[tokio::test]
+async fn a_waiting_retry_that_the_broker_has_taken_back_is_left_to_the_broker() {
+    let (clock, queue) = forbidding(&[Operation::Retry]);
+    queue.set_lease(MINUTE);
+    queue.fail_next(Operation::Extend, Error::new(ErrorKind::Stale, "simulate"));
+    let source = queue.source();
+    source.nack(receive(&source).await.receipt, Nack::retry_after(MINUTE / 60, "test")).await.unwrap();
+    clock.advance(MINUTE * 3 / 4).await;
+    assert!(source.receive().now_or_never().is_none());
+    clock.advance(MINUTE / 2).await;
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    assert_eq!((queue.messages().len(), queue.stats().in_flight), (0, Some(0)));
+}
+
+#[tokio::test]
 async fn a_retry_that_a_full_broker_refuses_keeps_its_delay_and_moves_there_when_it_has_room() {
     for (refusals, is_stored) in [(2, true), (100, false)] {
         let (clock, queue) = forbidding(&[]);

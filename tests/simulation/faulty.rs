@@ -21,6 +21,10 @@ pub(crate) struct Truth {
     pub(crate) hides_attempts: bool,
     /// The messages whose retry was refused. They count their attempts in the process, until it lets them go.
     pub(crate) held: BTreeSet<String>,
+    /// The deliveries whose retry was stored.
+    pub(crate) retried: BTreeSet<u64>,
+    /// The messages whose retry was stored, and refused when it was repeated. A source cannot always tell these two apart.
+    pub(crate) doubled: BTreeSet<String>,
     pub(crate) acked: Vec<String>,
     pub(crate) dead: Vec<(String, DeadLetter)>,
     /// The delays of the retries and delayed requeues of each message.
@@ -164,6 +168,7 @@ impl<D: Driver<Token = u64>> Faulty<D> {
         let id = self.ids.lock().unwrap()[&delivery].clone();
         let mut truth = self.truth.lock().unwrap();
         if let Action::Retry { delay, .. } = action {
+            truth.retried.insert(delivery);
             truth.delays.entry(id.clone()).or_default().push(*delay);
         }
         match action {
@@ -213,9 +218,13 @@ impl<D: Driver<Token = u64>> Driver for Faulty<D> {
         };
         let results = self.with_fault(settle).await;
         if results.as_ref().is_err_and(|error| error.kind() == ErrorKind::Refused) {
-            let ids = self.ids.lock().unwrap();
-            let retries = batch.iter().filter(|(_, action)| matches!(action, Action::Retry { .. }));
-            self.truth.lock().unwrap().held.extend(retries.map(|(delivery, _)| ids[delivery].clone()));
+            let (ids, mut truth) = (self.ids.lock().unwrap(), self.truth.lock().unwrap());
+            for (delivery, _) in batch.iter().filter(|(_, action)| matches!(action, Action::Retry { .. })) {
+                truth.held.insert(ids[delivery].clone());
+                if truth.retried.contains(delivery) {
+                    truth.doubled.insert(ids[delivery].clone());
+                }
+            }
         }
         results
     }

@@ -54,8 +54,8 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Adds a call. Returns the limit that it breaks.
-    fn begin(&mut self, ids: &[String], now: Instant) -> Option<&'static str> {
+    /// Adds a call. Returns the limit that it breaks. The messages that are `doubled` may run twice at once.
+    fn begin(&mut self, ids: &[String], doubled: &BTreeSet<String>, now: Instant) -> Option<&'static str> {
         self.running.push(ids.to_vec());
         let is_twice = |id: &String| self.running.iter().flatten().filter(|other| *other == id).count() > 1;
         self.starts.push(now);
@@ -66,7 +66,10 @@ impl Limits {
         let limits = [
             ("pause", self.is_paused),
             ("max_concurrent", self.running.len() > self.workers),
-            ("one call at a time for each message", ids.iter().any(is_twice)),
+            (
+                "one call at a time for each message",
+                ids.iter().any(|id| is_twice(id) && !doubled.contains(id)),
+            ),
             ("max_batch_size", !(1..=self.batch_size).contains(&ids.len())),
             ("max_per_key", self.per_key.is_some_and(|max| most_of_a_key > max)),
             ("rate_limit", self.rate.is_some_and(|(calls, period)| started_within(period) > calls as usize)),
@@ -170,7 +173,7 @@ impl Simulated {
         let is_wrong = |context: &Context| {
             truth.attempt(context.message().id()).is_some_and(|attempt| attempt != context.attempt())
         };
-        let broken = self.limits.lock().unwrap().begin(ids, self.clock.now());
+        let broken = self.limits.lock().unwrap().begin(ids, &truth.doubled, self.clock.now());
         if let Some(rule) = broken.or(contexts.iter().any(is_wrong).then_some("the number of the attempt")) {
             self.ledger.broken.lock().unwrap().get_or_insert(format!("{ids:?} broke {rule}"));
         }
