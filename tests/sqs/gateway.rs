@@ -106,7 +106,10 @@ impl Gateway {
                     SystemClock.sleep(wait).await;
                     (200, "{}".into())
                 }
-                Rule::Replace(replace) => replace(serde_json::from_str(&passed.await.1).unwrap()),
+                Rule::Replace(replace) => replace(match &*passed.await.1 {
+                    "" => json!({}), // as ElasticMQ answers an action without a result
+                    text => serde_json::from_str(text).unwrap(),
+                }),
             };
             (StatusCode::from_u16(status).unwrap(), [("content-type", JSON)], text)
         };
