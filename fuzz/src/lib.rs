@@ -21,7 +21,8 @@ macro_rules! target {
 /// Adds the samples of a parser to the corpus that `cargo fuzz` passes to its target.
 pub fn prepare(name: &str, parser: Parser) {
     // The hook of libFuzzer would also report the panics of a client library that windlass turns into errors.
-    drop(panic::take_hook());
+    // The default hook would count the memory of their backtraces.
+    panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
     fs::create_dir_all(&corpus).expect("create the corpus");
     for (number, sample) in (parser.samples)().iter().enumerate() {

@@ -102,7 +102,9 @@ fn take_size(rest: &mut &[u8], code: u8) -> Option<usize> {
 
 /// Takes the size of a list, a map or an array, and returns the number of elements that follows it.
 fn take_count(rest: &mut &[u8], code: u8) -> Option<usize> {
-    take_size(rest, code).and_then(|_| take_size(rest, code))
+    let (size, before) = (take_size(rest, code)?, rest.len());
+    // The size includes that number. `serde_amqp` panics at a smaller one.
+    take_size(rest, code).filter(|_| size >= before - rest.len())
 }
 
 /// Skips one value. Returns `None` if it is incomplete, or nested more than `depth` times. In an array, one type code
@@ -156,6 +158,13 @@ mod tests {
         let nested = b"\xd0\x00\x00\xff\xff\x00\x00\x00\x01".repeat(100_000);
         assert!(decode(&[BODY, &nested, b"\x40"].concat()).unwrap_err().contains("nested"));
         assert!(decode(&[BODY, b"\xc0\x02\x01\x40"].concat()).is_ok());
+    }
+
+    #[test]
+    fn a_size_without_room_for_the_count_is_refused_without_a_panic() {
+        for value in [&b"\xc0\x00\x01\x40"[..], b"\xc1\x00\x00", b"\xd0\0\0\0\x03\0\0\0\x01\x40"] {
+            assert!(decode(&[BODY, value].concat()).unwrap_err().contains("incomplete"), "{value:?}");
+        }
     }
 
     #[test]
