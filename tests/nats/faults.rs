@@ -56,6 +56,27 @@ async fn a_delivery_is_settled_over_a_new_connection() {
     until("the message is deleted", async || plain.count("orders").await == 0).await;
 }
 
+/// The server confirms it, too.
+#[tokio::test]
+async fn a_renewal_that_arrives_after_the_message_was_delivered_again_is_stale() {
+    let nats = Nats::start().await;
+    let near = windlass::open(&format!("{}?lease_ms=3000", nats.url())).await.unwrap();
+    near.create_queue("orders").await.unwrap();
+    near.publish("orders", "").await.unwrap();
+    let proxy = Proxy::start(nats.server.port());
+    let source = through(&proxy).await.source("orders").await.unwrap();
+    let delivery = receive(&source).await;
+    source.release().await.unwrap();
+    proxy.stall(Direction::ToBroker, true);
+    let (renewed, _other) = tokio::join!(source.extend(&delivery.receipt), async {
+        let other = near.source("orders").await.unwrap();
+        assert_eq!(receive(&other).await.message.attempt(), 2);
+        proxy.stall(Direction::ToBroker, false);
+        other
+    });
+    assert_eq!(renewed.unwrap_err().kind(), ErrorKind::Stale);
+}
+
 /// A new consumer stands for one that has lost its latest changes in a crash.
 #[tokio::test]
 async fn a_delivery_that_the_server_has_forgotten_is_not_acked() {

@@ -72,6 +72,7 @@ impl NatsDriver {
         if is_resumed && let Some(session) = self.connection.current() {
             for (_, token) in &messages {
                 drop(session.send("receive", token.frame.reply.clone(), b"", b"+WPI"));
+                *lock(&token.leased_at) = SystemClock.now();
             }
         }
         Ok(messages)

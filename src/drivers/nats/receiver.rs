@@ -47,6 +47,7 @@ pub(super) fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(super) struct Batch {
     pub(super) puller: Arc<Puller>,
     pub(super) session: Weak<Session>,
+    asked_at: Instant,
     pub(super) arrived_at: Instant,
     epoch: Arc<Epoch>,
 }
@@ -61,6 +62,8 @@ pub(super) struct Delivered {
     pub(super) parts: Vec<u64>,
     /// True once the dead-letter queue has a copy. Then each further action only acks the message.
     pub(super) is_copied: AtomicBool,
+    /// The time at which the request for the message, or its last renewal, was sent.
+    pub(super) leased_at: Mutex<Instant>,
 }
 
 impl Delivered {
@@ -148,7 +151,7 @@ impl Receiver {
         wait: Duration,
     ) -> Result<Vec<(Message, Token)>> {
         let (durable, mut may_repeat) = (&puller.durable, true);
-        let (mark, frames) = loop {
+        let (mark, asked_at, frames) = loop {
             if durable.is_doubtful(session) {
                 durable.refresh(session, "receive").await;
             }
@@ -160,9 +163,9 @@ impl Receiver {
                 SystemClock.sleep(wait).await;
                 return Ok(Vec::new());
             }
-            let mark = durable.mark();
+            let (mark, asked_at) = (durable.mark(), SystemClock.now());
             match puller.pull(session, max, bytes, wait).await {
-                Ok(frames) => break (mark, frames),
+                Ok(frames) => break (mark, asked_at, frames),
                 // The request can have exceeded a new limit of the consumer.
                 Err(error) if error.kind() == ErrorKind::Refused && error.is_transient() && may_repeat => {
                     may_repeat = false;
@@ -188,7 +191,7 @@ impl Receiver {
             return Err(fault);
         }
         let (puller, arrived_at) = (Arc::clone(puller), SystemClock.now());
-        let batch = Arc::new(Batch { puller, session: Arc::downgrade(session), arrived_at, epoch });
+        let batch = Arc::new(Batch { puller, session: Arc::downgrade(session), asked_at, arrived_at, epoch });
         let mut messages = Vec::with_capacity(frames.len());
         for frame in frames {
             match self.convert(Api { session, operation: "receive" }, &batch, frame).await {
@@ -206,8 +209,8 @@ impl Receiver {
         let numbers = Numbers::of(&frame)
             .ok_or_else(|| api.error(ErrorKind::Other, "the subject for acks has an unknown form"))?;
         let (message, parts) = self.read(api, &batch.puller.durable, &frame, numbers).await?;
-        let delivered =
-            Delivered { batch: Arc::clone(batch), frame, numbers, parts, is_copied: false.into() };
+        let (batch, leased_at) = (Arc::clone(batch), Mutex::new(batch.asked_at));
+        let delivered = Delivered { batch, frame, numbers, parts, is_copied: false.into(), leased_at };
         Ok((message, Arc::new(delivered)))
     }
 

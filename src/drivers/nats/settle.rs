@@ -75,6 +75,17 @@ fn stale() -> Error {
     Error::new(ErrorKind::Stale, "settle")
 }
 
+/// Accepts the confirmation of a renewal, if it has come within the lease. The server also confirms a late one, when it
+/// may have delivered the message again.
+fn accept_renewal(token: &Delivered, sent_at: Instant) -> Result<()> {
+    let mut leased_at = lock(&token.leased_at);
+    if after(*leased_at, token.durable().lease()) <= SystemClock.now() {
+        return Err(stale());
+    }
+    *leased_at = sent_at;
+    Ok(())
+}
+
 /// Carries out one batch of actions.
 pub(super) struct Settler<'a> {
     pub(super) session: &'a Arc<Session>,
@@ -239,6 +250,7 @@ impl Settler<'_> {
 
     /// Sends commands, and deletes the parts of the acked messages. Returns each result with the index of its action.
     async fn carry_out(&self, commands: &[Command<'_>]) -> Vec<(usize, Result<()>)> {
+        let sent_at = SystemClock.now();
         let results = self.confirm(commands).await;
         let acked = commands.iter().zip(&results).filter_map(|(Command { token, text, .. }, result)| {
             let is_due = !token.parts.is_empty() && *text == ACK && matches!(result, Some(Ok(())));
@@ -250,7 +262,12 @@ impl Settler<'_> {
         commands
             .iter()
             .zip(results)
-            .map(|(command, result)| (command.index, result.unwrap_or_else(unconfirmed)))
+            .map(|(command, result)| match result.unwrap_or_else(unconfirmed) {
+                Ok(()) if *command.text == *RENEWAL => {
+                    (command.index, accept_renewal(command.token, sent_at))
+                }
+                result => (command.index, result),
+            })
             .collect()
     }
 
