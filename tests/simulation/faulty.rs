@@ -23,7 +23,7 @@ pub(crate) struct Truth {
     pub(crate) held: BTreeSet<String>,
     /// The deliveries whose retry was stored.
     pub(crate) retried: BTreeSet<u64>,
-    /// The messages whose retry was stored, and refused when it was repeated. A source cannot always tell these two apart.
+    /// The messages whose retry was stored, and refused when it was repeated. So both the broker and the source have it.
     pub(crate) doubled: BTreeSet<String>,
     pub(crate) acked: Vec<String>,
     pub(crate) dead: Vec<(String, DeadLetter)>,
