@@ -95,12 +95,13 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Returns a test for whether the next message of an ordered source has lost its lease. Later ones may still have
-    /// theirs, and must not overtake it.
+    /// theirs, and must not overtake it. Several receivers have no order, and each would end the release of the other.
     fn gap(&self) -> impl Fn(&Locked<'_, D>) -> bool {
         let (owns, has_leases) = (self.ownership(), self.capabilities.lease.is_some());
         move |state| {
             has_leases
                 && state.budget.limits.ordered
+                && !state.receivers.have_overlapped
                 && state.buffer.next_claim().is_some_and(|next| !owns(next))
         }
     }

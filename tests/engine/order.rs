@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use windlass::clock::ControlledClock;
+use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::engine::Engine;
 use windlass::memory::MemoryBroker;
@@ -77,14 +77,15 @@ async fn no_message_overtakes_one_whose_lease_has_ended_while_it_waited_for_its_
     assert!(logs.count("a waiting message has lost its lease") > 0, "{}", logs.text());
 }
 
-#[tokio::test]
-async fn no_message_overtakes_one_whose_lease_has_ended_in_the_buffer() {
-    let logs = Logs::default();
-    let _logging = log_to(logs.clone());
+/// Returns an ordered source with the messages 99 and 100 in its buffer. Only the first one has lost its lease.
+async fn source_with_gap() -> (ControlledClock, Arc<dyn MessageSource>) {
     let clock = ControlledClock::new();
     let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
     queue.set_lease(30 * SECOND);
-    let driver = hooked(&queue);
+    let (mut driver, distance) = (hooked(&queue), clock.clone());
+    driver.prefetch = Box::new(move |count| {
+        Box::pin(distance.sleep(if count == 0 { SECOND / 50 } else { Duration::ZERO }))
+    });
     let losses = Arc::clone(&driver.losses);
     let source: Arc<dyn MessageSource> = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
     source.set_prefetch(Prefetch::default().with_ordered(true));
@@ -103,9 +104,29 @@ async fn no_message_overtakes_one_whose_lease_has_ended_in_the_buffer() {
     losses.store(usize::MAX, SeqCst);
     clock.advance(28 * SECOND).await;
     losses.store(0, SeqCst);
+    (clock, source)
+}
+
+#[tokio::test]
+async fn no_message_overtakes_one_whose_lease_has_ended_in_the_buffer() {
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let (clock, source) = source_with_gap().await;
     let ids = drive(&clock, async move {
         [receive(&source).await, receive(&source).await].map(|delivery| delivery.message.id().to_owned())
     });
     assert_eq!(ids.await, ["99", "100"]);
     assert_eq!(logs.count("a prefetched message has lost its lease"), 1, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn receivers_that_overlap_have_no_order_to_keep_and_go_on() {
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let (clock, source) = source_with_gap().await;
+    let both = drive(&clock, async move { <[_; 2]>::from(tokio::join!(receive(&source), receive(&source))) });
+    let mut ids = both.await.map(|delivery| delivery.message.id().to_owned());
+    ids.sort();
+    assert_eq!(ids, ["100", "99"]);
+    assert!(logs.count("a prefetched message has lost its lease") <= 2, "{}", logs.text());
 }
