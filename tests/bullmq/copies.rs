@@ -1,11 +1,15 @@
 //! Copies, with BullMQ for Node on both ends.
 
+use futures::future::try_join_all;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use windlass::Broker;
+use windlass::dead_letters::DeadLetters;
+use windlass::source::Nack;
 
 use crate::Shop;
 use crate::support::copy_cases::{Peer, Seen, Way, copy_tests};
+use crate::support::receive;
 
 copy_tests! { async { let shop = Shop::open(6).await; Program { broker: shop.broker.clone(), shop: shop.into() } }; }
 
@@ -54,4 +58,22 @@ impl Peer for Program {
         let is_new = matches!(way, Way::Export | Way::Move);
         if is_new { vec![("jobId", "`jobId`"), ("deduplication", "`deduplication`")] } else { Vec::new() }
     }
+}
+
+#[tokio::test]
+async fn jobs_that_fail_within_a_millisecond_keep_their_order() {
+    let mut shop = Shop::open(6).await;
+    let add = "const queue = await open('burst'); for (let n = 1; n <= 12; n++) await queue.add('plain', n);";
+    shop.node.run(add).await;
+    let (source, mut receipts) = (shop.broker.source("burst").await.unwrap(), Vec::new());
+    for _ in 0..12 {
+        receipts.push(receive(&source).await.receipt);
+    }
+    try_join_all(receipts.into_iter().map(|receipt| source.nack(receipt, Nack::dead_letter("test"))))
+        .await
+        .unwrap();
+    assert_eq!(DeadLetters::new(&shop.broker, "burst").redrive().await.unwrap().done, 12);
+    let list =
+        "return (await (await open('burst')).getJobs(['waiting'], 0, -1, true)).map((job) => job.data);";
+    assert_eq!(shop.node.run(list).await, Value::from_iter(1..=12));
 }

@@ -95,7 +95,7 @@ async fn a_filter_finds_each_of_thousands_and_moves_no_other() {
 
     let redis = plain(&server).await;
     let failed =
-        async || run::<Vec<(String, u64)>>(&redis, "ZRANGE bull:orders:failed 0 -1 WITHSCORES").await;
+        async || run::<Vec<(String, f64)>>(&redis, "ZRANGE bull:orders:failed 0 -1 WITHSCORES").await;
     let mut before = failed().await;
     let summary = DeadLetters::new(&broker, "orders").cause("some").redrive().await.unwrap();
     assert_eq!((summary.done, summary.kept, summary.ended_early), (1_000, 2_000, false));

@@ -29,6 +29,12 @@ local function prune(set, rule)
   for index = 1, #oldest, 2 do erase(oldest[index]) end
 end
 
+-- Returns the time as a score that is above the others of this millisecond. With equal scores, job 10 would precede job 9.
+local function next_score(set)
+  local last = tonumber(call('ZRANGE', set, -1, -1, 'WITHSCORES')[2] or 0)
+  return math.floor(last) == now and last + 1 / 2048 or now
+end
+
 -- `outcome` has the state, the field and its value, the rule for removal, and the number of attempts.
 local function finish(queue, id, outcome, deduplication)
   local key, rule = prefix .. id, retention(outcome.rule)
@@ -37,7 +43,7 @@ local function finish(queue, id, outcome, deduplication)
     erase(id)
   else
     call('HSET', key, outcome.field, outcome.value, 'finishedOn', now, 'atm', outcome.attempts)
-    call('ZADD', prefix .. outcome.state, now, id)
+    call('ZADD', prefix .. outcome.state, outcome.state == 'failed' and next_score(prefix .. 'failed') or now, id)
     prune(prefix .. outcome.state, rule)
   end
   emit(queue, outcome.state, 'jobId', id, outcome.field, outcome.value, 'prev', 'active')
