@@ -56,7 +56,7 @@ async fn a_delivery_is_settled_over_a_new_connection() {
     until("the message is deleted", async || plain.count("orders").await == 0).await;
 }
 
-/// The server confirms it, too.
+/// The server confirms such a renewal like any other, so only its time shows that it came too late.
 #[tokio::test]
 async fn a_renewal_that_arrives_after_the_message_was_delivered_again_is_stale() {
     let nats = Nats::start().await;
