@@ -66,6 +66,19 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// The reason why the body is invalid. The dead letter has it as [`Cause::detail`](crate::source::Cause::detail).
     fn decode(&self, message: &Message) -> Result<T, BoxError>;
+
+    /// Like [`decode`](Self::decode), but may wait, for example for a schema or a key. Consumers and streams call this
+    /// method, so a codec around another one must forward it. Default: the result of `decode`.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the body is invalid, or [cannot be decoded for the moment](self#errors).
+    fn decode_async(&self, message: &Message) -> impl Future<Output = Result<T, BoxError>> + Send
+    where
+        Self: Sized,
+    {
+        async { self.decode(message) }
+    }
 }
 
 /// JSON, with serde. Errors name the field. Needs the feature `json`, which is on by default.
@@ -134,6 +147,11 @@ impl<T, C: Codec<T>> Codec<T> for ContentType<C> {
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
         check_content_type(message, &self.content_type)?;
         self.codec.decode(message)
+    }
+
+    async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
+        check_content_type(message, &self.content_type)?;
+        self.codec.decode_async(message).await
     }
 }
 

@@ -73,6 +73,13 @@ impl Message {
     /// The number of unsettled deliveries from which a message may be killing the process. A consumer handles it alone.
     pub(crate) const SUSPICIOUS: u32 = 10;
 
+    /// The header that [`with_kind`](Self::with_kind) sets.
+    pub(crate) const KIND: &str = "windlass-kind";
+
+    /// The header with the name of a job of BullMQ.
+    #[cfg(any(feature = "bullmq", feature = "json"))]
+    pub(crate) const JOB_NAME: &str = "windlass-job-name";
+
     /// The header of a message whose body is null, not empty.
     pub(crate) const TOMBSTONE: &str = "windlass-tombstone";
 
@@ -184,6 +191,11 @@ impl Message {
         self.content.content_encoding.as_deref()
     }
 
+    /// Returns the kind that [`with_kind`](Self::with_kind) has set.
+    pub(crate) fn kind(&self) -> Option<&str> {
+        self.headers().get(Self::KIND)?.as_str()
+    }
+
     /// Returns the id that connects this message to the request that caused it.
     ///
     /// This is the first of: the header `x-correlation-id`, the header `correlation-id`, the property `correlation_id`,
@@ -260,6 +272,15 @@ impl Message {
         self.edit(|content| {
             content.headers.insert(name, value);
         })
+    }
+
+    /// Sets the kind, such as `order.created`, by which a router chooses the handler.
+    ///
+    /// It is stored in the header `windlass-kind`. For other clients, it is also the `type` on RabbitMQ and the name of
+    /// the job on BullMQ, unless the message has its own.
+    #[must_use]
+    pub fn with_kind(self, kind: impl Into<String>) -> Self {
+        self.with_header(Self::KIND, kind.into())
     }
 
     /// Replaces all headers.

@@ -46,6 +46,7 @@ use crate::message::Message;
 pub struct Queue<T, C = Json> {
     name: Cow<'static, str>,
     codec: C,
+    kind: Option<&'static str>,
     max_body_bytes: usize,
     payload: PhantomData<fn(T) -> T>,
 }
@@ -60,7 +61,15 @@ impl<T> Queue<T> {
 impl<T, C> Queue<T, C> {
     /// Describes a queue with another codec.
     pub const fn with_codec(name: &'static str, codec: C) -> Self {
-        Self { name: Cow::Borrowed(name), codec, max_body_bytes: 16 * 1024 * 1024, payload: PhantomData }
+        let (name, max_body_bytes) = (Cow::Borrowed(name), 16 * 1024 * 1024);
+        Self { name, codec, kind: None, max_body_bytes, payload: PhantomData }
+    }
+
+    /// Publishes each payload [with this kind](Message::with_kind). A queue with several kinds has a constant for each.
+    #[must_use]
+    pub const fn with_kind(mut self, kind: &'static str) -> Self {
+        self.kind = Some(kind);
+        self
     }
 
     /// Sets the largest body, after compression. Default: 16 MiB. Larger messages are not sent, and dead-lettered when
@@ -141,12 +150,17 @@ impl<T: 'static, C: Codec<T>> Codec<T> for Queue<T, C> {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
         let message = self.codec.encode(payload)?;
         check_size(&message, self.max_body_bytes)?;
-        Ok(message)
+        Ok(self.kind.into_iter().fold(message, Message::with_kind))
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
         check_size(message, self.max_body_bytes)?;
         self.codec.decode(message)
+    }
+
+    async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
+        check_size(message, self.max_body_bytes)?;
+        self.codec.decode_async(message).await
     }
 }
 
@@ -237,6 +251,10 @@ impl<T: 'static, C: Codec<T>> Codec<T> for Topic<T, C> {
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
         self.0.decode(message)
+    }
+
+    async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
+        self.0.decode_async(message).await
     }
 }
 

@@ -5,6 +5,7 @@ use crate::message::{HeaderValue, Headers, Message};
 
 const CAUSE: &str = "windlass-cause";
 const DETAIL: &str = "windlass-cause-detail";
+const KIND: &str = "windlass-cause-kind";
 const ATTEMPTS: &str = "windlass-attempts";
 const QUEUE: &str = "windlass-origin-queue";
 const AT: &str = "windlass-dead-lettered-at";
@@ -12,8 +13,8 @@ const PENDING: &str = "windlass-dead-letter-pending";
 
 /// The record on a dead-lettered message: why, after how many attempts, from which queue, and when.
 ///
-/// It is stored in the headers `windlass-cause`, `windlass-cause-detail`, `windlass-attempts`, `windlass-origin-queue`
-/// and `windlass-dead-lettered-at`.
+/// It is stored in the headers `windlass-cause`, `windlass-cause-detail`, `windlass-cause-kind`, `windlass-attempts`,
+/// `windlass-origin-queue` and `windlass-dead-lettered-at`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct DeadLetter {
@@ -29,7 +30,7 @@ pub struct DeadLetter {
 
 impl DeadLetter {
     /// The headers of the record, and the mark of [`mark_pending`](Self::mark_pending).
-    pub(crate) const HEADERS: [&str; 6] = [CAUSE, DETAIL, ATTEMPTS, QUEUE, AT, PENDING];
+    pub(crate) const HEADERS: [&str; 7] = [CAUSE, DETAIL, KIND, ATTEMPTS, QUEUE, AT, PENDING];
 
     /// The header with the detail of the cause, which a record can lack.
     #[cfg(any(feature = "rabbitmq", feature = "sqs"))]
@@ -44,6 +45,7 @@ impl DeadLetter {
         if let Some(detail) = text(DETAIL) {
             cause = cause.with_detail(detail);
         }
+        cause = text(KIND).into_iter().fold(cause, Cause::with_kind);
         let attempts = message.headers().get(ATTEMPTS).and_then(HeaderValue::as_i64);
         let at = match message.headers().get(AT) {
             Some(HeaderValue::Timestamp(seconds)) => *seconds,
@@ -66,6 +68,9 @@ impl DeadLetter {
         headers.insert(CAUSE, self.cause.code());
         if let Some(detail) = self.cause.detail() {
             headers.insert(DETAIL, detail);
+        }
+        if let Some(kind) = self.cause.kind() {
+            headers.insert(KIND, kind);
         }
         headers.insert(ATTEMPTS, self.attempts);
         headers.insert(QUEUE, self.queue.as_str());
@@ -109,7 +114,7 @@ mod tests {
     fn the_record_is_read_back_and_the_other_headers_stay() {
         let message = Message::new("").with_header("shard", 3_i32);
         let letter = DeadLetter {
-            cause: Cause::new("terminal").with_detail("declined"),
+            cause: Cause::new("terminal").with_detail("declined").with_kind("order.paid"),
             attempts: 4,
             queue: "orders".into(),
             at: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),

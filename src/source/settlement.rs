@@ -142,6 +142,7 @@ impl fmt::Display for Nack {
 pub struct Cause {
     code: Cow<'static, str>,
     detail: Option<Arc<str>>,
+    kind: Option<Arc<str>>,
 }
 
 impl Cause {
@@ -151,7 +152,7 @@ impl Cause {
         if code.len() > 128 {
             code = Cow::Owned(cut(&code, 128).to_owned());
         }
-        Self { code, detail: None }
+        Self { code, detail: None, kind: None }
     }
 
     /// Adds a detail. It is cut after 1,024 bytes, so that brokers can carry it in a header.
@@ -159,6 +160,17 @@ impl Cause {
     pub fn with_detail(mut self, detail: impl AsRef<str>) -> Self {
         self.detail = Some(Arc::from(cut(detail.as_ref(), 1_024)));
         self
+    }
+
+    /// Adds the kind of the message. It is cut after 255 bytes.
+    pub(crate) fn with_kind(mut self, kind: &str) -> Self {
+        self.kind = Some(Arc::from(cut(kind, 255)));
+        self
+    }
+
+    /// Returns the kind of the message, if a consumer with a router has dead-lettered it.
+    pub fn kind(&self) -> Option<&str> {
+        self.kind.as_deref()
     }
 
     /// Returns the code.

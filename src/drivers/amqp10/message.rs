@@ -325,8 +325,8 @@ pub(super) fn write(message: &Message, exchange: &str, address: &str) -> Result<
     let (mut sections, none) = (Sections::of(message), amqp::Properties::default());
     let own = message.metadata().unwrap_or(&none);
     write_headers(message, exchange, &mut sections)?;
-    if let Some(kind) = &own.kind {
-        sections.annotations.insert(KIND.into(), kind.as_str().into());
+    if let Some(kind) = own.kind.as_deref().or(message.kind()) {
+        sections.annotations.insert(KIND.into(), kind.into());
     }
     sections.properties = write_properties(message, own, address, sections.properties);
     sections.body = sections.body.and_then(|kept| write_body(message.body(), kept));

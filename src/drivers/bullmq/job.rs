@@ -23,7 +23,7 @@ use crate::source::Cause;
 /// ```
 /// let message = windlass::Message::new("{}").with_header(windlass::bullmq::NAME, "welcome");
 /// ```
-pub const NAME: &str = "windlass-job-name";
+pub const NAME: &str = Message::JOB_NAME;
 
 /// Returns the [name](NAME) of the job. Empty for a message without one.
 pub fn job_name(message: &Message) -> &str {

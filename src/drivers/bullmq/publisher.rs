@@ -152,7 +152,7 @@ impl JobOptions {
 pub(super) fn write(command: &mut Cmd, message: &Message, delay: Duration) -> Result<()> {
     let mut headers = message.headers().clone();
     let name = match headers.remove(NAME) {
-        None => DEFAULT_NAME.to_owned(),
+        None => message.kind().unwrap_or(DEFAULT_NAME).to_owned(),
         Some(HeaderValue::Text(name)) => name,
         Some(_) => {
             return Err(invalid(format!("the header `{NAME}` is no text; set it to the name of the job")));

@@ -104,7 +104,7 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
         ("the content type", message.content_type(), BasicProperties::with_content_type as fn(_, _) -> _),
         ("the content encoding", message.content_encoding(), BasicProperties::with_content_encoding),
         ("the correlation id", message.correlation_property(), BasicProperties::with_correlation_id),
-        ("the type", text(|other| &other.kind), BasicProperties::with_type),
+        ("the type", text(|other| &other.kind).or(message.kind()), BasicProperties::with_type),
         ("the app id", text(|other| &other.app_id), BasicProperties::with_app_id),
         ("`reply_to`", text(|other| &other.reply_to), BasicProperties::with_reply_to),
     ] {
