@@ -5,6 +5,7 @@
 //! | [`Json`], the default | JSON, with serde |
 //! | [`Raw`] | the bytes as they are |
 //! | `Lz4` around another codec (feature `lz4`) | the body of that codec, compressed |
+//! | [`Decompress`] around another codec | the body of that codec, which may arrive [compressed](#compression) |
 //! | [`ContentType`] around another codec | the body of that codec, with a checked content type |
 //! | a [`Queue`](crate::Queue) or a [`Topic`](crate::Topic) | the body of its codec |
 //!
@@ -32,7 +33,28 @@
 //! const SHARDS: Queue<u32, BigEndian> = Queue::with_codec("shards", BigEndian);
 //! assert_eq!(SHARDS.encode(&7).unwrap().body()[..], [0, 0, 0, 7]);
 //! ```
+//!
+//! # Compression
+//!
+//! [`Json`] decompresses a body by its [content encoding](Message::content_encoding), in any case and also in a list such
+//! as `gzip, identity` or `gzip:UTF-8`. Any other label, such as `ISO-8859-1`, is ignored.
+//!
+//! | content encoding | body | feature |
+//! |---|---|---|
+//! | `gzip`, `x-gzip` | one or more members | `gzip` |
+//! | `deflate`, `zlib` | with or without the header of zlib | `gzip` |
+//! | `zstd`, `zstandard` | one or more frames, without a dictionary | `zstd` |
+//! | `lz4`, `lz4-block`, `lz4-frame` | a block after its length, or one frame | `lz4` |
+//!
+//! A message is invalid if the feature is off, if the body does not match its label, or if it expands to more than 64 MiB.
+//! A header `Content-Encoding` also names the compression, but is ignored on a body that is not compressed.
+//!
+//! [`Raw`], your own codecs and [`Message::body`] get the bytes as they were sent. Wrap a codec in [`Decompress`] to give
+//! it the plain bytes, or to change the limit. To compress what you publish, use a
+//! [setting of the broker](crate::guide::connecting#compression).
 
+pub(crate) mod compression;
+mod decompress;
 #[cfg(feature = "json")]
 mod json;
 #[cfg(feature = "lz4")]
@@ -42,8 +64,9 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+pub use decompress::Decompress;
 #[cfg(feature = "json")]
-pub(crate) use json::decode as decode_json;
+pub(crate) use json::{decode as decode_json, json_of};
 #[cfg(feature = "lz4")]
 pub use lz4::Lz4;
 
@@ -83,7 +106,7 @@ pub trait Codec<T>: Send + Sync + 'static {
 
 /// JSON, with serde. Errors name the field. Needs the feature `json`, which is on by default.
 ///
-/// Payloads implement `Serialize` and `DeserializeOwned`.
+/// Payloads implement `Serialize` and `DeserializeOwned`. [Compressed](self#compression) bodies are decompressed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Json;
 
@@ -166,12 +189,4 @@ fn check_content_type(message: &Message, expected: &str) -> Result<(), BoxError>
         }
         Some(_) => Ok(()),
     }
-}
-
-/// Returns the compression of the body. `None` for labels without compression, such as `identity` and `utf-8`.
-#[cfg(any(feature = "json", feature = "lz4"))]
-fn compression(message: &Message) -> Option<&str> {
-    const PLAIN: [&str; 9] = ["", "identity", "utf-8", "utf8", "us-ascii", "ascii", "binary", "8bit", "7bit"];
-    let label = message.content_encoding()?.trim();
-    (!PLAIN.iter().any(|plain| label.eq_ignore_ascii_case(plain))).then_some(label)
 }

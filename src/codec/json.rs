@@ -1,8 +1,11 @@
+use std::borrow::Cow;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Track};
 
-use super::{Codec, Json, compression};
+use super::compression::{self, plain_body};
+use super::{Codec, Json};
 use crate::error::BoxError;
 use crate::message::Message;
 
@@ -25,23 +28,32 @@ fn to_message(body: serde_json::Result<Vec<u8>>) -> Result<Message, BoxError> {
 /// The code of serde is compiled for each payload type and each kind of input. So a tombstone is read from a slice, too.
 pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, BoxError> {
     let json = json_of(message)?;
-    serde_json::from_slice(json).map_err(|error| explain(message, json, error, find_field::<T>))
+    serde_json::from_slice(&json).map_err(|error| explain(message, &json, error, find_field::<T>))
 }
 
-/// Returns the text to decode, which is `null` for a tombstone.
-fn json_of(message: &Message) -> Result<&[u8], BoxError> {
-    if message.is_tombstone() {
-        return Ok(b"null");
-    }
-    if let Some(label) = compression(message) {
-        return Err(format!("the body is compressed as `{label}`, expected JSON").into());
-    }
+/// Returns the text to decode, which is decompressed, and is `null` for a tombstone.
+pub(crate) fn json_of(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
     // Programs on Windows often write a byte order mark.
-    let body = message.body().strip_prefix("\u{feff}".as_bytes()).unwrap_or(message.body());
-    if body.is_empty() {
-        return Err("the body is empty, expected JSON".into());
+    const MARK: &[u8] = "\u{feff}".as_bytes();
+
+    if message.is_tombstone() {
+        return Ok(Cow::Borrowed(b"null"));
     }
-    Ok(body)
+    let mut json = plain_body(message)?;
+    if json.starts_with(MARK) {
+        match &mut json {
+            Cow::Borrowed(json) => *json = &json[MARK.len()..],
+            Cow::Owned(json) => drop(json.drain(..MARK.len())),
+        }
+    }
+    match *json {
+        [] => Err("the body is empty, expected JSON".into()),
+        // Confluent's framing is a zero, and the id of the schema in four bytes.
+        [0, _, _, _, _, ..] => {
+            Err("the body is framed for a Schema Registry; see `windlass::codec` for its codecs".into())
+        }
+        _ => Ok(json),
+    }
 }
 
 /// Decodes again to find the field of an error. Valid bodies do not pay for it.
@@ -61,6 +73,9 @@ fn explain(
 ) -> BoxError {
     if message.is_tombstone() {
         return "the record is a tombstone; let the handler take an `Option`".into();
+    }
+    if let Some(hint) = compression::hint(message, json) {
+        return format!("invalid JSON: {hint}").into();
     }
     match find_field(json).map(|path| path.to_string()).unwrap_or_default().as_str() {
         "" | "." | "?" => format!("invalid JSON: {error}").into(),

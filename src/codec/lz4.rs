@@ -1,8 +1,11 @@
 mod frame;
 
+use std::borrow::Cow;
+
 use lz4_flex::block::{compress_prepend_size, decompress_into};
 
-use super::{Codec, compression};
+use super::Codec;
+use super::compression::{IDENTITY, LZ4_MAGIC, MAX_BYTES};
 use crate::error::BoxError;
 use crate::message::Message;
 
@@ -39,7 +42,7 @@ pub struct Lz4<C> {
 impl<C> Lz4<C> {
     /// Compresses the bodies of `codec`.
     pub const fn new(codec: C) -> Self {
-        Self { codec, always: false, compress_above: 1_024, max_bytes: 64 * 1024 * 1024 }
+        Self { codec, always: false, compress_above: 1_024, max_bytes: MAX_BYTES }
     }
 
     /// Compresses every body, and expects every body to be compressed, even without a content encoding.
@@ -65,48 +68,19 @@ impl<C> Lz4<C> {
         self
     }
 
-    fn check_size(&self, bytes: usize) -> Result<(), BoxError> {
-        let max = self.max_bytes;
-        if bytes > max {
-            return Err(format!("the body has {bytes} bytes, at most {max} are allowed (`max_bytes`)").into());
+    /// Returns the message for the inner codec.
+    fn plain<'a>(&self, message: &'a Message) -> Result<Cow<'a, Message>, BoxError> {
+        match compression(message) {
+            _ if message.is_tombstone() => Ok(Cow::Borrowed(message)),
+            None if !self.always => {
+                check_size(message.body().len(), self.max_bytes)?;
+                Ok(Cow::Borrowed(message))
+            }
+            label => {
+                let plain = decompress(label.unwrap_or("lz4"), message.body(), self.max_bytes)?;
+                Ok(Cow::Owned(message.clone().with_body(plain).with_content_encoding(IDENTITY)))
+            }
         }
-        Ok(())
-    }
-
-    fn decompress(&self, label: &str, body: &[u8]) -> Result<Vec<u8>, BoxError> {
-        let is = |name| label.eq_ignore_ascii_case(name);
-        if is("lz4-frame") {
-            frame::decompress(body, self.max_bytes)
-        } else if is("lz4") && body.starts_with(frame::MAGIC) {
-            // A block of exactly 407,708,164 bytes starts like a frame.
-            frame::decompress(body, self.max_bytes)
-                .or_else(|error| self.decompress_block(body).or(Err(error)))
-        } else if is("lz4") || is("lz4-block") {
-            self.decompress_block(body)
-        } else {
-            Err(format!("the body is compressed as `{label}`, expected `lz4`").into())
-        }
-    }
-
-    /// Checks the length in the body before allocating memory.
-    fn decompress_block(&self, body: &[u8]) -> Result<Vec<u8>, BoxError> {
-        let (length, block) = body.split_first_chunk::<4>().ok_or("the lz4 body has no length")?;
-        let length = usize::try_from(u32::from_le_bytes(*length))?;
-        if length > block.len().saturating_mul(MAX_RATIO) {
-            return Err(format!(
-                "{} bytes of lz4 cannot contain {length} bytes; is the body compressed?",
-                block.len()
-            )
-            .into());
-        }
-        self.check_size(length)?;
-        let mut plain = vec![0; length];
-        let written =
-            decompress_into(block, &mut plain).map_err(|error| format!("invalid lz4 block: {error}"))?;
-        if written != length {
-            return Err(format!("the lz4 body contains {written} bytes, expected {length}").into());
-        }
-        Ok(plain)
     }
 }
 
@@ -116,7 +90,7 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
         if let Some(label) = compression(&message) {
             return Err(format!("the body is already compressed as `{label}`").into());
         }
-        self.check_size(message.body().len())?;
+        check_size(message.body().len(), self.max_bytes)?;
         if !self.always && message.body().len() <= self.compress_above {
             return Ok(message);
         }
@@ -128,16 +102,60 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {
-        match compression(message) {
-            _ if message.is_tombstone() => self.codec.decode(message),
-            None if !self.always => {
-                self.check_size(message.body().len())?;
-                self.codec.decode(message)
-            }
-            label => {
-                let plain = self.decompress(label.unwrap_or("lz4"), message.body())?;
-                self.codec.decode(&message.clone().with_body(plain).with_content_encoding("identity"))
-            }
-        }
+        self.codec.decode(&*self.plain(message)?)
     }
+
+    async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
+        let plain = self.plain(message)?;
+        self.codec.decode_async(&plain).await
+    }
+}
+
+/// Returns the compression of the body. `None` for labels without compression, such as `identity` and `utf-8`.
+fn compression(message: &Message) -> Option<&str> {
+    const PLAIN: [&str; 9] = ["", "identity", "utf-8", "utf8", "us-ascii", "ascii", "binary", "8bit", "7bit"];
+    let label = message.content_encoding()?.trim();
+    (!PLAIN.iter().any(|plain| label.eq_ignore_ascii_case(plain))).then_some(label)
+}
+
+fn check_size(bytes: usize, max: usize) -> Result<(), BoxError> {
+    if bytes > max {
+        return Err(format!("the body has {bytes} bytes, at most {max} are allowed (`max_bytes`)").into());
+    }
+    Ok(())
+}
+
+pub(super) fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
+    let is = |name| label.eq_ignore_ascii_case(name);
+    if is("lz4-frame") {
+        frame::decompress(body, max_bytes)
+    } else if is("lz4") && body.starts_with(LZ4_MAGIC) {
+        // A block of exactly 407,708,164 bytes starts like a frame.
+        frame::decompress(body, max_bytes).or_else(|error| decompress_block(body, max_bytes).or(Err(error)))
+    } else if is("lz4") || is("lz4-block") {
+        decompress_block(body, max_bytes)
+    } else {
+        Err(format!("the body is compressed as `{label}`, expected `lz4`").into())
+    }
+}
+
+/// Checks the length in the body before allocating memory.
+fn decompress_block(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
+    let (length, block) = body.split_first_chunk::<4>().ok_or("the lz4 body has no length")?;
+    let length = usize::try_from(u32::from_le_bytes(*length))?;
+    if length > block.len().saturating_mul(MAX_RATIO) {
+        return Err(format!(
+            "{} bytes of lz4 cannot contain {length} bytes; is the body compressed?",
+            block.len()
+        )
+        .into());
+    }
+    check_size(length, max_bytes)?;
+    let mut plain = vec![0; length];
+    let written =
+        decompress_into(block, &mut plain).map_err(|error| format!("invalid lz4 block: {error}"))?;
+    if written != length {
+        return Err(format!("the lz4 body contains {written} bytes, expected {length}").into());
+    }
+    Ok(plain)
 }

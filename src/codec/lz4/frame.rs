@@ -4,30 +4,23 @@ use std::io::{self, Read};
 
 use lz4_flex::frame::FrameDecoder;
 
+use crate::codec::compression::{LZ4_MAGIC, bounded};
 use crate::error::BoxError;
-
-/// The first bytes of a frame.
-pub(super) const MAGIC: &[u8] = b"\x04\x22\x4d\x18";
 
 /// Stops after `max_bytes`, because a frame need not state its length. The decoder also has about 12 MiB of buffers at most.
 pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
-    if !body.starts_with(MAGIC) {
+    if !body.starts_with(LZ4_MAGIC) {
         return Err("the body is not an lz4 frame; is its content encoding right?".into());
     }
-    let (mut unread, mut plain) = (Unread(body), Vec::new());
-    FrameDecoder::new(&mut unread)
-        .take((max_bytes as u64).saturating_add(1))
-        .read_to_end(&mut plain)
-        .map_err(|error| format!("invalid lz4 frame: {error}"))?;
-    if plain.len() > max_bytes {
-        return Err(
-            format!("the body has more than the {max_bytes} bytes that are allowed (`max_bytes`)").into()
-        );
-    }
-    if !unread.0.is_empty() {
-        return Err(format!("the body has {} bytes after its lz4 frame", unread.0.len()).into());
-    }
-    Ok(plain)
+    bounded::expand(body.len(), max_bytes, |plain, room| {
+        let mut unread = Unread(body);
+        let fits = bounded::read(FrameDecoder::new(&mut unread), plain, room)
+            .map_err(|error| format!("invalid lz4 frame: {error}"))?;
+        if fits && !unread.0.is_empty() {
+            return Err(format!("the body has {} bytes after its lz4 frame", unread.0.len()).into());
+        }
+        Ok(fits)
+    })
 }
 
 /// The rest of a body. Reading past its end fails, because the decoder would accept a frame that ends after any block.

@@ -1,0 +1,177 @@
+//! Finds out if a body is compressed, and decompresses it within a limit of size.
+
+#[cfg(any(feature = "gzip", feature = "lz4", feature = "zstd"))]
+pub(super) mod bounded;
+#[cfg(feature = "gzip")]
+mod gzip;
+#[cfg(feature = "zstd")]
+mod zstd;
+
+use std::borrow::Cow;
+
+use crate::error::BoxError;
+use crate::message::Message;
+
+/// The default limit for the size of a decompressed body.
+pub(crate) const MAX_BYTES: usize = 64 * 1024 * 1024;
+
+/// The content encoding of a body that a codec has decompressed.
+pub(super) const IDENTITY: &str = "identity";
+
+/// The headers in which other clients name the compression, if their broker has no property for it.
+const HEADERS: [&str; 3] = ["content-encoding", "content_encoding", "contentEncoding"];
+
+pub(super) const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const ZSTD_MAGIC: &[u8] = b"\x28\xb5\x2f\xfd";
+
+/// A format of compressed bodies.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Format {
+    Gzip,
+    Deflate,
+    Zstd,
+    /// A block or a frame, with the label that says which.
+    Lz4(&'static str),
+}
+
+impl Format {
+    /// Returns the formats that a content encoding names. It can be a list, as in HTTP. Spring AMQP writes `gzip:UTF-8`.
+    fn all_in(label: &str) -> impl Iterator<Item = Self> {
+        const NAMES: [(&str, Format); 9] = [
+            ("gzip", Format::Gzip),
+            ("x-gzip", Format::Gzip),
+            ("deflate", Format::Deflate),
+            ("zlib", Format::Deflate),
+            ("zstd", Format::Zstd),
+            ("zstandard", Format::Zstd),
+            ("lz4", Format::Lz4("lz4")),
+            ("lz4-block", Format::Lz4("lz4-block")),
+            ("lz4-frame", Format::Lz4("lz4-frame")),
+        ];
+        label.split([',', ':', ';']).filter_map(|word| {
+            NAMES.iter().find(|(name, _)| word.trim().eq_ignore_ascii_case(name)).map(|(_, format)| *format)
+        })
+    }
+
+    /// Recognizes a format by its first bytes. Raw deflate and lz4 blocks have no such mark.
+    fn of_body(body: &[u8]) -> Option<Self> {
+        [(GZIP_MAGIC, Self::Gzip), (ZSTD_MAGIC, Self::Zstd), (LZ4_MAGIC, Self::Lz4("lz4"))]
+            .into_iter()
+            .find_map(|(magic, format)| body.starts_with(magic).then_some(format))
+            // Only the usual window of zlib counts, because text such as `80` is a header with a smaller one.
+            .or_else(|| (body.starts_with(b"\x78") && has_zlib_header(body)).then_some(Self::Deflate))
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Gzip => "gzip",
+            Self::Deflate => "deflate",
+            Self::Zstd => "zstd",
+            Self::Lz4(_) => "lz4",
+        }
+    }
+
+    #[cfg_attr(not(any(feature = "gzip", feature = "lz4", feature = "zstd")), allow(unused_variables))]
+    fn decompress(self, body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
+        match self {
+            #[cfg(feature = "gzip")]
+            Self::Gzip => gzip::decompress_gzip(body, max_bytes),
+            #[cfg(feature = "gzip")]
+            Self::Deflate => gzip::decompress_deflate(body, max_bytes),
+            #[cfg(feature = "zstd")]
+            Self::Zstd => zstd::decompress(body, max_bytes),
+            #[cfg(feature = "lz4")]
+            Self::Lz4(label) => super::lz4::decompress(label, body, max_bytes),
+            #[allow(unreachable_patterns)] // with all three features
+            _ => {
+                let (name, feature) = (self.name(), if self == Self::Deflate { "gzip" } else { self.name() });
+                Err(format!(
+                    "the body is compressed as `{name}`; turn on the feature `{feature}` of windlass"
+                )
+                .into())
+            }
+        }
+    }
+}
+
+/// Checks the method, the window and the checksum in the first two bytes (RFC 1950).
+fn has_zlib_header(body: &[u8]) -> bool {
+    body.first_chunk().is_some_and(|&[method, flags]| {
+        method & 0x8f == 0x08 && u16::from_be_bytes([method, flags]).is_multiple_of(31)
+    })
+}
+
+/// Returns the body, decompressed if its content encoding names a compression. Any other label is ignored.
+pub(crate) fn plain_body(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
+    plain_body_within(message, MAX_BYTES)
+}
+
+/// Like [`plain_body`], with another limit. The limit does not apply to a body that is not compressed.
+pub(crate) fn plain_body_within(message: &Message, max_bytes: usize) -> Result<Cow<'_, [u8]>, BoxError> {
+    let body = &message.body()[..];
+    // Producers also label a tombstone or an empty body, which they do not compress.
+    if body.is_empty() {
+        return Ok(Cow::Borrowed(body));
+    }
+    if let Some(label) = message.content_encoding() {
+        if let Some(plain) = decompress(label, body, max_bytes) {
+            return plain.map(Cow::Owned);
+        }
+        if label == IDENTITY {
+            return Ok(Cow::Borrowed(body));
+        }
+    }
+    match encoding_header(message).and_then(|label| decompress(label, body, max_bytes)) {
+        Some(Ok(plain)) => Ok(Cow::Owned(plain)),
+        Some(Err(error)) if Format::of_body(body).is_some() => Err(error),
+        // A gateway can copy the headers of an HTTP request whose body it has already decompressed.
+        _ => Ok(Cow::Borrowed(body)),
+    }
+}
+
+/// Returns `None` if `label` names no compression.
+fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Option<Result<Vec<u8>, BoxError>> {
+    let mut formats = Format::all_in(label);
+    let format = formats.next()?;
+    Some(match formats.next() {
+        None => format.decompress(body, max_bytes),
+        Some(second) => Err(format!(
+            "the body is compressed as `{}` and again as `{}`; let the producer compress it once",
+            format.name(),
+            second.name()
+        )
+        .into()),
+    })
+}
+
+/// Returns the value of a header such as `Content-Encoding`.
+pub(crate) fn encoding_header(message: &Message) -> Option<&str> {
+    let mut headers = message.headers().iter();
+    let (_, value) =
+        headers.find(|(name, _)| HEADERS.iter().any(|known| name.eq_ignore_ascii_case(known)))?;
+    value.as_str()
+}
+
+/// Returns advice for a body that a codec could not decode, if the body looks compressed.
+#[cfg(feature = "json")]
+pub(crate) fn hint(message: &Message, body: &[u8]) -> Option<String> {
+    if let Some(format) = Format::of_body(body) {
+        let name = format.name();
+        return Some(if body.len() == message.body().len() {
+            format!(
+                "the body looks compressed as `{name}`; let the producer set the content encoding `{name}`"
+            )
+        } else {
+            format!("the decompressed body looks compressed as `{name}`; let the producer compress it once")
+        });
+    }
+    let label = message.content_encoding().or_else(|| encoding_header(message))?.trim();
+    let is_unknown = !label.is_empty() && label != IDENTITY && Format::all_in(label).next().is_none();
+    (is_unknown && str::from_utf8(body).is_err()).then(|| {
+        format!(
+            "the body is not UTF-8, and its content encoding `{label:.40}` is ignored; \
+             send UTF-8, plain or compressed as gzip, deflate, zstd or lz4"
+        )
+    })
+}
