@@ -21,6 +21,7 @@ pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
 pub(crate) use creation::Deploy;
+pub use creation::QueueNames;
 pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
 pub use migration::Migration;
@@ -161,13 +162,27 @@ impl Broker {
             .map_err(name_queue(queue))
     }
 
-    /// Publishes a payload to a typed queue. For headers or a delay, use [`Queue::message`].
+    /// Publishes a payload to a typed queue. For headers, use [`Queue::message`].
     ///
     /// # Errors
     ///
     /// `Invalid` if the payload cannot be encoded, and those of [`publish`](Self::publish).
     pub async fn send<T: 'static, C: Codec<T>>(&self, queue: &Queue<T, C>, payload: &T) -> Result<()> {
         self.publish(queue.name(), queue.message(payload)?).await
+    }
+
+    /// Publishes a payload to a typed queue, to be delivered after a delay.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`send`](Self::send) and [`publish_after`](Self::publish_after).
+    pub async fn send_after<T: 'static, C: Codec<T>>(
+        &self,
+        queue: &Queue<T, C>,
+        payload: &T,
+        delay: Duration,
+    ) -> Result<()> {
+        self.publish_after(queue.name(), queue.message(payload)?, delay).await
     }
 
     /// Publishes a received message again, for the sources with these options.

@@ -28,6 +28,7 @@ mod limits;
 pub(crate) mod log;
 mod losses;
 mod on_result;
+pub(crate) mod outage;
 mod progress;
 mod release;
 mod reporter;
@@ -46,6 +47,8 @@ mod worker;
 
 use std::any::type_name;
 use std::fmt;
+use std::hash::Hash;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +59,8 @@ pub use consumers::Consumers;
 pub use event::ConsumerEvent;
 pub use handle::ConsumerHandle;
 pub use journal::Journal;
+#[cfg(feature = "json")]
+pub use keys::field_key;
 pub use keys::header_key;
 pub use on_result::default_on_result;
 pub use progress::{Progress, Stall, StallReason};
@@ -68,7 +73,7 @@ pub use crate::handler::Outcome;
 #[allow(deprecated)]
 pub use crate::renamed::Report;
 
-use self::callee::{Decode, OneByOne};
+use self::callee::OneByOne;
 use self::decision::erase;
 use self::keys::KeyOf;
 use self::scheduler::RateLimit;
@@ -76,7 +81,7 @@ use self::settings::Settings;
 use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::error::Result;
-use crate::handler::{CircuitBreaker, Handler, HandlerError};
+use crate::handler::{CircuitBreaker, Decoder, Handler, HandlerError};
 use crate::message::Message;
 use crate::queue::Queue;
 use crate::source::{MessageSource, Settlement};
@@ -114,10 +119,10 @@ use crate::source::{MessageSource, Settlement};
 /// # fn main() {}
 /// ```
 #[must_use = "a consumer does nothing until it is started"]
-pub struct QueueConsumer<H: Handler<T>, T> {
-    handler: H,
-    decode: Decode<T>,
+pub struct QueueConsumer<H, T> {
+    decoder: Decoder<T>,
     settings: Settings,
+    handler: PhantomData<fn() -> H>,
 }
 
 impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
@@ -127,13 +132,13 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     where
         T: serde::de::DeserializeOwned,
     {
-        Self::with_decoder(source, Box::new(crate::codec::decode_json::<T>), handler)
+        Self::with_decoder(source, Decoder::json(), handler)
     }
 
     /// Creates a consumer with another codec, such as [`Raw`](crate::codec::Raw). A typed [`Queue`] is a
     /// codec, too.
     pub fn with_codec(source: Arc<dyn MessageSource>, codec: impl Codec<T>, handler: H) -> Self {
-        Self::with_decoder(source, Box::new(move |message: &Message| codec.decode(message)), handler)
+        Self::with_decoder(source, Decoder::new(codec), handler)
     }
 
     /// Opens a source for a typed queue, and creates a consumer with its codec.
@@ -145,56 +150,12 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         Ok(Self::with_codec(broker.source(queue.name()).await?, queue.clone(), handler))
     }
 
-    fn with_decoder(source: Arc<dyn MessageSource>, decode: Decode<T>, handler: H) -> Self {
-        Self { settings: Settings::new(source, handler.handler_name()), handler, decode }
-    }
-
-    /// Sets how many messages are handled at once. Default: 1.
-    pub fn max_concurrent(mut self, max: usize) -> Self {
-        self.settings.max_concurrent = max;
-        self
-    }
-
-    /// Starts at most `calls` calls of the handler in each `period`, evenly spaced. Default: no limit.
-    ///
-    /// Retries count, too. The limit [holds per process](crate::guide::limits).
-    pub fn rate_limit(mut self, calls: u32, period: Duration) -> Self {
-        self.settings.rate_limit = Some(RateLimit { calls, period });
-        self
-    }
-
-    /// Handles at most `max` messages with the same key at once. Messages without a key do not wait.
-    /// [`header_key`] takes the key from a header.
-    ///
-    /// A message that waits for its key occupies no worker, and keys take turns. The limit
-    /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#keys) the waiting messages.
-    /// [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
-    pub fn max_per_key<K: Into<String>>(
-        mut self,
-        max: usize,
-        key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
-    ) -> Self {
-        self.settings.per_key.push((max, KeyOf::new(key)));
-        self
-    }
-
-    /// Sets the time limit for each call of the handler. Default: none.
-    ///
-    /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
-    /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
-    ///
-    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
-    /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
-    /// instead.
-    pub fn timeout(mut self, limit: Duration) -> Self {
-        self.settings.timeout = Some(limit);
-        self
-    }
-
-    /// Sets the name of the handler in [events](ConsumerEvent::call). Default: [`Handler::handler_name`].
-    pub fn named(mut self, name: impl Into<String>) -> Self {
-        self.settings.handler_name = name.into().into();
-        self
+    fn with_decoder(source: Arc<dyn MessageSource>, decoder: Decoder<T>, handler: H) -> Self {
+        let (name, routes, breakers) =
+            (handler.handler_name().into(), handler.routes(), handler.circuit_breakers());
+        let settings = Settings::new(source, Box::new(OneByOne(handler, decoder.clone())), name);
+        let settings = Settings { routes, breakers, output: type_name::<H::Output>(), ..settings };
+        Self { decoder, settings, handler: PhantomData }
     }
 
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
@@ -224,6 +185,67 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         F: Fn(&Result<H::Output, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     {
         self.settings.on_result = Some(erase(decide));
+        self
+    }
+}
+
+// Without bounds, so that a wrong handler causes one error, and not one for each method.
+impl<H, T: 'static> QueueConsumer<H, T> {
+    /// Sets how many messages are handled at once. Default: 1.
+    pub fn max_concurrent(mut self, max: usize) -> Self {
+        self.settings.max_concurrent = max;
+        self
+    }
+
+    /// Starts at most `calls` calls of the handler in each `period`, evenly spaced. Default: no limit.
+    ///
+    /// Retries count, too. The limit [holds per process](crate::guide::limits).
+    pub fn rate_limit(mut self, calls: u32, period: Duration) -> Self {
+        self.settings.rate_limit = Some(RateLimit { calls, period });
+        self
+    }
+
+    /// Handles at most `max` messages with the same key at once. Messages without a key do not wait.
+    /// [`header_key`] takes the key from a header.
+    ///
+    /// A message that waits for its key occupies no worker, and keys take turns. The limit
+    /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#keys) the waiting messages.
+    /// [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
+    pub fn max_per_key<K: Into<String>>(
+        mut self,
+        max: usize,
+        key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.per_key.push((max, KeyOf::new(key)));
+        self
+    }
+
+    /// Like [`max_per_key`](Self::max_per_key), with a key from the [payload](Self::ordered_by_payload).
+    pub fn max_per_payload_key<K: Hash>(
+        mut self,
+        max: usize,
+        key: impl Fn(&T) -> K + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.per_key.push((max, KeyOf::of_payload(self.decoder.clone(), key)));
+        self
+    }
+
+    /// Sets the time limit for each call of the handler. Default: none.
+    ///
+    /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
+    /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
+    ///
+    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
+    /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
+    /// instead.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.settings.timeout = Some(limit);
+        self
+    }
+
+    /// Sets the name of the handler in [events](ConsumerEvent::call). Default: [`Handler::handler_name`].
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.settings.handler_name = name.into().into();
         self
     }
 
@@ -292,6 +314,26 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         self
     }
 
+    /// Like [`ordered_by`](Self::ordered_by), with a key from the payload. It can be a number, a text or a tuple.
+    ///
+    /// ```
+    /// # #[cfg(feature = "json")]
+    /// # fn consumer(source: std::sync::Arc<dyn windlass::MessageSource>) {
+    /// # use windlass::{Context, HandlerError, QueueConsumer};
+    /// # #[derive(serde::Deserialize)]
+    /// # struct Order { customer: u64 }
+    /// # async fn ship(_: Order, _: Context) -> Result<(), HandlerError> { Ok(()) }
+    /// let consumer = QueueConsumer::new(source, ship).max_concurrent(16).ordered_by_payload(|order| order.customer);
+    /// # }
+    /// ```
+    ///
+    /// Each message is decoded twice: when it arrives, and for its call. If the codec fails for the moment, or waits for
+    /// more than 5 s, the message may have any key, so it runs alone. With a router, use `ordered_by` and `field_key`.
+    pub fn ordered_by_payload<K: Hash>(mut self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
+        self.settings.ordered_by = Some(KeyOf::of_payload(self.decoder.clone(), key));
+        self
+    }
+
     /// Keeps the order of each key of [`ordered_by`](Self::ordered_by) through retries.
     ///
     /// A failed message waits for its retry in the process, without a worker. Later messages of its key wait until it
@@ -334,9 +376,9 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// - `max_per_key`, `timeout`, a part of `rate_limit` or a delay of the retry policy is 0.
     /// - `max_per_key` is set twice, or together with `ordered_by`.
     /// - `retry_in_place` is set without keys.
+    /// - The handler is a router without routes, or with two for one kind.
     pub fn start(self) -> Result<ConsumerHandle> {
-        let breakers = self.handler.circuit_breakers();
-        self.settings.start(Box::new(OneByOne(self.handler, self.decode)), type_name::<H::Output>(), breakers)
+        self.settings.start()
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.

@@ -19,8 +19,8 @@ pub use delivery::StreamDelivery;
 
 use self::receiver::Receiver;
 use crate::codec::Codec;
-use crate::error::{BoxError, Result};
-use crate::message::Message;
+use crate::error::Result;
+use crate::handler::Decoder;
 use crate::source::MessageSource;
 
 impl dyn MessageSource {
@@ -49,7 +49,7 @@ impl dyn MessageSource {
     /// # }
     /// ```
     pub fn deliveries(self: Arc<Self>) -> Deliveries {
-        decoded(self, |_| Ok(())).map_ok(|((), delivery)| delivery).boxed()
+        decoded(self, Decoder::Immediate(|_| Ok(()))).map_ok(|((), delivery)| delivery).boxed()
     }
 
     /// Returns the JSON payloads of this source as a stream, each with its [delivery](#method.deliveries).
@@ -77,26 +77,26 @@ impl dyn MessageSource {
     /// ```
     #[cfg(feature = "json")]
     pub fn payloads<T: serde::de::DeserializeOwned + Send + 'static>(self: Arc<Self>) -> Payloads<T> {
-        decoded(self, crate::codec::decode_json)
+        decoded(self, Decoder::json())
     }
 
     /// Like [`payloads`](#method.payloads), with another codec or a typed [`Queue`](crate::Queue).
+    ///
+    /// If the codec [fails for the moment](crate::codec#errors), the message is retried after 1 s, 2 s and 4 s. If all
+    /// messages fail, the stream postpones them, as a consumer does in an [outage](crate::guide::failures#outages).
     pub fn payloads_with_codec<T: Send + 'static>(self: Arc<Self>, codec: impl Codec<T>) -> Payloads<T> {
-        decoded(self, move |message| codec.decode(message))
+        decoded(self, Decoder::new(codec))
     }
 }
 
-fn decoded<T: Send + 'static>(
-    source: Arc<dyn MessageSource>,
-    decode: impl Fn(&Message) -> Result<T, BoxError> + Send + 'static,
-) -> Payloads<T> {
+fn decoded<T: Send + 'static>(source: Arc<dyn MessageSource>, decoder: Decoder<T>) -> Payloads<T> {
     let next = |state: Option<(Receiver, _)>| async move {
-        let (mut receiver, mut decode) = state?;
-        let item = receiver.next(&mut decode).await;
-        let state = item.is_ok().then_some((receiver, decode));
+        let (mut receiver, decoder) = state?;
+        let item = receiver.next(&decoder).await;
+        let state = item.is_ok().then_some((receiver, decoder));
         Some((item, state))
     };
-    stream::unfold(Some((Receiver::new(source), decode)), next).boxed()
+    stream::unfold(Some((Receiver::new(source), decoder)), next).boxed()
 }
 
 /// The messages of a source as a stream.

@@ -4,6 +4,7 @@ mod batch;
 mod circuit_breaker;
 mod concurrency;
 mod context;
+mod decoder;
 mod error;
 mod event;
 mod failure;
@@ -11,6 +12,8 @@ mod forward;
 mod guard;
 mod name;
 mod policies;
+pub(crate) mod routes;
+mod state;
 #[cfg(feature = "tower")]
 mod tower;
 
@@ -25,6 +28,9 @@ pub use event::{CallEvent, Outcome};
 pub use failure::Failure;
 pub use forward::Forward;
 pub use policies::WithPolicies;
+#[doc(hidden)]
+pub use routes::Routes;
+pub use state::WithState;
 #[cfg(feature = "tower")]
 pub use tower::{service, service_with};
 
@@ -33,40 +39,45 @@ pub use tower::{service, service_with};
 pub use crate::renamed::Policies;
 
 pub(crate) use context::Origin;
+pub(crate) use decoder::Decoder;
 pub(crate) use event::{Observer, Record, emit};
-pub(crate) use guard::{caught, guarded};
+pub(crate) use guard::guarded;
 
 use crate::error::BoxError;
 
 /// Handles the payload of one message.
 ///
-/// Every async function from a payload and a [`Context`] to a `Result` is a handler. A closure adds further arguments,
-/// such as a connection pool:
+/// Every async function from a payload and a [`Context`] to a `Result` is a handler. [`WithState`] adds a further
+/// argument, such as a connection pool.
 ///
 /// ```
-/// # #[derive(Clone)]
-/// # struct Pool;
-/// # impl Pool { async fn execute(&self, _: &str, _: &[&str]) -> std::io::Result<u64> { Ok(1) } }
 /// # #[cfg(feature = "json")]
-/// # fn consumer(source: std::sync::Arc<dyn windlass::MessageSource>, pool: Pool) {
+/// # fn consumer(source: std::sync::Arc<dyn windlass::MessageSource>) {
 /// # #[derive(serde::Deserialize)]
 /// # struct Order { item: String, count: u32 }
 /// use windlass::{Context, HandlerError, QueueConsumer};
 ///
-/// async fn ship(pool: Pool, order: Order) -> Result<(), HandlerError> {
+/// async fn ship(order: Order, _: Context) -> Result<(), HandlerError> {
 ///     if order.count == 0 {
 ///         return Err(HandlerError::terminal("nothing to ship"));
 ///     }
-///     pool.execute("INSERT INTO parcels VALUES ($1)", &[&order.item]).await.map_err(HandlerError::failed)?;
+///     println!("{} x {}", order.count, order.item);
 ///     Ok(())
 /// }
 ///
-/// let consumer = QueueConsumer::new(source, move |order: Order, _: Context| ship(pool.clone(), order));
+/// let consumer = QueueConsumer::new(source, ship);
 /// # }
 /// ```
 ///
 /// The error can have any type that converts to a [`BoxError`], including `anyhow::Error`. If it wraps a
 /// [`HandlerError`], it has the same effect. After any other error, the message is retried.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a handler",
+    label = "not a handler",
+    note = "a handler is an `async fn(payload: T, context: Context) -> Result<O, E>`, where `E` converts to a boxed error",
+    note = "for a further argument, such as a pool, take it first, and pass `WithState::new(pool, function)`; the pool must be `Clone`",
+    note = "a handler must not hold a value that is not `Send` across an `.await`"
+)]
 pub trait Handler<T>: Send + Sync + 'static {
     /// The result of a successful call.
     type Output: Send + 'static;
@@ -96,6 +107,12 @@ pub trait Handler<T>: Send + Sync + 'static {
         name::of::<Self>()
     }
 
+    /// Returns the routes if this handler is a router, or wraps one.
+    #[doc(hidden)]
+    fn routes(&self) -> Option<Arc<Routes>> {
+        None
+    }
+
     /// The same as [`handle`](Self::handle). The bound lets a function look into an error of anyhow without `unsafe`.
     #[doc(hidden)]
     fn handle_owned(
@@ -110,6 +127,7 @@ pub trait Handler<T>: Send + Sync + 'static {
     }
 }
 
+#[diagnostic::do_not_recommend]
 impl<F, T, Fut, O, E> Handler<T> for F
 where
     F: Fn(T, Context) -> Fut + Send + Sync + 'static,
@@ -148,6 +166,7 @@ fn convert<F: Function<T> + 'static, T: 'static>(error: F::Error) -> HandlerErro
 }
 
 /// Lets a queue and an HTTP route share a handler.
+#[diagnostic::do_not_recommend]
 impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
     type Output = H::Output;
 
@@ -168,5 +187,9 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
 
     fn handler_name(&self) -> &str {
         (**self).handler_name()
+    }
+
+    fn routes(&self) -> Option<Arc<Routes>> {
+        (**self).routes()
     }
 }

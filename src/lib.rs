@@ -46,6 +46,7 @@
 //! |---|---|
 //! | [`consumer`] | running handlers: limits, batches, retries, pauses, shutdown, events |
 //! | [`handler`] | writing handlers, and policies around them |
+//! | `router` | several kinds of message in one queue |
 //! | [`deliveries`] | a plain loop instead of a handler |
 //! | [`dead_letters`] | counting, listing, redriving and purging dead letters |
 //! | [`overview`], [`transfer`], `json_lines`, `dashboard` | counting all queues, moving messages, files of messages, and a view in the browser |
@@ -107,6 +108,8 @@ mod operations;
 mod precompiled;
 pub mod queue;
 mod renamed;
+#[cfg(feature = "json")]
+pub mod router;
 pub mod source;
 
 pub use broker::Broker;
@@ -141,6 +144,8 @@ pub use queue::{Queue, Topic};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use renamed::{NackReason, QueueFamily};
+#[cfg(feature = "json")]
+pub use router::Router;
 pub use source::MessageSource;
 
 /// Runs the code of the README as a test.

@@ -1,5 +1,8 @@
 //! Messages and their headers.
 
+mod conversions;
+#[cfg(feature = "json")]
+pub(crate) mod field;
 mod headers;
 mod recent;
 mod route;
@@ -23,8 +26,8 @@ pub(crate) use recent::RecentMessages;
 
 /// A message: its id, body, headers and properties, and how it was delivered.
 ///
-/// A `&'static str`, a `String`, a `Vec<u8>` or [`Bytes`] converts into a message with a random id. Cloning is cheap,
-/// because clones share the content.
+/// Text, bytes and the result of `json!` convert into a message with a random id. `Message::json` takes any serde type.
+/// Cloning is cheap, because clones share the content.
 ///
 /// ```
 /// use windlass::Message;
@@ -89,7 +92,7 @@ impl Message {
     /// The start of the id of a dead letter that its publisher gave none.
     const UNNAMED: &str = "windlass-unnamed-";
 
-    /// Creates a message with a random id.
+    /// Creates a message with a random id. For borrowed text or bytes, use `Message::from`, which copies them.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self::identified(Uuid::new_v4().to_string(), body.into())
     }
@@ -366,18 +369,6 @@ impl Message {
         self
     }
 }
-
-macro_rules! from_body {
-    ($($body:ty),+) => {
-        $(impl From<$body> for Message {
-            fn from(body: $body) -> Self {
-                Self::new(body)
-            }
-        })+
-    };
-}
-
-from_body!(&'static str, &'static [u8], String, Vec<u8>, Bytes);
 
 /// Leaves out the body and the header values, because they are private data and `Debug` output ends up in logs.
 impl fmt::Debug for Message {

@@ -31,6 +31,9 @@
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
 //! | `reason` | the [reason for a stall](crate::guide::failures#stalls), such as `workers_busy` |
 //!
+//! With a router, the deliveries, the dead letters and the duration of the handler also have the label `kind`. It is the kind
+//! of the message, or `other` if that has no route.
+//!
 //! Each consumer sets the last two gauges by itself, with the name of its queue. The other metrics need the recorder,
 //! and change only when a message is settled.
 
@@ -54,8 +57,16 @@ pub const SECONDS_BUCKETS: [f64; 14] =
     [0.000_1, 0.000_5, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0];
 
 /// The causes that consumers set by themselves. Others are labelled `other`.
-const CAUSES: [&str; 7] =
-    ["terminal", "validation", "retry_exhausted", "too_many_deliveries", "timeout", "handler_error", "panic"];
+const CAUSES: [&str; 8] = [
+    "terminal",
+    "validation",
+    "unknown_kind",
+    "retry_exhausted",
+    "too_many_deliveries",
+    "timeout",
+    "handler_error",
+    "panic",
+];
 
 /// Returns a function for [`QueueConsumer::on_event`](crate::QueueConsumer::on_event). `queue` sets the label.
 pub fn recorder(queue: impl Into<String>) -> impl Fn(&ConsumerEvent) + Send + Sync + 'static {
@@ -92,12 +103,18 @@ fn record(queue: &Arc<str>, event: &ConsumerEvent) {
         Settlement::Nack(Nack::RequeueNow { .. } | Nack::RequeueAfter { .. }) => "requeue",
     };
     for_each_version!(|facade| {
-        use facade::{SharedString, counter, gauge, histogram};
+        use facade::{Label, SharedString, counter, gauge, histogram};
 
         let queue = || SharedString::from_shared(Arc::clone(queue));
-        counter!(MESSAGES, "queue" => queue(), "outcome" => outcome, "settlement" => settlement).increment(1);
+        let labels = |own: &[(&'static str, &'static str)]| {
+            let kind = event.route.clone().map(|kind| Label::new("kind", SharedString::from_shared(kind)));
+            Vec::from_iter(
+                [Label::new("queue", queue())].into_iter().chain(own.iter().map(Label::from)).chain(kind),
+            )
+        };
+        counter!(MESSAGES, labels(&[("outcome", outcome), ("settlement", settlement)])).increment(1);
         if !matches!(event.outcome, Outcome::NotCalled) {
-            histogram!(HANDLER_DURATION, "queue" => queue(), "outcome" => outcome).record(event.handling);
+            histogram!(HANDLER_DURATION, labels(&[("outcome", outcome)])).record(event.handling);
         }
         histogram!(SETTLE_DURATION, "queue" => queue()).record(event.settling);
         match (&event.settlement, &event.settle_error) {
@@ -105,7 +122,7 @@ fn record(queue: &Arc<str>, event: &ConsumerEvent) {
                 counter!(SETTLE_ERRORS, "queue" => queue(), "kind" => error.kind().name()).increment(1);
             }
             (Settlement::Nack(Nack::DeadLetter { cause }), None) => {
-                counter!(DEAD_LETTERS, "queue" => queue(), "cause" => label(cause)).increment(1);
+                counter!(DEAD_LETTERS, labels(&[("cause", label(cause))])).increment(1);
             }
             (Settlement::Ack, None) => {
                 let now = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -100,7 +100,7 @@ impl<T, C> Queue<T, C> {
         &self.name
     }
 
-    /// Creates a message with this payload, to add headers or to publish it after a delay.
+    /// Creates a message with this payload, to set its id or to add headers.
     ///
     /// ```
     /// # #[cfg(feature = "json")]

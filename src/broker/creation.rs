@@ -12,6 +12,43 @@ const CREATE: &str = "create queue";
 /// Creates queues by other means than the connection, which then finds them.
 pub(crate) type Deploy = Box<dyn Fn(&[String]) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
+/// The argument of [`Broker::create_queues`]: an iterator, or a tuple of up to 12 items, of names or typed queues.
+///
+/// The compiler infers `M`, which keeps the two cases apart.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a list of queues",
+    note = "pass an array of names, or a tuple such as `(ORDERS, PARCELS, \"audit\")`; for one queue, use `create_queue`"
+)]
+pub trait QueueNames<M> {
+    #[doc(hidden)]
+    fn into_names(self) -> Vec<String>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<I: IntoIterator<Item: AsRef<str>>> QueueNames<[(); 0]> for I {
+    fn into_names(self) -> Vec<String> {
+        self.into_iter().map(|queue| queue.as_ref().to_owned()).collect()
+    }
+}
+
+macro_rules! tuples {
+    () => {};
+    ($first:ident $($rest:ident)*) => {
+        #[doc(hidden)]
+        #[diagnostic::do_not_recommend]
+        impl<$first: AsRef<str>, $($rest: AsRef<str>),*> QueueNames<()> for ($first, $($rest),*) {
+            #[allow(non_snake_case)]
+            fn into_names(self) -> Vec<String> {
+                let ($first, $($rest),*) = self;
+                vec![$first.as_ref().to_owned(), $($rest.as_ref().to_owned()),*]
+            }
+        }
+        tuples!($($rest)*);
+    };
+}
+
+tuples!(A B C D E F G H I J K L);
+
 impl Broker {
     /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist, also without the
     /// permission to create them. An SQS queue with a redrive policy gets no second dead-letter queue.
@@ -31,7 +68,7 @@ impl Broker {
 
     /// Creates several queues like [`create_queue`](Self::create_queue), after checking all their names.
     ///
-    /// Takes names or typed [`Queue`](crate::Queue)s. For queues with different payloads, pass their [names](crate::Queue::name).
+    /// Takes names or typed [`Queue`](crate::Queue)s. For queues with different payloads, pass a tuple.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -42,7 +79,7 @@ impl Broker {
     /// const PARCELS: Queue<String> = Queue::new("parcels");
     ///
     /// let broker = windlass::open("memory:").await?;
-    /// broker.create_queues([ORDERS.name(), PARCELS.name(), "audit"]).await?;
+    /// broker.create_queues((ORDERS, PARCELS, "audit")).await?;
     /// broker.create_queues((0..4).map(|shard| ORDERS.numbered(shard))).await?;
     /// assert_eq!(broker.stats("orders_3.dlq").await?.ready, 0);
     /// # Ok(())
@@ -58,12 +95,9 @@ impl Broker {
     ///
     /// Otherwise, the first error of `create_queue`, with the name of its queue. Earlier queues stay, so call it again
     /// after the fix.
-    pub fn create_queues(
-        &self,
-        queues: impl IntoIterator<Item = impl AsRef<str>>,
-    ) -> impl Future<Output = Result<()>> + Send {
+    pub fn create_queues<M>(&self, queues: impl QueueNames<M>) -> impl Future<Output = Result<()>> + Send {
         // With copies of the names, the future is `Send` for any iterator.
-        self.create_queues_boxed(queues.into_iter().map(|queue| queue.as_ref().to_owned()).collect())
+        self.create_queues_boxed(queues.into_names())
     }
 
     #[inline(never)]

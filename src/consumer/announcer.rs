@@ -11,12 +11,16 @@ use super::status::{PauseReason, Status, ThrottleReason};
 use crate::error::Escaped;
 #[cfg(feature = "metrics")]
 use crate::exporters::{Gauge, count};
+use crate::handler::Routes;
 
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);
 
 pub(super) struct Announcer {
     queue: Arc<str>,
+    routes: Option<Arc<Routes>>,
+    /// The routes whose suspected outage has been announced.
+    suspected: Vec<usize>,
     /// The reason to hold back, and the time at which it began.
     holding_back: Option<(StallReason, Instant)>,
     is_dead_lettering: bool,
@@ -38,8 +42,35 @@ fn reason_to_hold_back(status: Status) -> Option<StallReason> {
 }
 
 impl Announcer {
-    pub(super) fn new(queue: Arc<str>) -> Self {
-        Self { queue, holding_back: None, is_dead_lettering: false, stall: None, long_call: None }
+    pub(super) fn new(queue: Arc<str>, routes: Option<Arc<Routes>>) -> Self {
+        let suspected = Vec::new();
+        Self {
+            queue,
+            routes,
+            suspected,
+            holding_back: None,
+            is_dead_lettering: false,
+            stall: None,
+            long_call: None,
+        }
+    }
+
+    /// Announces the routes whose suspected outage has begun or ended.
+    pub(super) fn announce_routes(&mut self, suspected: Vec<usize>) {
+        let (queue, Some(routes)) = (&*self.queue, &self.routes) else { return };
+        let kind = |route: &usize| routes.kind(*route).map_or("other", |kind| &**kind);
+        for kind in suspected.iter().filter(|route| !self.suspected.contains(route)).map(kind) {
+            tracing::warn!(
+                queue,
+                kind,
+                "a route holds back: its messages fail in a row, so it starts 50 a second until one succeeds, and \
+                 postpones the rest"
+            );
+        }
+        for kind in self.suspected.iter().filter(|route| !suspected.contains(route)).map(kind) {
+            tracing::info!(queue, kind, "a route no longer holds back");
+        }
+        self.suspected = suspected;
     }
 
     /// Announces a change of the status. Returns true if there was one.
@@ -53,7 +84,9 @@ impl Announcer {
         if let Some((reason, since)) = self.holding_back.take_if(|(reason, _)| next != Some(*reason)) {
             #[cfg(feature = "metrics")]
             count(Gauge::HoldingBack, queue, reason.name(), false);
-            if view.status == Status::Running {
+            if view.status == Status::Running
+                && (self.routes.is_none() || reason != StallReason::SuspectedOutage)
+            {
                 let reason = reason.name();
                 tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
             }
@@ -69,6 +102,7 @@ impl Announcer {
                 "20 messages failed in a row, so it starts 50 a second until one succeeds; messages without retries or \
                  with their own attempts are being dead-lettered; set a `circuit_breaker` to stop the calls"
             }
+            StallReason::SuspectedOutage if self.routes.is_some() => return true,
             StallReason::SuspectedOutage => {
                 "20 messages failed in a row, so it starts 50 a second until one succeeds"
             }

@@ -1,12 +1,14 @@
 //! The consumer that calls its handler with batches.
 
 use std::fmt;
+use std::hash::Hash;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::callee::{Decode, Together};
+use super::callee::Together;
 use super::decision::erase;
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
@@ -18,7 +20,7 @@ use super::status::ShutdownReport;
 use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::error::Result;
-use crate::handler::{BatchHandler, CircuitBreaker, HandlerError};
+use crate::handler::{BatchHandler, CircuitBreaker, Decoder, HandlerError};
 use crate::message::Message;
 use crate::queue::Queue;
 use crate::source::{MessageSource, Settlement};
@@ -52,9 +54,9 @@ use crate::source::{MessageSource, Settlement};
 /// ```
 #[must_use = "a consumer does nothing until it is started"]
 pub struct BatchConsumer<H, T> {
-    handler: H,
-    decode: Decode<T>,
+    decoder: Decoder<T>,
     settings: Settings,
+    handler: PhantomData<H>,
 }
 
 impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
@@ -64,12 +66,12 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
     where
         T: serde::de::DeserializeOwned,
     {
-        Self::with_decoder(source, Box::new(crate::codec::decode_json::<T>), handler)
+        Self::with_decoder(source, Decoder::json(), handler)
     }
 
     /// Creates a consumer with another codec.
     pub fn with_codec(source: Arc<dyn MessageSource>, codec: impl Codec<T>, handler: H) -> Self {
-        Self::with_decoder(source, Box::new(move |message: &Message| codec.decode(message)), handler)
+        Self::with_decoder(source, Decoder::new(codec), handler)
     }
 
     /// Opens a source for a typed queue, and creates a consumer with its codec.
@@ -81,11 +83,17 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         Ok(Self::with_codec(broker.source(queue.name()).await?, queue.clone(), handler))
     }
 
-    fn with_decoder(source: Arc<dyn MessageSource>, decode: Decode<T>, handler: H) -> Self {
-        let settings = Settings::new(source, handler.batch_handler_name());
-        Self { handler, decode, settings }.max_batch_size(100).max_batch_wait(Duration::from_millis(100))
+    fn with_decoder(source: Arc<dyn MessageSource>, decoder: Decoder<T>, handler: H) -> Self {
+        let name = handler.batch_handler_name().into();
+        let settings = Settings::new(source, Box::new(Together(handler, decoder.clone())), name);
+        Self { decoder, settings, handler: PhantomData }
+            .max_batch_size(100)
+            .max_batch_wait(Duration::from_millis(100))
     }
+}
 
+// Without bounds, so that a wrong handler causes one error, and not one for each method.
+impl<H, T: 'static> BatchConsumer<H, T> {
     /// Sets the largest number of messages in a batch. Default: 100.
     pub fn max_batch_size(mut self, messages: usize) -> Self {
         self.settings.batch_size = messages;
@@ -128,6 +136,22 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
         self.settings.ordered_by = Some(KeyOf::new(key));
+        self
+    }
+
+    /// Like [`QueueConsumer::ordered_by_payload`](super::QueueConsumer::ordered_by_payload).
+    pub fn ordered_by_payload<K: Hash>(mut self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
+        self.settings.ordered_by = Some(KeyOf::of_payload(self.decoder.clone(), key));
+        self
+    }
+
+    /// Like [`QueueConsumer::max_per_payload_key`](super::QueueConsumer::max_per_payload_key).
+    pub fn max_per_payload_key<K: Hash>(
+        mut self,
+        max: usize,
+        key: impl Fn(&T) -> K + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.per_key.push((max, KeyOf::of_payload(self.decoder.clone(), key)));
         self
     }
 
@@ -209,7 +233,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> BatchConsumer<H, T> {
     /// The errors of [`QueueConsumer::start`](super::QueueConsumer::start). `Invalid` if `max_batch_size` is 0 or over
     /// 10,000, or if `max_batch_wait` is over 10 minutes.
     pub fn start(self) -> Result<ConsumerHandle> {
-        self.settings.start(Box::new(Together(self.handler, self.decode)), "()", Vec::new())
+        self.settings.start()
     }
 
     /// Runs the consumer until `shutdown` ends, and then drains it.

@@ -6,22 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, select};
+use futures::future::select;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::callee::{Callee, Messages, Output, Results};
+use super::callee::{Callee, Output, Results};
 use super::control::Control;
 use super::decision::{self, OnResult};
 use super::in_flight::{Batch, InFlight};
 use super::span;
-use crate::error::BoxError;
-use crate::handler::{
-    BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, caught, guarded,
-};
-use crate::message::Message;
+use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, guarded};
 
-type EachResult = Batch<Result<Output, HandlerError>>;
+/// The result for one message.
+struct Ended {
+    result: Result<Output, HandlerError>,
+    /// False if the message has not reached the handler, as when it has no valid payload.
+    is_handled: bool,
+}
 
 /// The handler, with the user's rules around it.
 pub(super) struct Caller {
@@ -40,55 +41,77 @@ impl Caller {
             return;
         };
         let token = (self.control.rules.batch_size > 1).then(|| first.token(&origin.shutdown));
-        let Some(call) = self.handler.prepare(&mut Decoding { caller: self, batch, origin, token }) else {
-            return;
-        };
+        let contexts =
+            batch.iter_mut().filter_map(|in_flight| self.begin(in_flight, origin, token)).collect();
         let spans =
             batch.iter().filter(|in_flight| in_flight.is_called()).map(|in_flight| &in_flight.decision.span);
-        let (count, span) = (spans.clone().count(), span::of_call(&self.control, spans));
-        let mut results = Batch::new();
+        let (span, mut results) = (span::of_call(&self.control, spans), Batch::new());
         select(
-            pin!(self.call(call, count, &first, &mut results).instrument(span)),
+            pin!(self.call(contexts, &first, &mut results).instrument(span)),
             pin!(self.control.interrupt.cancelled()),
         )
         .await;
-        for (in_flight, result) in
+        for (in_flight, ended) in
             batch.iter_mut().filter(|in_flight| in_flight.is_called()).zip(results.drain(..))
         {
-            self.decide(in_flight, result);
+            self.decide(in_flight, ended);
         }
     }
 
-    /// Runs the call within the circuit breaker and the time limit. Adds a result for each of its `count` payloads.
-    async fn call(
+    /// Returns the context of a message, if it may reach the handler. All messages of a batch share `token`.
+    fn begin(
         &self,
-        call: BoxFuture<'_, Results>,
-        count: usize,
-        first: &Record,
-        results: &mut EachResult,
-    ) {
-        let Control { clock, shutdown, .. } = &*self.control;
+        InFlight { message, decision, place, .. }: &mut InFlight,
+        origin: &Arc<Origin>,
+        token: Option<&CancellationToken>,
+    ) -> Option<Context> {
+        let record = decision.record.clone()?;
+        (decision.outcome, decision.span) = (Outcome::Interrupted, span::of_message(&self.control, message));
+        let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));
+        Some(
+            Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned()).with_route(route),
+        )
+    }
+
+    /// Decodes and calls within the circuit breaker and the time limit. Adds a result for each context.
+    async fn call(&self, contexts: Batch<Context>, first: &Record, results: &mut Batch<Ended>) {
+        let (Control { clock, shutdown, .. }, count) = (&*self.control, contexts.len());
         let admitted = match self.circuit_breaker.as_ref().map(|breaker| breaker.admit(&**clock)).transpose()
         {
             Ok(admitted) => admitted,
             Err(open) => return spread(Err(open), count, results),
         };
-        let result =
-            guarded(|| call.map(Ok), self.timeout, &**clock, || first.token(shutdown).cancel()).await;
-        spread(result, count, results);
+        let mut failures = Vec::new();
+        let call = || self.handler.call(contexts, &mut failures).map(Ok);
+        let result = guarded(call, self.timeout, &**clock, || first.token(shutdown).cancel()).await;
+        spread(result, count - failures.len(), results);
+        for (place, error) in failures {
+            results.insert(place, Ended { result: Err(error), is_handled: false });
+        }
+        if let [only] = &mut results[..] {
+            only.is_handled &= first.is_handled();
+        }
+        // A message that a router has ignored says nothing about the service.
+        let telling = results.iter().filter(|ended| ended.is_handled || ended.result.is_err());
         if let Some(admitted) = admitted
             && let Some(telling) =
-                results.iter().min_by_key(|result| result.as_ref().err().map(|error| !error.is_transient()))
+                telling.min_by_key(|ended| ended.result.as_ref().err().map(|error| !error.is_transient()))
         {
-            admitted.finish(telling);
+            admitted.finish(&telling.result);
         }
     }
 
-    fn decide(&self, in_flight: &mut InFlight, result: Result<Output, HandlerError>) {
+    fn decide(&self, in_flight: &mut InFlight, Ended { result, is_handled }: Ended) {
         // A shutdown has caused such a failure, so the message stays interrupted, and is requeued.
         let is_cut_short = matches!(&result, Err(error) if error.is_transient() || matches!(error, HandlerError::NotRunning));
         if !(is_cut_short && self.control.shutdown.is_cancelled()) {
             decision::decide(&self.control, self.on_result.as_ref(), in_flight, result);
+        }
+        if !is_handled {
+            in_flight.decision.record = None;
+            if matches!(in_flight.decision.outcome, Outcome::Done) {
+                in_flight.decision.outcome = Outcome::NotCalled;
+            }
         }
         // An ack is final, and may wait for others. The retry policy can still change a nack.
         if in_flight.is_acked() {
@@ -98,10 +121,12 @@ impl Caller {
 }
 
 /// Turns the result of a call into one for `each` of its `count` payloads.
-fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut EachResult) {
-    let erase = |result: Result<(), HandlerError>| result.map(|()| Box::new(()) as Output);
+fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut Batch<Ended>) {
+    let handled = |result| Ended { result, is_handled: true };
+    let erase = |result: Result<(), HandlerError>| handled(result.map(|()| Box::new(()) as Output));
     let for_all = match result {
-        Ok(Results::One(result)) => return each.push(result),
+        Ok(Results::None) => return,
+        Ok(Results::One(result)) => return each.push(handled(result)),
         Ok(Results::Batch(BatchResult::Each(results))) if results.len() == count => {
             return each.extend(results.into_iter().map(erase));
         }
@@ -113,36 +138,4 @@ fn spread(result: Result<Results, HandlerError>, count: usize, each: &mut EachRe
         Err(error) => Err(error),
     };
     each.extend(repeat_n(for_all, count).map(erase));
-}
-
-struct Decoding<'a> {
-    caller: &'a Caller,
-    batch: &'a mut [Box<InFlight>],
-    origin: &'a Arc<Origin>,
-    /// The token that all messages of a batch share.
-    token: Option<&'a CancellationToken>,
-}
-
-impl Messages for Decoding<'_> {
-    fn decode(&mut self, decode: &mut dyn FnMut(&Message) -> Result<(), BoxError>) -> Batch<Context> {
-        let mut contexts = Batch::with_capacity(self.batch.len());
-        for in_flight in self.batch.iter_mut() {
-            let InFlight { message, decision, .. } = &mut **in_flight;
-            let Some(record) = &decision.record else { continue };
-            (decision.outcome, decision.span) =
-                (Outcome::Interrupted, span::of_message(&self.caller.control, message));
-            match decision.span.in_scope(|| caught(|| decode(message))?.map_err(HandlerError::invalid_input))
-            {
-                Ok(()) => {
-                    let (origin, record) = (Arc::clone(self.origin), Arc::clone(record));
-                    contexts.push(Context::for_queue(message.clone(), origin, record, self.token.cloned()));
-                }
-                Err(error) => {
-                    decision.record = None;
-                    self.caller.decide(in_flight, Err(error));
-                }
-            }
-        }
-        contexts
-    }
 }

@@ -3,66 +3,103 @@
 //! The user's crate compiles this file again for each handler, so it leaves all other work to its caller.
 
 use std::any::Any;
+use std::pin::pin;
+use std::task::Poll;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join, join_all};
+use futures::poll;
 
 use super::in_flight::Batch;
-use crate::error::BoxError;
-use crate::handler::{BatchContext, BatchHandler, BatchResult, Context, Handler, HandlerError};
-use crate::message::Message;
-
-pub(super) type Decode<T> = Box<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
+use crate::handler::{BatchContext, BatchHandler, BatchResult, Context, Decoder, Handler, HandlerError};
 
 /// The value of a successful call. For `()`, the box allocates nothing.
 pub(super) type Output = Box<dyn Any + Send>;
 
+/// The errors of the messages that have no payload, each with its place in the call.
+pub(super) type Failures = Vec<(usize, HandlerError)>;
+
+/// The results for the messages that have a payload.
 pub(super) enum Results {
+    None,
     One(Result<Output, HandlerError>),
     Batch(BatchResult),
 }
 
-/// The messages of a call.
-pub(super) trait Messages {
-    /// Calls `decode` with each message. Returns the contexts of those for which it succeeds.
-    fn decode(&mut self, decode: &mut dyn FnMut(&Message) -> Result<(), BoxError>) -> Batch<Context>;
-}
-
 /// A handler of single messages or of batches, with its codec.
 pub(super) trait Callee: Send + Sync {
-    /// Decodes the messages. Returns the call, which begins when it is polled, or `None` if there is no payload.
-    fn prepare(&self, messages: &mut dyn Messages) -> Option<BoxFuture<'_, Results>>;
+    /// Decodes the messages, and calls the handler with their payloads.
+    ///
+    /// The others go into `failures` before the handler starts, so that neither its panic nor its timeout affects them.
+    fn call<'a>(&'a self, contexts: Batch<Context>, failures: &'a mut Failures) -> BoxFuture<'a, Results>;
 }
 
-pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decode<T>);
+pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decoder<T>);
 
 impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
-    fn prepare(&self, messages: &mut dyn Messages) -> Option<BoxFuture<'_, Results>> {
-        let mut payload = None;
-        let mut contexts = messages.decode(&mut |message| {
-            payload = Some(self.1(message)?);
-            Ok(())
-        });
-        let (payload, context) = (payload?, contexts.pop()?);
-        Some(Box::pin(async move {
+    fn call<'a>(
+        &'a self,
+        mut contexts: Batch<Context>,
+        failures: &'a mut Failures,
+    ) -> BoxFuture<'a, Results> {
+        let context = contexts.pop();
+        Box::pin(async move {
+            let Some(context) = context else { return Results::None };
+            let payload = match self.1.decode(context.message()).await {
+                Ok(payload) => payload,
+                Err(error) => {
+                    failures.push((0, error));
+                    return Results::None;
+                }
+            };
             Results::One(match self.0.handle_owned(payload, context).await {
                 Ok(output) => Ok(Box::new(output)),
                 Err(error) => Err(error),
             })
-        }))
+        })
     }
 }
 
-pub(super) struct Together<H, T>(pub(super) H, pub(super) Decode<T>);
+pub(super) struct Together<H, T>(pub(super) H, pub(super) Decoder<T>);
 
 impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
-    fn prepare(&self, messages: &mut dyn Messages) -> Option<BoxFuture<'_, Results>> {
-        let mut payloads = Vec::new();
-        let contexts = messages.decode(&mut |message| {
-            payloads.push(self.1(message)?);
-            Ok(())
-        });
-        let cancellation = contexts.first()?.cancellation().clone();
-        let context = BatchContext::for_queue(contexts.into_vec(), cancellation);
-        Some(Box::pin(async move { Results::Batch(self.0.handle_batch(payloads, context).await) }))
+    fn call<'a>(&'a self, contexts: Batch<Context>, failures: &'a mut Failures) -> BoxFuture<'a, Results> {
+        Box::pin(async move {
+            let decoded = each(0..contexts.len(), |place| self.1.decode(contexts[place].message())).await;
+            let (mut payloads, mut valid) =
+                (Vec::with_capacity(decoded.len()), Vec::with_capacity(decoded.len()));
+            for (place, (payload, context)) in decoded.into_iter().zip(contexts).enumerate() {
+                match payload {
+                    Ok(payload) => {
+                        payloads.push(payload);
+                        valid.push(context);
+                    }
+                    Err(error) => failures.push((place, error)),
+                }
+            }
+            let Some(cancellation) = valid.first().map(|first| first.cancellation().clone()) else {
+                return Results::None;
+            };
+            Results::Batch(self.0.handle_batch(payloads, BatchContext::for_queue(valid, cancellation)).await)
+        })
     }
+}
+
+/// Runs `work` for one item after the other. As soon as one waits, the rest run meanwhile. Until then, no future needs a box.
+pub(super) async fn each<I: IntoIterator, F: Future>(
+    items: I,
+    work: impl Fn(I::Item) -> F,
+) -> Vec<F::Output> {
+    let mut items = items.into_iter();
+    let mut results = Vec::with_capacity(items.size_hint().0);
+    while let Some(item) = items.next() {
+        let mut first = pin!(work(item));
+        if let Poll::Ready(result) = poll!(first.as_mut()) {
+            results.push(result);
+            continue;
+        }
+        let rest = join_all(items.by_ref().map(&work));
+        let (first, rest) = join(first, rest).await;
+        results.extend([first].into_iter().chain(rest));
+    }
+    results
 }

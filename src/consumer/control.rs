@@ -22,7 +22,7 @@ use super::status::{ShutdownReport, Stats, Status};
 use super::watchdog::Watchdog;
 use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
-use crate::handler::CircuitBreaker;
+use crate::handler::{CircuitBreaker, Routes};
 use crate::message::RecentMessages;
 use crate::source::{Capabilities, Keeper, MessageSource, Prefetch};
 
@@ -35,6 +35,7 @@ pub(super) struct Control {
     pub(super) system: &'static str,
     pub(super) queue: Arc<str>,
     pub(super) handler_name: Arc<str>,
+    pub(super) routes: Option<Arc<Routes>>,
     pub(super) clock: Arc<dyn Clock>,
     /// The rules at the start. The [`View`] has the current concurrency.
     pub(super) rules: Rules,
@@ -89,6 +90,8 @@ pub(super) struct View {
     pub(super) may_release: bool,
     /// True if a suspected outage cannot postpone some failed messages.
     pub(super) is_dead_lettering: bool,
+    /// Grows when the suspicion of a route begins or ends.
+    pub(super) route_changes: u64,
 }
 
 /// Returns the limits for the source of a consumer.
@@ -103,7 +106,7 @@ pub(super) fn prefetch(rules: Rules) -> Prefetch {
 impl Control {
     pub(super) fn new(
         source: Arc<dyn MessageSource>,
-        handler_name: Arc<str>,
+        (handler_name, routes): (Arc<str>, Option<Arc<Routes>>),
         rules: Rules,
         retry_policy: RetryPolicy,
         readiness: Option<watch::Receiver<bool>>,
@@ -116,6 +119,7 @@ impl Control {
             is_releasing: false,
             may_release: false,
             is_dead_lettering: false,
+            route_changes: 0,
         };
         let clock = source.clock();
         let state = State {
@@ -138,6 +142,7 @@ impl Control {
             shutdown: CancellationToken::new(),
             interrupt: CancellationToken::new(),
             handler_name,
+            routes,
             clock,
             source,
             rules,
@@ -198,6 +203,7 @@ impl Control {
             is_releasing: scheduler.is_releasing(),
             may_release: scheduler.may_release(),
             is_dead_lettering: scheduler.is_dead_lettering(),
+            route_changes: scheduler.route_changes(),
         };
         let has_changed = replace(view, next) != next;
 
@@ -249,9 +255,15 @@ impl Control {
         });
     }
 
+    pub(super) fn handler_name(&self, route: usize) -> Arc<str> {
+        Arc::clone(
+            self.routes.as_ref().and_then(|routes| routes.handler(route)).unwrap_or(&self.handler_name),
+        )
+    }
+
     /// Returns the calls that run, oldest first.
     pub(super) fn calls(&self) -> Vec<RunningCall> {
-        self.read(|state| state.running.calls(&self.handler_name))
+        self.read(|state| state.running.calls(|route| self.handler_name(route)))
     }
 
     pub(super) fn progress(&self) -> Progress {

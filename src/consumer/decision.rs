@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use super::callee::Output;
 use super::control::{Control, State};
-use super::in_flight::{Batch, Decision, InFlight};
+use super::in_flight::{Batch, Decision, InFlight, Turn};
 use super::on_result::default_on_result;
-use super::scheduler::{CallResult, RetryPosition};
+use super::outage::{RetryPosition, postponed};
+use super::scheduler::CallResult;
 use super::span::LOG;
 use crate::clock::after;
 use crate::error::{Escaped, panic_text};
@@ -101,6 +102,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
             too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
         {
             nack
+        } else if let Turn::Refused(delay) = in_flight.place.turn {
+            postponed(delay, "other messages of its route have failed")
         } else if state.running.has_earlier_delivery(in_flight, &state.keeper) {
             in_flight.decision.must_wait = true;
             Nack::requeue_now("still_running")
@@ -170,6 +173,7 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
     let is_last_attempt = |place: usize| control.retry_policy.is_last_attempt(&batch[place].message);
     let delay = state.scheduler.finish(batch, CallResult::of_batch(&results, is_last_attempt), now);
     let called = batch.iter().filter(|in_flight| in_flight.is_called()).count();
+    let was_alone = called == 1 || batch.len() == 1;
     if called > 0 {
         state.watchdog.note_movement(now);
     }
@@ -181,16 +185,16 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
             continue;
         };
         let nack = match delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. })) {
-            Some(delay) => Nack::requeue_after(
-                delay,
-                Cause::new("suspected_outage").with_detail(nack.cause().to_string()),
-            ),
+            Some(delay) => postponed(delay, nack.cause()),
             None => control.retry_policy.apply(nack.clone(), &in_flight.message),
         };
         if matches!(nack, Nack::Retry { .. }) && state.keeper.loss(in_flight.id).is_none() {
-            note_retry(control, in_flight, called == 1, state);
+            note_retry(control, in_flight, was_alone, state);
         }
-        in_flight.decision.settlement = nack.into();
+        in_flight.decision.settlement = match (nack, in_flight.kind(control.routes.as_deref())) {
+            (Nack::DeadLetter { cause }, Some(kind)) => Nack::dead_letter(cause.with_kind(kind)).into(),
+            (nack, _) => nack.into(),
+        };
     }
     // A consumer that pauses or stops must not keep the message.
     if called < batch.len() && state.scheduler.is_running() {
@@ -208,10 +212,9 @@ fn result(control: &Control, in_flight: &InFlight, state: &State) -> CallResult 
         Outcome::Done => CallResult::Success,
         // A handler whose delivery is lost fails because its token is cancelled.
         Outcome::Failed(_) if in_flight.decision.is_open && state.keeper.loss(in_flight.id).is_none() => {
-            let position = match control.capabilities.retries_overtake {
-                _ if control.rules.retries_in_place(in_flight) => RetryPosition::InPlace,
-                true => RetryPosition::FrontOfQueue,
-                false => RetryPosition::EndOfQueue,
+            let position = match control.rules.retries_in_place(in_flight) {
+                true => RetryPosition::InPlace,
+                false => RetryPosition::on(control.capabilities),
             };
             let is_evidence =
                 matches!(position, RetryPosition::InPlace) || !is_known_to_fail(control, in_flight);
@@ -219,9 +222,9 @@ fn result(control: &Control, in_flight: &InFlight, state: &State) -> CallResult 
             CallResult::Failure { position, evidence: is_evidence.into() }
         }
         Outcome::NotCalled
-        | Outcome::Failed(HandlerError::Validation { direction: Direction::Input, .. }) => {
-            CallResult::Skipped
-        }
+        | Outcome::Failed(
+            HandlerError::Validation { direction: Direction::Input, .. } | HandlerError::UnknownKind { .. },
+        ) => CallResult::Skipped,
         Outcome::Failed(_) | Outcome::Interrupted => CallResult::Inconclusive,
     }
 }

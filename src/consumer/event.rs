@@ -31,6 +31,11 @@ pub struct ConsumerEvent {
     pub settling: Duration,
     /// The call of the handler, with the fields that it has set. `None` if the handler was not called.
     pub call: Option<CallEvent>,
+    /// The kind of the message, if the handler is a router and has found one.
+    pub kind: Option<Arc<str>>,
+    /// The kind if it has a route, or else `other`. Producers choose the kinds, and could create labels without end.
+    #[cfg_attr(not(feature = "metrics"), allow(dead_code))]
+    pub(crate) route: Option<Arc<str>>,
 }
 
 impl ConsumerEvent {
@@ -52,6 +57,9 @@ impl fmt::Display for ConsumerEvent {
             self.outcome.name(),
             self.settlement
         )?;
+        if let Some(kind) = &self.kind {
+            write!(line, " kind={kind:?}")?;
+        }
         if let Some(error) = &self.settle_error {
             write!(line, ", not settled: {}", error.kind())?;
         }

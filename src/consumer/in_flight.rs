@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 use tracing::Span;
 
-use crate::handler::{Outcome, Record};
+use crate::handler::{Outcome, Record, Routes};
 use crate::message::Message;
 use crate::source::{DeliveryId, FREE_RETRIES, Loss, Nack, Receipt, Settlement};
 
@@ -26,6 +26,8 @@ pub(super) struct InFlight {
     /// The key of its entry among the running messages.
     pub(super) running_slot: Option<usize>,
     pub(super) place: Place,
+    /// The kind of the message, if the router has no route for it.
+    pub(super) other_kind: Option<Arc<str>>,
     /// The time at which the message was received, or its retry in place was due.
     pub(super) since: Instant,
     /// The number of times that it was requeued in place.
@@ -48,6 +50,9 @@ pub(super) struct Place {
     pub(super) age: Duration,
     /// The hash of the key. If two keys had the same one, they would only wait for each other.
     pub(super) key: Option<u64>,
+    /// The number of its route. 0 without a router.
+    pub(super) route: usize,
+    pub(super) turn: Turn,
     pub(super) size: usize,
     /// The size of its batch, if that must be smaller than usual.
     pub(super) small_batch: Option<usize>,
@@ -56,6 +61,21 @@ pub(super) struct Place {
     /// True if the message would lose its progress in the queue: its retries in place, or its turn to run alone.
     pub(super) is_pinned: bool,
     pub(super) may_be_offered: bool,
+}
+
+impl Place {
+    /// The key of a message whose payload could not be decoded in time. It may have any key, so it waits for all earlier
+    /// messages with a key, and all later ones wait for it.
+    pub(super) const ANY_KEY: u64 = 0;
+}
+
+/// The right of a message to a call while an outage of its route is suspected.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Turn {
+    None,
+    Granted,
+    /// The message starts only to be postponed by this time.
+    Refused(Duration),
 }
 
 /// The facts from earlier deliveries that the broker does not count. Most messages have the default.
@@ -94,6 +114,8 @@ impl InFlight {
             arrived_at: now,
             age: Duration::ZERO,
             key: None,
+            route: Routes::OTHER,
+            turn: Turn::None,
             size: message.size(),
             small_batch: None,
             is_suspect: false,
@@ -107,6 +129,7 @@ impl InFlight {
             receipt: Some(receipt),
             running_slot: None,
             place,
+            other_kind: None,
             since: now,
             requeues: 0,
             loss: None,
@@ -118,6 +141,10 @@ impl InFlight {
 
     pub(super) fn is_called(&self) -> bool {
         self.decision.record.is_some()
+    }
+
+    pub(super) fn kind<'a>(&'a self, routes: Option<&'a Routes>) -> Option<&'a Arc<str>> {
+        routes?.kind(self.place.route).or(self.other_kind.as_ref())
     }
 
     pub(super) fn is_acked(&self) -> bool {

@@ -1,11 +1,17 @@
 //! Finds the key of a message, for `ordered_by` and `max_per_key`.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::in_flight::Place;
 use crate::error::panic_text;
-use crate::message::{HeaderValue, Message};
+use crate::handler::{Decoder, HandlerError};
+use crate::message::Message;
 
 /// The number of first messages without a key after which the function is probably wrong.
 const KEYLESS_WARNING: u32 = 10;
@@ -25,59 +31,104 @@ const KEYLESS_WARNING: u32 = 10;
 /// ```
 pub fn header_key(name: &str) -> impl Fn(&Message) -> Option<String> + Clone + Send + Sync + use<> {
     let name = name.to_owned();
-    move |message| {
-        Some(match message.headers().get(&name)? {
-            HeaderValue::Null => return None,
-            HeaderValue::Text(text) => text.clone(),
-            HeaderValue::RawText(bytes) | HeaderValue::Bytes(bytes) => {
-                str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
-            }
-            HeaderValue::Bool(value) => value.to_string(),
-            HeaderValue::F32(number) => number.to_string(),
-            HeaderValue::F64(number) => number.to_string(),
-            HeaderValue::Timestamp(seconds) => seconds.to_string(),
-            other => other.as_i64().map_or_else(|| format!("{other:?}"), |number| number.to_string()),
-        })
-    }
+    move |message| Some(message.headers().get(&name)?.to_text()?.into_owned())
 }
 
-type KeyFunction = Box<dyn Fn(&Message) -> Option<String> + Send + Sync>;
+/// Returns a function that takes the key of a message from a field of its JSON body, such as `order` or `customer.id`.
+///
+/// It suits a [`Router`](crate::Router), whose payloads have different types. The number 7 and the text `"7"` are the same
+/// key. A message without the field, or with a null, has no key.
+///
+/// ```
+/// let order = windlass::consumer::field_key("order.id"); // for `max_per_key` or `ordered_by`
+/// assert_eq!(order(&r#"{"order": {"id": 7}}"#.into()).as_deref(), Some("7"));
+/// ```
+#[cfg(feature = "json")]
+pub fn field_key(path: &str) -> impl Fn(&Message) -> Option<String> + Clone + Send + Sync + use<> {
+    let path = path.to_owned();
+    // The call reports a body that is no JSON.
+    move |message| message.field(&path).unwrap_or_default()
+}
 
-/// The user's function for keys.
-pub(super) struct KeyOf {
-    function: KeyFunction,
-    /// The number of messages without a key, until the first one with a key or the warning.
-    keyless: AtomicU32,
+type OfMessage = Box<dyn Fn(&Message) -> Option<u64> + Send + Sync>;
+type OfPayload = Box<dyn Fn(Message) -> BoxFuture<'static, Result<u64, HandlerError>> + Send + Sync>;
+
+/// The user's function for keys. It returns their hashes.
+pub(super) enum KeyOf {
+    Message {
+        function: OfMessage,
+        /// The number of messages without a key, until the first one with a key or the warning.
+        keyless: AtomicU32,
+    },
+    Payload(OfPayload),
+}
+
+fn hash(key: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(key)
+}
+
+fn log_panic(queue: &str, message: &Message, panic: String) {
+    let id = message.id();
+    tracing::error!(
+        queue,
+        id,
+        panic,
+        "the function for keys panicked, so the message does not wait for its turn"
+    );
 }
 
 impl KeyOf {
     pub(super) fn new<K: Into<String>>(key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> Self {
-        Self { function: Box::new(move |message| key(message).map(Into::into)), keyless: AtomicU32::new(0) }
+        let function = Box::new(move |message: &Message| key(message).map(|key| hash(key.into())));
+        Self::Message { function, keyless: AtomicU32::new(0) }
     }
 
-    /// Returns the hash of the key.
-    pub(super) fn key(&self, queue: &str, message: &Message) -> Option<u64> {
-        let key = catch_unwind(AssertUnwindSafe(|| (self.function)(message))).unwrap_or_else(|panic| {
-            let (id, panic) = (message.id(), panic_text(panic));
-            tracing::error!(
-                queue,
-                id,
-                panic,
-                "the function for keys panicked, so the message does not wait for its turn"
-            );
-            None
-        });
-        if self.keyless.load(Ordering::Relaxed) < KEYLESS_WARNING {
-            if key.is_some() {
-                self.keyless.store(KEYLESS_WARNING, Ordering::Relaxed);
-            } else if self.keyless.fetch_add(1, Ordering::Relaxed) + 1 == KEYLESS_WARNING {
-                tracing::warn!(
-                    queue, headers = ?Vec::from_iter(message.headers().names()),
-                    "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` has no effect; \
-                     `header_key` reads a header of any type"
-                );
+    /// The payload is not kept for the call, because the limits of the prefetch cover only the size of the body.
+    pub(super) fn of_payload<T: 'static, K: Hash>(
+        decoder: Decoder<T>,
+        key: impl Fn(&T) -> K + Send + Sync + 'static,
+    ) -> Self {
+        let shared = Arc::new((decoder, key));
+        Self::Payload(Box::new(move |message| {
+            let shared = Arc::clone(&shared);
+            Box::pin(async move { shared.0.decode(&message).await.map(|payload| hash(shared.1(&payload))) })
+        }))
+    }
+
+    /// Returns the hash of the key, or [`Place::ANY_KEY`] if the payload cannot be decoded for the moment.
+    pub(super) async fn key(&self, queue: &str, message: &Message) -> Option<u64> {
+        let function = match self {
+            Self::Message { function, keyless } => return of_message(function, keyless, queue, message),
+            Self::Payload(function) => function,
+        };
+        match AssertUnwindSafe(function(message.clone())).catch_unwind().await {
+            Ok(Ok(key)) => Some(key),
+            // The call reports the error. An invalid payload reaches no handler, so it has no place to keep.
+            Ok(Err(HandlerError::Validation { .. })) => None,
+            Ok(Err(_)) => Some(Place::ANY_KEY),
+            Err(panic) => {
+                log_panic(queue, message, panic_text(panic));
+                None
             }
         }
-        key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
     }
+}
+
+fn of_message(function: &OfMessage, keyless: &AtomicU32, queue: &str, message: &Message) -> Option<u64> {
+    let key = catch_unwind(AssertUnwindSafe(|| function(message))).unwrap_or_else(|panic| {
+        log_panic(queue, message, panic_text(panic));
+        None
+    });
+    if keyless.load(Ordering::Relaxed) < KEYLESS_WARNING {
+        if key.is_some() {
+            keyless.store(KEYLESS_WARNING, Ordering::Relaxed);
+        } else if keyless.fetch_add(1, Ordering::Relaxed) + 1 == KEYLESS_WARNING {
+            tracing::warn!(
+                queue, headers = ?Vec::from_iter(message.headers().names()),
+                "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` has no effect; \
+                 `header_key` reads a header of any type"
+            );
+        }
+    }
+    key
 }

@@ -15,6 +15,7 @@ use crate::source::{Cause, Nack, Settlement};
 /// | `Validation` of the output | dead-letter | `validation:output` |
 /// | `RetryExhausted` | dead-letter | `retry_exhausted:<N>` |
 /// | `Later` | requeue after its delay | `later` |
+/// | `UnknownKind` | requeue after its `retry_after`, or else dead-letter | `unknown_kind` |
 /// | `CircuitOpen` | requeue after its `retry_after` | `circuit_open` |
 /// | `BackpressureReject` | requeue | `queue_full` |
 /// | `Dropped` | requeue | `dropped` |
@@ -56,6 +57,13 @@ pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
             })
         }
         HandlerError::Later { delay, .. } => Nack::requeue_after(*delay, "later"),
+        HandlerError::UnknownKind { retry_after, .. } => {
+            let cause = Cause::new("unknown_kind").with_detail(error.to_string());
+            match retry_after {
+                Some(delay) => Nack::requeue_after(*delay, cause),
+                None => Nack::dead_letter(cause),
+            }
+        }
         HandlerError::CircuitOpen { retry_after } => Nack::requeue_after(*retry_after, "circuit_open"),
         HandlerError::BackpressureReject => Nack::requeue_now("queue_full"),
         HandlerError::Dropped => Nack::requeue_now("dropped"),

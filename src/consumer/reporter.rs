@@ -83,11 +83,20 @@ impl Reporter {
     }
 
     fn event(&self, in_flight: &InFlight, result: &Result<()>, now: Instant) -> ConsumerEvent {
-        let InFlight { message, since, decision, .. } = in_flight;
-        let (handler, times) = (&self.control.handler_name, (decision.began, decision.ended));
-        let call =
-            |record| CallEvent::new(Arc::clone(handler), message, record, decision.outcome.clone(), times);
+        let InFlight { message, since, decision, place, .. } = in_flight;
+        let (routes, times) = (self.control.routes.as_deref(), (decision.began, decision.ended));
+        let call = |record| {
+            CallEvent::new(
+                self.control.handler_name(place.route),
+                message,
+                record,
+                decision.outcome.clone(),
+                times,
+            )
+        };
         ConsumerEvent {
+            kind: in_flight.kind(routes).cloned(),
+            route: routes.map(|routes| routes.kind(place.route).cloned().unwrap_or_else(|| "other".into())),
             call: decision.record.clone().map(call),
             queue: Arc::clone(&self.control.queue),
             message: message.clone(),

@@ -48,7 +48,7 @@ impl RetryPolicy {
 
     /// Returns true if the consumer may repeat an attempt of this message, as in an outage. Its producer or the program
     /// can rule that out, for work that must not be repeated.
-    pub(super) fn allows_extra_calls(&self, message: &Message) -> bool {
+    pub(crate) fn allows_extra_calls(&self, message: &Message) -> bool {
         self.retries() > 0 && message.retry_rule().is_none_or(|rule| rule.retries.is_none())
     }
 

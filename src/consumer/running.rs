@@ -24,6 +24,7 @@ struct Entry {
     message: Message,
     hash: u64,
     id: DeliveryId,
+    route: usize,
     /// The record that has the token of the call.
     call: Arc<Record>,
     since: Instant,
@@ -63,6 +64,7 @@ impl Running {
             message: message.clone(),
             hash,
             id,
+            route: in_flight.place.route,
             call,
             since: decision.began,
             is_first,
@@ -81,11 +83,11 @@ impl Running {
     }
 
     /// Returns the calls, oldest first.
-    pub(super) fn calls(&self, handler: &Arc<str>) -> Vec<RunningCall> {
+    pub(super) fn calls(&self, handler: impl Fn(usize) -> Arc<str>) -> Vec<RunningCall> {
         let firsts = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_first);
-        let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, .. }| RunningCall {
+        let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, route, .. }| RunningCall {
             since: *since,
-            handler: Arc::clone(handler),
+            handler: handler(*route),
             message: message.clone(),
         }));
         calls.sort_by_key(|call| call.since);

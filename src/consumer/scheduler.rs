@@ -9,8 +9,8 @@
 
 mod backlog;
 mod gate;
-mod outage;
 mod rate;
+mod routes;
 mod rules;
 mod sharing;
 #[cfg(test)]
@@ -19,16 +19,16 @@ mod tests;
 use std::time::{Duration, Instant};
 
 pub(super) use gate::{CallResult, Mode};
-pub(super) use outage::RetryPosition;
 pub(super) use rate::RateLimit;
 pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
-use self::outage::Outage;
 use self::rate::Rate;
+use self::routes::{MAX_HELD, RouteOutages};
 use self::sharing::{LONG_WAIT, Offer, Sharing};
-use super::in_flight::InFlight;
+use super::in_flight::{InFlight, Turn};
+use super::outage::Outage;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::{after, earliest};
@@ -101,6 +101,7 @@ struct Review {
 pub(super) struct Scheduler {
     rules: Rules,
     gate: Gate,
+    routes: RouteOutages,
     rate: Option<Rate>,
     backlog: Backlog,
     release: Release,
@@ -184,6 +185,8 @@ impl Scheduler {
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
             _ if self.isolation != Isolation::None => return 0,
+            // Later messages may get their keys, if they are received when this one has its payload.
+            _ if self.backlog.has_any_key() => return 0,
             _ if !self.sharing.may_receive() || self.settling >= MAX_SETTLING + self.rules.batch_size => {
                 return 0;
             }
@@ -260,7 +263,20 @@ impl Scheduler {
     }
 
     pub(super) fn is_dead_lettering(&self) -> bool {
-        self.gate.is_dead_lettering()
+        self.gate.is_dead_lettering() || self.routes.is_dead_lettering()
+    }
+
+    pub(super) fn suspected_routes(&self) -> &[usize] {
+        self.routes.suspected()
+    }
+
+    pub(super) fn route_changes(&self) -> u64 {
+        self.routes.changes()
+    }
+
+    /// Returns the next turn of a suspected route that has a message for it.
+    fn next_turn(&self) -> Option<(Instant, usize)> {
+        self.routes.next_turn(self.rules.concurrency, |route| self.backlog.held(route) > 0)
     }
 
     /// Returns false if the consumer only waits for the next message.
@@ -277,6 +293,7 @@ impl Scheduler {
             (self.isolation != Isolation::None).then_some(StallReason::SuspectMessage),
             self.gate.trial_reason(),
             self.next_start(now).map(|_| StallReason::RateLimit),
+            self.backlog.holds_any().then_some(StallReason::SuspectedOutage),
             (self.backlog.ready() == 0 && (is_full || self.backlog.behind_keys() > 0))
                 .then_some(StallReason::KeysBusy),
             matches!(self.release, Release::Running { .. }).then_some(StallReason::Source),
@@ -297,6 +314,9 @@ impl Scheduler {
             Status::Running if self.isolation != Isolation::None => {
                 Status::Throttled(ThrottleReason::SuspectMessage)
             }
+            Status::Running if !self.routes.suspected().is_empty() => {
+                Status::Throttled(ThrottleReason::SuspectedOutage)
+            }
             status => status,
         }
     }
@@ -311,7 +331,11 @@ impl Scheduler {
         let start = self.next_start(now);
         let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
         let start = start.filter(|_| self.backlog.ready() > 0);
+        let routes = self.routes.suspected().first().and_then(|_| {
+            earliest(self.next_turn().map(|(at, _)| at).filter(|at| *at > now), self.routes.next_end())
+        });
         let times = [
+            routes,
             self.gate.deadline(now),
             self.backlog.next_due(),
             isolation,
@@ -328,11 +352,15 @@ impl Scheduler {
 /// Moves messages from state to state.
 impl Scheduler {
     pub(super) fn new(rules: Rules) -> Self {
-        let outage =
-            if rules.watches_outages { Outage::Unsuspected { failures: 0 } } else { Outage::Unwatched };
+        let (outage, routes) = match (rules.watches_outages, rules.routes) {
+            (false, _) => (Outage::Unwatched, 0),
+            (true, 0) => (Outage::Unsuspected { failures: 0 }, 0),
+            (true, routes) => (Outage::Unwatched, routes),
+        };
         Self {
             rules,
             gate: Gate::new(outage),
+            routes: RouteOutages::new(routes),
             rate: None,
             backlog: Backlog::new(rules.per_key),
             release: Release::Idle,
@@ -371,9 +399,16 @@ impl Scheduler {
 
     /// Returns the next step of a free worker. For a start, moves the messages into its empty `batch`.
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
+        self.take_turns(now);
         self.isolate(now);
         batch.extend((0..self.startable(now)).map_while(|_| self.backlog.pop()));
-        if let Some(number) = batch.first().map(|first| first.place.number) {
+        if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
+            let number = first.number;
+            if first.turn == Turn::None && self.routes.suspected().contains(&first.route) {
+                first.turn = Turn::Refused(self.routes.postpone(first.route, now));
+            } else {
+                self.routes.start(first.route, now);
+            }
             self.running += 1;
             self.started += batch.len();
             self.started_bytes += batch.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
@@ -418,7 +453,14 @@ impl Scheduler {
     ) -> Option<Duration> {
         self.running -= 1;
         self.settling += batch.len();
-        self.gate.finish(batch.first()?.place.number, result, now)
+        let InFlight { place, decision, .. } = &**batch.first()?;
+        let delay = self.gate.finish(place.number, result, now);
+        if self.rules.routes == 0 || matches!(place.turn, Turn::Refused(_)) {
+            return delay;
+        }
+        // A single worker cannot be shared, so a suspected route gets at most half of its time.
+        let pause = if self.rules.concurrency == 1 { now - decision.began } else { Duration::ZERO };
+        self.routes.finish((place.route, place.number), result, pause, now)
     }
 
     /// Records that a call has begun. If it has not reached the handler, it does not count toward the rate limit.
@@ -456,6 +498,7 @@ impl Scheduler {
     /// Takes the steps that follow from the time, and from the last change.
     pub(super) fn advance(&mut self, now: Instant) {
         self.backlog.wake_due(now);
+        self.take_turns(now);
         self.isolate(now);
         self.review(now);
         self.share(now);
@@ -463,6 +506,32 @@ impl Scheduler {
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
             self.release_all();
+        }
+    }
+
+    /// Holds the next messages while their routes are suspected, and gives one of the held messages its turn.
+    ///
+    /// If its route holds enough, a message stays ready, and [`next`](Self::next) postpones it. But later messages of its
+    /// key would then overtake it, so a message that must keep its order is always held.
+    fn take_turns(&mut self, now: Instant) {
+        if self.routes.suspected().is_empty() && !self.backlog.holds_any() {
+            return;
+        }
+        self.routes.end_quiet(now);
+        self.backlog.hold_only(self.routes.suspected());
+        let max_held = MAX_HELD.min(self.rules.max_waiting).max(1);
+        while let Some(next @ InFlight { place, .. }) = self.backlog.peek()
+            && place.turn == Turn::None
+            && self.routes.suspected().contains(&place.route)
+            && (self.backlog.held(place.route) < max_held || self.rules.keeps_order(next))
+        {
+            self.backlog.hold_next();
+        }
+        if let Some((_, route)) = self.next_turn().filter(|(at, _)| *at <= now)
+            && self.isolation == Isolation::None
+            && self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
+        {
+            self.backlog.grant_turn(route);
         }
     }
 

@@ -19,7 +19,7 @@ use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
 use super::supervisor;
 use crate::error::Result;
-use crate::handler::{CircuitBreaker, Observer};
+use crate::handler::{CircuitBreaker, Observer, Routes};
 use crate::source::{MessageSource, Prefetch};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
@@ -34,7 +34,13 @@ const START: &str = "start consumer";
 
 pub(super) struct Settings {
     pub(super) source: Arc<dyn MessageSource>,
+    pub(super) handler: Box<dyn Callee>,
     pub(super) handler_name: Arc<str>,
+    /// The name of the type that the handler returns.
+    pub(super) output: &'static str,
+    /// The circuit breakers inside of the handler.
+    pub(super) breakers: Vec<CircuitBreaker>,
+    pub(super) routes: Option<Arc<Routes>>,
     /// `None` for the default mapping.
     pub(super) on_result: Option<OnResult>,
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
@@ -57,10 +63,18 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn new(source: Arc<dyn MessageSource>, handler_name: &str) -> Self {
+    pub(super) fn new(
+        source: Arc<dyn MessageSource>,
+        handler: Box<dyn Callee>,
+        handler_name: Arc<str>,
+    ) -> Self {
         Self {
             source,
-            handler_name: handler_name.into(),
+            handler,
+            handler_name,
+            output: "()",
+            breakers: Vec::new(),
+            routes: None,
             on_result: None,
             on_event: Vec::new(),
             max_concurrent: 1,
@@ -81,13 +95,7 @@ impl Settings {
         }
     }
 
-    /// Starts a consumer. `breakers` are those inside of the handler, and `output` is the name of the type that it returns.
-    pub(super) fn start(
-        mut self,
-        handler: Box<dyn Callee>,
-        output: &str,
-        mut breakers: Vec<CircuitBreaker>,
-    ) -> Result<ConsumerHandle> {
+    pub(super) fn start(mut self) -> Result<ConsumerHandle> {
         self.check()?;
         let mut rules = self.rules();
         let takes_limits = self.source.set_prefetch(prefetch(rules));
@@ -95,9 +103,10 @@ impl Settings {
         if !takes_limits {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
-        breakers.extend(self.circuit_breaker.clone());
+        self.breakers.extend(self.circuit_breaker.clone());
+        let names = (self.handler_name, self.routes);
         let control =
-            Control::new(self.source, self.handler_name, rules, self.retry_policy, self.readiness, breakers);
+            Control::new(self.source, names, rules, self.retry_policy, self.readiness, self.breakers);
         control.update(|state, _| state.scheduler.set_rate_limit(self.rate_limit));
         let (queue, retries) = (&*control.queue, control.retry_policy.retries());
         tracing::info!(
@@ -106,11 +115,11 @@ impl Settings {
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
         if self.on_result.is_none() {
-            warn_about_output(queue, output);
+            warn_about_output(queue, self.output);
         }
         let caller = Caller {
             control: Arc::clone(&control),
-            handler,
+            handler: self.handler,
             timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
             on_result: self.on_result,
@@ -131,6 +140,8 @@ impl Settings {
         self.rate_limit.iter().try_for_each(|limit| check_rate_limit(START, *limit))?;
         let text = if self.retry_policy.has_zero_delay() {
             "the retry policy has a zero delay; use at least 1 ms".to_owned()
+        } else if let Some(mistake) = self.routes.as_ref().and_then(|routes| routes.mistake()) {
+            mistake.to_owned()
         } else if self.timeout.is_some_and(|limit| limit.is_zero()) {
             "`timeout` is 0, so each call would fail; use at least 1 ms".to_owned()
         } else if self.retries_in_place && self.keys() == 0 {
@@ -171,6 +182,7 @@ impl Settings {
             shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,
             watches_outages: self.watches_outages,
+            routes: self.routes.as_ref().map_or(0, |routes| routes.count()),
         }
     }
 }

@@ -82,7 +82,7 @@ impl Drop for ReportGuard {
 async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
     let control = &*workers.caller.control;
     let (mut concurrency, mut announcer) =
-        (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue)));
+        (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue), control.routes.clone()));
     let mut ready = control.readiness.clone();
     let mut circuits: Vec<_> = control.breakers.iter().map(CircuitBreaker::subscribe).collect();
     let mut blockage = control.source.internals().map(|source| source.blockage.subscribe());
@@ -94,6 +94,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         if view.status == Status::Stopping {
             return;
         }
+        announcer.announce_routes(control.read(|state| state.scheduler.suspected_routes().to_vec()));
         if announcer.announce_status(view, now) || is_check_due {
             announcer.announce_progress(&control.progress(), now);
         }

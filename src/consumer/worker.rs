@@ -22,9 +22,10 @@ use futures::poll;
 use tokio::sync::futures::Notified;
 
 use super::call::Caller;
+use super::callee::each;
 use super::control::{Control, State};
 use super::decision;
-use super::in_flight::InFlight;
+use super::in_flight::{InFlight, Place};
 use super::keys::KeyOf;
 use super::progress::StallReason;
 use super::scheduler::{CallResult, Order, Step};
@@ -37,6 +38,9 @@ use crate::handler::Origin;
 use crate::source::{Delivery, Nack, REQUEUE_PAUSES, settle};
 
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
+
+/// The longest wait for the keys of new messages.
+const KEY_WAIT: Duration = Duration::from_secs(5);
 
 /// The number of acks at which their batch is sent, although more messages could start.
 const MAX_GATHERED_ACKS: usize = 64;
@@ -182,11 +186,17 @@ impl Worker<'_> {
     /// Waits for messages, until the scheduler no longer wants them.
     async fn receive(&mut self, wanted: usize, interrupted: Notified<'_>) -> Result<()> {
         // `tokio::select!` may yield first, and the other workers cannot receive these messages meanwhile.
-        let error = match select(pin!(self.receive_from_source(wanted)), pin!(interrupted)).await {
-            Either::Left((Err(error), _)) => error,
-            _ => return Ok(()),
+        let received = match select(pin!(self.receive_from_source(wanted)), pin!(interrupted)).await {
+            Either::Left((received, _)) => received,
+            Either::Right(_) => Ok(()),
         };
-        self.fail_receive(error).await
+        if let Err(error) = received {
+            return self.fail_receive(error).await;
+        }
+        if let Some(key_of) = &self.shared.key_of {
+            self.find_keys(key_of).await;
+        }
+        Ok(())
     }
 
     async fn receive_from_source(&mut self, wanted: usize) -> Result<()> {
@@ -214,18 +224,33 @@ impl Worker<'_> {
 
     /// Does the work for new messages that needs no lock.
     fn accept(&mut self, deliveries: impl IntoIterator<Item = Delivery>) {
-        let Control { clock, queue, .. } = self.control;
-        let (now, keys) = (clock.now(), self.shared.key_of.as_ref().map(|key_of| (key_of, clock.wall())));
+        let Control { clock, routes, .. } = self.control;
+        let (now, wall) = (clock.now(), self.shared.key_of.as_ref().map(|_| clock.wall()));
         for Delivery { message, receipt } in deliveries {
             let mut in_flight = InFlight::new(message, receipt, now);
-            if let Some((key_of, wall)) = keys {
+            if let Some(wall) = wall {
                 // Only an ordered source keeps messages for long. Other sources than the engine do not set the time.
                 let fetched_at = Some(in_flight.message.received_at()).filter(|at| *at > UNIX_EPOCH);
                 in_flight.place.age =
                     fetched_at.and_then(|at| wall.duration_since(at).ok()).unwrap_or_default();
-                in_flight.place.key = key_of.key(queue, &in_flight.message);
+                in_flight.place.key = Some(Place::ANY_KEY);
+            }
+            if let Some(routes) = routes {
+                (in_flight.place.route, in_flight.other_kind) = routes.find_early(&in_flight.message);
             }
             self.batch.push(in_flight);
+        }
+    }
+
+    /// Sets the keys of new messages. Waits for a codec only briefly, because their leases are not renewed yet.
+    async fn find_keys(&mut self, key_of: &KeyOf) {
+        let control = self.control;
+        let mut finding = pin!(each(&mut self.batch, |in_flight| async {
+            in_flight.place.key = key_of.key(&control.queue, &in_flight.message).await;
+        }));
+        if poll!(finding.as_mut()).is_pending() {
+            let limit = control.capabilities.lease.map_or(KEY_WAIT, |lease| KEY_WAIT.min(lease / 4));
+            within(&*control.clock, limit, select(finding, pin!(until_held_up(control)))).await;
         }
     }
 
@@ -274,11 +299,15 @@ impl Worker<'_> {
     }
 
     async fn pause(&self, duration: Duration) {
-        let ended = self
-            .control
-            .until(|view| matches!(view.status, Status::Stopping | Status::Paused(PauseReason::Requested)));
-        within(&*self.control.clock, duration, ended).await;
+        within(&*self.control.clock, duration, until_held_up(self.control)).await;
     }
+}
+
+/// Waits until the program pauses or stops the consumer.
+async fn until_held_up(control: &Control) {
+    control
+        .until(|view| matches!(view.status, Status::Stopping | Status::Paused(PauseReason::Requested)))
+        .await;
 }
 
 impl Drop for Worker<'_> {

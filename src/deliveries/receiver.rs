@@ -11,10 +11,10 @@ use futures::{FutureExt, StreamExt};
 use super::delivery::StreamDelivery;
 use super::tracker::{LOG, Tracker};
 use crate::clock::within;
+use crate::consumer::outage::{Outage, RetryPosition, postponed};
 use crate::consumer::{RetryPolicy, default_on_result};
-use crate::error::{BoxError, Chain, Escaped, Result};
-use crate::handler::{HandlerError, caught};
-use crate::message::Message;
+use crate::error::{Chain, Escaped, Result};
+use crate::handler::{Decoder, HandlerError};
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT, is_suspect, too_many_deliveries};
 use crate::source::{Delivery, MessageSource, Settlement};
@@ -33,34 +33,64 @@ pub(super) struct Receiver {
     has_suspect: bool,
     /// True if the loop collects deliveries: it has kept one beyond a time limit, and has held some ever since.
     is_collecting: bool,
+    /// The state of the service behind the codec.
+    outage: Outage,
 }
 
 impl Receiver {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
         let tracker = Arc::new(Tracker::new(source));
-        Self { tracker, rejecting: FuturesUnordered::new(), has_suspect: false, is_collecting: false }
+        let outage = Outage::Unsuspected { failures: 0 };
+        Self { tracker, rejecting: FuturesUnordered::new(), has_suspect: false, is_collecting: false, outage }
     }
 
     /// Returns the next message that can be decoded, or an error that is not transient.
-    pub(super) async fn next<T, F: Fn(&Message) -> Result<T, BoxError>>(
-        &mut self,
-        decode: &mut F,
-    ) -> Result<(T, StreamDelivery)> {
+    pub(super) async fn next<T: 'static>(&mut self, decoder: &Decoder<T>) -> Result<(T, StreamDelivery)> {
         loop {
+            self.wait_for_turn().await;
             let delivery = self.next_delivery().await?;
-            let error = match caught(|| decode(delivery.message())) {
-                Ok(Ok(payload)) => return Ok((payload, delivery)),
-                Ok(Err(invalid)) => HandlerError::invalid_input(invalid),
-                Err(panic) => panic,
+            let error = match decoder.decode(delivery.message()).await {
+                Ok(payload) => {
+                    self.outage.succeed();
+                    return Ok((payload, delivery));
+                }
+                Err(error) => error,
             };
-            if let Settlement::Nack(nack) = default_on_result::<()>(&Err(error)) {
-                let nack = RetryPolicy::default().apply(nack, delivery.message());
-                self.rejecting.push(delivery.reject(nack).boxed());
-            }
+            self.reject(delivery, error);
             if self.reads_dead_letters() {
                 self.tracker.source.clock().sleep(PAUSE).await;
             }
         }
+    }
+
+    async fn wait_for_turn(&mut self) {
+        if let Some(turn) = self.outage.next_start() {
+            let clock = self.tracker.source.clock();
+            clock.sleep(turn.saturating_duration_since(clock.now())).await;
+            self.outage.start(clock.now());
+        }
+    }
+
+    /// Settles a message without a payload. The loop never sees it, so the stream must protect it during an outage.
+    fn reject(&mut self, delivery: StreamDelivery, error: HandlerError) {
+        let (source, policy, message) = (&self.tracker.source, RetryPolicy::default(), delivery.message());
+        let (capabilities, is_transient) = (source.capabilities(), error.is_transient());
+        let Settlement::Nack(nack) = default_on_result::<()>(&Err(error)) else { return };
+        let position = policy.allows_extra_calls(message).then_some(RetryPosition::on(capabilities));
+        let evidence = u32::from(message.attempt() == 1 || !capabilities.exact_attempts);
+        let was_suspected = self.outage.next_start().is_some();
+        let delay = is_transient.then(|| self.outage.fail(0, position, evidence, source.clock().now()));
+        if !was_suspected && self.outage.next_start().is_some() {
+            tracing::warn!(
+                target: LOG, queue = source.queue_name(), cause = %Escaped(nack.cause()),
+                "the codec has failed 20 times in a row, so the stream postpones messages until it succeeds"
+            );
+        }
+        let nack = match delay.flatten() {
+            Some(delay) => postponed(delay, nack.cause()),
+            None => policy.apply(nack, message),
+        };
+        self.rejecting.push(delivery.reject(nack).boxed());
     }
 
     /// Returns true if dead-lettered messages stay in this queue, and come back at once.

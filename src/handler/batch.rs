@@ -20,6 +20,12 @@ use crate::message::Message;
 ///
 /// Errors have the same effects as those of a [`Handler`](super::Handler). After a wrong number of results, all
 /// messages are retried.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a handler of batches",
+    label = "not a handler of batches",
+    note = "such a handler is an `async fn(payloads: Vec<T>, context: BatchContext) -> Result<(), E>`, or returns a `Vec` of results",
+    note = "for a further argument, such as a pool, take it first, and pass `WithState::new(pool, function)`"
+)]
 pub trait BatchHandler<T>: Send + Sync + 'static {
     /// Handles at least one payload. A shutdown or a time limit can drop this future before it ends.
     fn handle_batch(
@@ -34,6 +40,7 @@ pub trait BatchHandler<T>: Send + Sync + 'static {
     }
 }
 
+#[diagnostic::do_not_recommend]
 impl<F, T, Fut> BatchHandler<T> for F
 where
     F: Fn(Vec<T>, BatchContext) -> Fut + Send + Sync + 'static,

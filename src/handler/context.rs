@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::event::Record;
+use super::routes::Found;
 use crate::clock::{Clock, SystemClock};
 use crate::message::Message;
 
@@ -16,6 +17,8 @@ pub struct Context {
     record: Arc<Record>,
     /// `None` for the token of the record.
     cancellation: Option<CancellationToken>,
+    #[cfg_attr(not(feature = "json"), allow(dead_code))]
+    route: Option<Found>,
 }
 
 /// The parts of a context that are the same for many calls.
@@ -64,7 +67,22 @@ impl Context {
         record: Arc<Record>,
         cancellation: Option<CancellationToken>,
     ) -> Self {
-        Self { message, origin, record, cancellation }
+        Self { message, origin, record, cancellation, route: None }
+    }
+
+    pub(crate) fn with_route(self, route: Option<Found>) -> Self {
+        Self { route, ..self }
+    }
+
+    #[cfg(feature = "json")]
+    pub(crate) fn route(&self) -> Option<Found> {
+        self.route
+    }
+
+    /// Records whether a router has passed the message to a handler.
+    #[cfg(feature = "json")]
+    pub(crate) fn set_handled(&self, is_handled: bool) {
+        self.record.is_handled.store(is_handled, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Returns the context for another call, which has a separate event and the same token.

@@ -68,6 +68,14 @@ pub enum HandlerError {
         /// The error that carries the delay through wrappers.
         failure: Failure,
     },
+    /// No handler was called, because the router has no route for the kind of the message.
+    #[non_exhaustive]
+    UnknownKind {
+        /// The kind.
+        kind: String,
+        /// The delay after which a newer process may take the message. `None` if the kind has waited for long enough.
+        retry_after: Option<Duration>,
+    },
 }
 
 /// The side of a handler that failed a validation.
@@ -179,6 +187,14 @@ impl HandlerError {
         Err(None)
     }
 
+    /// Returns true if the chain has a `HandlerError` that leads to another delivery. `None` if it has none at all.
+    pub(super) fn asks_for_retry(error: &(dyn StdError + 'static)) -> Option<bool> {
+        match Self::find(error) {
+            Ok(class) => Some(matches!(class, Class::Failed | Class::RetryExhausted(_) | Class::Later(_))),
+            Err(own) => own.map(|own| own.is_transient() || own.retry_after().is_some()),
+        }
+    }
+
     /// Like [`from_error`](Self::from_error), but also finds the outermost error of an `anyhow::Error`.
     pub(crate) fn from_owned(error: impl Into<BoxError> + 'static) -> Self {
         Self::from_boxed(boxed(error))
@@ -198,6 +214,7 @@ impl HandlerError {
             Self::Dropped => "dropped",
             Self::NotRunning => "not_running",
             Self::Later { .. } => "later",
+            Self::UnknownKind { .. } => "unknown_kind",
         }
     }
 
@@ -205,7 +222,7 @@ impl HandlerError {
     ///
     /// | error | status |
     /// |---|---|
-    /// | `Validation` of the input | 400 |
+    /// | `Validation` of the input, `UnknownKind` | 400 |
     /// | `Terminal` | 422 |
     /// | `Later` | 429 |
     /// | `Failed`, `Panicked`, `Validation` of the output | 500 |
@@ -214,7 +231,7 @@ impl HandlerError {
     /// | `RetryExhausted` | the status of the last error |
     pub fn http_status(&self) -> u16 {
         match self {
-            Self::Validation { direction: Direction::Input, .. } => 400,
+            Self::Validation { direction: Direction::Input, .. } | Self::UnknownKind { .. } => 400,
             Self::Terminal(_) => 422,
             Self::Later { .. } => 429,
             Self::Failed(_) | Self::Panicked { .. } | Self::Validation { .. } => 500,
@@ -245,7 +262,8 @@ impl HandlerError {
             | Self::CircuitOpen { .. }
             | Self::BackpressureReject
             | Self::Dropped
-            | Self::NotRunning => None,
+            | Self::NotRunning
+            | Self::UnknownKind { .. } => None,
         }
     }
 
@@ -303,6 +321,7 @@ impl fmt::Display for HandlerError {
             Self::Dropped => f.write_str("not called, a newer call took its place"),
             Self::NotRunning => f.write_str("not finished, the consumer or its broker was closed"),
             Self::Later { delay, .. } => write!(f, "try again in {delay:?}"),
+            Self::UnknownKind { kind, .. } => write!(f, "no route for the kind {kind:?}"),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -88,7 +89,8 @@ pub enum Outcome {
     /// The handler failed, a policy refused the call, or the payload could not be decoded.
     Failed(HandlerError),
     /// The handler was not called. The cause of the [`settlement`](crate::consumer::ConsumerEvent::settlement) says
-    /// why, such as `paused`, `lease_lost` or `too_many_deliveries`.
+    /// why, such as `paused`, `lease_lost` or `too_many_deliveries`. If the settlement is an ack, a router has ignored the
+    /// kind of the message.
     NotCalled,
     /// The handler did not finish: it was dropped by a shutdown or by its caller, or it failed after a shutdown had
     /// cancelled it.
@@ -119,6 +121,8 @@ pub(crate) struct Record {
     queued: Duration,
     notes: Mutex<Notes>,
     token: OnceLock<CancellationToken>,
+    /// False if a router has called no handler, because the message has no route or no valid payload.
+    pub(super) is_handled: AtomicBool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -131,7 +135,12 @@ struct Notes {
 
 impl Record {
     pub(crate) fn new(transport: &'static str, queued: Duration) -> Arc<Self> {
-        Arc::new(Self { transport, queued, notes: Mutex::default(), token: OnceLock::new() })
+        let (notes, token, is_handled) = (Mutex::default(), OnceLock::new(), AtomicBool::new(true));
+        Arc::new(Self { transport, queued, notes, token, is_handled })
+    }
+
+    pub(crate) fn is_handled(&self) -> bool {
+        self.is_handled.load(Ordering::Relaxed)
     }
 
     /// Returns the token of the call. Most handlers never ask for it, so the first use creates it.

@@ -1,9 +1,11 @@
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use uuid::Uuid;
 
-use super::{CircuitBreaker, Context, Handler, HandlerError};
+use super::{CircuitBreaker, Context, Handler, HandlerError, Routes};
 use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::error::{Error, ErrorKind, Result};
@@ -51,7 +53,7 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d
 #[derive(Debug, Default)]
 #[must_use = "only returned messages are published"]
 pub struct Forward {
-    messages: Vec<(String, Result<Message>)>,
+    messages: Vec<(String, Result<Message>, Duration)>,
 }
 
 impl Forward {
@@ -61,14 +63,34 @@ impl Forward {
     }
 
     /// Adds a payload for a typed queue.
-    pub fn send<T: 'static, C: Codec<T>>(mut self, queue: &Queue<T, C>, payload: &T) -> Self {
-        self.messages.push((queue.name().to_owned(), queue.message(payload)));
+    pub fn send<T: 'static, C: Codec<T>>(self, queue: &Queue<T, C>, payload: &T) -> Self {
+        self.send_after(queue, payload, Duration::ZERO)
+    }
+
+    /// Like [`send`](Self::send), with the delay of [`Broker::publish_after`].
+    pub fn send_after<T: 'static, C: Codec<T>>(
+        mut self,
+        queue: &Queue<T, C>,
+        payload: &T,
+        delay: Duration,
+    ) -> Self {
+        self.messages.push((queue.name().to_owned(), queue.message(payload), delay));
         self
     }
 
     /// Adds a message. Its id is replaced by one that is derived from the handled message.
-    pub fn publish(mut self, queue: impl Into<String>, message: impl Into<Message>) -> Self {
-        self.messages.push((queue.into(), Ok(message.into())));
+    pub fn publish(self, queue: impl Into<String>, message: impl Into<Message>) -> Self {
+        self.publish_after(queue, message, Duration::ZERO)
+    }
+
+    /// Like [`publish`](Self::publish), with the delay of [`Broker::publish_after`].
+    pub fn publish_after(
+        mut self,
+        queue: impl Into<String>,
+        message: impl Into<Message>,
+        delay: Duration,
+    ) -> Self {
+        self.messages.push((queue.into(), Ok(message.into()), delay));
         self
     }
 
@@ -97,18 +119,23 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
         let forward = self.handler.handle_owned(payload, context.clone()).await?;
         let mut positions = HashMap::<String, u32>::new();
         let mut messages = Vec::with_capacity(forward.messages.len());
-        for (queue, message) in forward.messages {
+        for (queue, message, delay) in forward.messages {
             let message = message.map_err(HandlerError::invalid_output)?;
             let position = positions.entry(queue.clone()).or_default();
             *position += 1;
             let source = [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
             let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
-            messages.push((queue, context.carry(message.with_id(id))));
+            messages.push((queue, context.carry(message.with_id(id)), delay));
         }
-        let one_by_one = messages.iter().any(|(queue, _)| self.broker.needs_serial_publishing(queue));
-        let published = messages.into_iter().map(|(queue, message)| {
+        let one_by_one = messages.iter().any(|(queue, ..)| self.broker.needs_serial_publishing(queue));
+        let published = messages.into_iter().map(|(queue, message, delay)| {
             let broker = &self.broker;
-            async move { broker.publish(&queue, message).await }
+            async move {
+                match delay {
+                    Duration::ZERO => broker.publish(&queue, message).await,
+                    delay => broker.publish_after(&queue, message, delay).await,
+                }
+            }
         });
         let at_once = if one_by_one { 1 } else { 100 };
         stream::iter(published).buffered(at_once).try_collect().await.map_err(classify)
@@ -120,6 +147,10 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
 
     fn handler_name(&self) -> &str {
         self.handler.handler_name()
+    }
+
+    fn routes(&self) -> Option<Arc<Routes>> {
+        self.handler.routes()
     }
 }
 

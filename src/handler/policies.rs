@@ -1,3 +1,4 @@
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -5,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::concurrency::Limit;
 use super::event::{CallEvent, Observer, Outcome, emit};
 use super::guard::{caught, guarded};
-use super::{CircuitBreaker, Context, Handler, HandlerError};
+use super::{CircuitBreaker, Context, Handler, HandlerError, Routes};
 use crate::backoff::{Backoff, seed};
 use crate::error::BoxError;
 
@@ -51,10 +52,11 @@ type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 /// 5. circuit breaker: each attempt counts, and an open circuit ends the attempts
 /// 6. time limit, for each attempt
 #[must_use]
-pub struct WithPolicies<H: Handler<T>, T> {
+pub struct WithPolicies<H, T> {
     handler: H,
     input: Option<Check<T>>,
-    output: Option<Check<H::Output>>,
+    /// Takes any type, because naming the output would need a bound on this struct.
+    output: Option<Check<dyn Any>>,
     limit: Option<Limit>,
     drop_oldest: bool,
     retry: Option<Retry<T>>,
@@ -88,80 +90,17 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         }
     }
 
-    /// Sets the name of the handler in events. Default: the name of its function.
-    pub fn named(mut self, name: impl Into<String>) -> Self {
-        self.name = name.into().into();
-        self
-    }
-
-    /// Adds a function that gets one event for each call, from a queue or from a request. It must not block.
-    ///
-    /// A call that a policy refuses has an event, too. A call that is dropped has the outcome `Interrupted`.
-    pub fn on_event(mut self, observe: impl Fn(&CallEvent) + Send + Sync + 'static) -> Self {
-        self.on_event.push(Box::new(observe));
-        self
-    }
-
-    /// Sets the time limit for each attempt. Default: none.
-    ///
-    /// After that time, the attempt fails with [`HandlerError::Timeout`]. Its future is dropped, and the token in
-    /// [`Context::cancellation`] is cancelled. A handler that blocks its thread cannot be stopped.
-    pub fn timeout(mut self, limit: Duration) -> Self {
-        self.timeout = Some(limit);
-        self
-    }
-
-    /// Repeats a failed call. `attempts` includes the first call, so 3 means up to two repetitions. Default: 1.
-    ///
-    /// The message stays in flight in the meantime. If the last attempt fails, a consumer dead-letters the message at
-    /// once. So use this for faults of a few moments, and the [`RetryPolicy`](crate::consumer::RetryPolicy) of the
-    /// consumer for longer ones.
-    pub fn retry(mut self, attempts: u32, backoff: Backoff) -> Self
-    where
-        T: Clone,
-    {
-        // Otherwise, the consumer would dead-letter a message after a single attempt.
-        self.retry = (attempts > 1).then_some(Retry { attempts, backoff, clone: T::clone });
-        self
-    }
-
-    /// Stops calling a handler that fails again and again. Default: none.
-    pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
-        self.breaker = Some(breaker);
-        self
-    }
-
-    /// Allows at most `max` calls at once, and `max_waiting` calls that wait. Further calls fail with
-    /// `BackpressureReject`.
-    pub fn concurrency(mut self, max: usize, max_waiting: usize) -> Self {
-        self.limit = Some(Limit::new(max, max_waiting));
-        self
-    }
-
-    /// Changes [`concurrency`](Self::concurrency): if too many calls wait, the oldest of them fails with `Dropped`, and
-    /// the new one waits.
-    pub fn drop_oldest(mut self) -> Self {
-        self.drop_oldest = true;
-        self
-    }
-
-    /// Checks each payload before the handler is called. An invalid payload dead-letters the message.
-    pub fn validate_input<F, E>(mut self, check: F) -> Self
-    where
-        F: Fn(&T) -> Result<(), E> + Send + Sync + 'static,
-        E: Into<BoxError>,
-    {
-        self.input = Some(Box::new(move |payload| check(payload).map_err(Into::into)));
-        self
-    }
-
     /// Checks each output. An invalid output dead-letters the message, although the handler has done its work.
     pub fn validate_output<F, E>(mut self, check: F) -> Self
     where
         F: Fn(&H::Output) -> Result<(), E> + Send + Sync + 'static,
         E: Into<BoxError>,
     {
-        self.output = Some(Box::new(move |output| check(output).map_err(Into::into)));
+        let check = move |output: &dyn Any| match output.downcast_ref() {
+            Some(output) => check(output).map_err(Into::into),
+            None => unreachable!("the check gets only the output of this handler"),
+        };
+        self.output = Some(Box::new(check));
         self
     }
 
@@ -240,6 +179,77 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
     }
 }
 
+// Without bounds, so that a wrong handler causes one error, and not one for each method.
+impl<H, T: 'static> WithPolicies<H, T> {
+    /// Sets the name of the handler in events. Default: the name of its function.
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into().into();
+        self
+    }
+
+    /// Adds a function that gets one event for each call, from a queue or from a request. It must not block.
+    ///
+    /// A call that a policy refuses has an event, too. A call that is dropped has the outcome `Interrupted`.
+    pub fn on_event(mut self, observe: impl Fn(&CallEvent) + Send + Sync + 'static) -> Self {
+        self.on_event.push(Box::new(observe));
+        self
+    }
+
+    /// Sets the time limit for each attempt. Default: none.
+    ///
+    /// After that time, the attempt fails with [`HandlerError::Timeout`]. Its future is dropped, and the token in
+    /// [`Context::cancellation`] is cancelled. A handler that blocks its thread cannot be stopped.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.timeout = Some(limit);
+        self
+    }
+
+    /// Repeats a failed call. `attempts` includes the first call, so 3 means up to two repetitions. Default: 1.
+    ///
+    /// The message stays in flight in the meantime. If the last attempt fails, a consumer dead-letters the message at
+    /// once. So use this for faults of a few moments, and the [`RetryPolicy`](crate::consumer::RetryPolicy) of the
+    /// consumer for longer ones.
+    pub fn retry(mut self, attempts: u32, backoff: Backoff) -> Self
+    where
+        T: Clone,
+    {
+        // Otherwise, the consumer would dead-letter a message after a single attempt.
+        self.retry = (attempts > 1).then_some(Retry { attempts, backoff, clone: T::clone });
+        self
+    }
+
+    /// Stops calling a handler that fails again and again. Default: none.
+    pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
+        self.breaker = Some(breaker);
+        self
+    }
+
+    /// Allows at most `max` calls at once, and `max_waiting` calls that wait. Further calls fail with
+    /// `BackpressureReject`.
+    pub fn concurrency(mut self, max: usize, max_waiting: usize) -> Self {
+        self.limit = Some(Limit::new(max, max_waiting));
+        self
+    }
+
+    /// Changes [`concurrency`](Self::concurrency): if too many calls wait, the oldest of them fails with `Dropped`, and
+    /// the new one waits.
+    pub fn drop_oldest(mut self) -> Self {
+        self.drop_oldest = true;
+        self
+    }
+
+    /// Checks each payload before the handler is called. An invalid payload dead-letters the message.
+    pub fn validate_input<F, E>(mut self, check: F) -> Self
+    where
+        F: Fn(&T) -> Result<(), E> + Send + Sync + 'static,
+        E: Into<BoxError>,
+    {
+        self.input = Some(Box::new(move |payload| check(payload).map_err(Into::into)));
+        self
+    }
+}
+
+#[diagnostic::do_not_recommend]
 impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
     type Output = H::Output;
 
@@ -265,6 +275,10 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
 
     fn handler_name(&self) -> &str {
         &self.name
+    }
+
+    fn routes(&self) -> Option<Arc<Routes>> {
+        self.handler.routes()
     }
 }
 

@@ -1,3 +1,4 @@
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -113,6 +114,22 @@ impl HeaderValue {
         }
     }
 
+    /// Returns any value but null as text, because brokers and producers change the types of headers.
+    pub(crate) fn to_text(&self) -> Option<Cow<'_, str>> {
+        Some(match self {
+            Self::Null => return None,
+            Self::Text(text) => text.into(),
+            Self::RawText(bytes) | Self::Bytes(bytes) => {
+                str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::from)
+            }
+            Self::Bool(value) => value.to_string().into(),
+            Self::F32(number) => number.to_string().into(),
+            Self::F64(number) => number.to_string().into(),
+            Self::Timestamp(seconds) => seconds.to_string().into(),
+            other => other.as_i64().map_or_else(|| format!("{other:?}"), |number| number.to_string()).into(),
+        })
+    }
+
     /// Returns text if the bytes are UTF-8.
     #[allow(dead_code)] // only some drivers need it
     pub(crate) fn text_or_bytes(bytes: &[u8]) -> Self {
@@ -154,5 +171,20 @@ macro_rules! from {
 
 from! {
     bool => Bool, i8 => I8, u8 => U8, i16 => I16, u16 => U16, i32 => I32, u32 => U32, i64 => I64, f32 => F32,
-    f64 => F64, &str => Text, String => Text, Bytes => Bytes, Vec<HeaderValue> => List, Headers => Table,
+    f64 => F64, &str => Text, String => Text, &String => Text, Cow<'_, str> => Text, Bytes => Bytes,
+    Vec<HeaderValue> => List, Headers => Table,
+}
+
+/// No broker has an unsigned integer of 64 bits, so a number above `i64::MAX` becomes text.
+impl From<u64> for HeaderValue {
+    fn from(number: u64) -> Self {
+        number.try_into().map_or_else(|_| Self::Text(number.to_string()), Self::I64)
+    }
+}
+
+/// Like `u64`.
+impl From<usize> for HeaderValue {
+    fn from(number: usize) -> Self {
+        (number as u64).into()
+    }
 }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use crate::consumer::in_flight::{InFlight, Place};
+use crate::consumer::in_flight::{InFlight, Place, Turn};
 
 type Queue = VecDeque<Box<InFlight>>;
 
 /// The messages that wait.
 ///
-/// A message takes a turn of its key while it is ready, delayed or started. A key has a line exactly while one of its
+/// A message takes a turn of its key while it is ready, held, delayed or started. A key has a line exactly while one of its
 /// turns is taken. Messages wait in a line only while all turns are. `len` and `bytes` cover all collections.
 #[derive(Default)]
 pub(super) struct Backlog {
@@ -22,7 +22,11 @@ pub(super) struct Backlog {
     ready_small: Queue,
     /// Messages that wait for a retry in place, by the end of their delay.
     delayed: BTreeMap<(Instant, u64), Box<InFlight>>,
+    /// Messages that wait for a turn of their suspected route, by the route. No queue is empty.
+    held: BTreeMap<usize, Queue>,
     lines: FxHashMap<u64, Line>,
+    /// Messages with a key that cannot join a line yet, because of one with [any key](Place::ANY_KEY).
+    behind_any_key: Queue,
     turns_per_key: usize,
     arrivals: u64,
     len: usize,
@@ -55,7 +59,53 @@ impl Backlog {
 
     /// Returns the number of messages that wait for their key.
     pub(super) fn behind_keys(&self) -> usize {
-        self.len - self.ready() - self.delayed.len()
+        self.len - self.ready() - self.delayed.len() - self.held.values().map(Queue::len).sum::<usize>()
+    }
+
+    /// Returns true if new messages with a key could only wait.
+    pub(super) fn has_any_key(&self) -> bool {
+        !self.behind_any_key.is_empty() || self.lines.contains_key(&Place::ANY_KEY)
+    }
+
+    fn may_join_a_line(&self, place: &Place) -> bool {
+        if place.key == Some(Place::ANY_KEY) {
+            self.lines.is_empty()
+        } else {
+            !self.lines.contains_key(&Place::ANY_KEY)
+        }
+    }
+
+    pub(super) fn held(&self, route: usize) -> usize {
+        self.held.get(&route).map_or(0, Queue::len)
+    }
+
+    pub(super) fn holds_any(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Lets the next ready message wait for a turn of its route.
+    pub(super) fn hold_next(&mut self) {
+        if let Some(next) = self.ready.pop_front() {
+            self.held.entry(next.place.route).or_default().push_back(next);
+        }
+    }
+
+    /// Makes the oldest held message of a route the next one to start.
+    pub(super) fn grant_turn(&mut self, route: usize) {
+        let Some(mut next) = self.held.get_mut(&route).and_then(Queue::pop_front) else { return };
+        next.place.turn = Turn::Granted;
+        self.ready.push_front(next);
+        self.held.retain(|_, held| !held.is_empty());
+    }
+
+    /// Makes the held messages of all other routes ready.
+    pub(super) fn hold_only(&mut self, routes: &[usize]) {
+        self.held.retain(|route, held| {
+            if !routes.contains(route) {
+                self.ready.append(held);
+            }
+            !held.is_empty()
+        });
     }
 
     pub(super) fn push(&mut self, mut in_flight: Box<InFlight>) {
@@ -63,6 +113,21 @@ impl Backlog {
         self.len += 1;
         self.bytes += in_flight.place.size;
         in_flight.place.number = self.arrivals;
+        let place = &in_flight.place;
+        if place.key.is_some() && !(self.behind_any_key.is_empty() && self.may_join_a_line(place)) {
+            return self.behind_any_key.push_back(in_flight);
+        }
+        self.join_line(in_flight);
+    }
+
+    /// Moves on the messages for which no message with any key is in the way.
+    fn join_lines(&mut self) {
+        while self.behind_any_key.front().is_some_and(|next| self.may_join_a_line(&next.place)) {
+            self.behind_any_key.pop_front().into_iter().for_each(|next| self.join_line(next));
+        }
+    }
+
+    fn join_line(&mut self, in_flight: Box<InFlight>) {
         if let Some(key) = in_flight.place.key {
             let line = self.lines.entry(key).or_default();
             if line.taken_turns == self.turns_per_key {
@@ -110,11 +175,13 @@ impl Backlog {
             None if line.get().taken_turns > 1 => line.get_mut().taken_turns -= 1,
             None => drop(line.remove()),
         }
+        self.join_lines();
     }
 
     /// Lets a message that has started wait again, with its key.
     pub(super) fn delay(&mut self, mut in_flight: Box<InFlight>, until: Instant) {
         (in_flight.place.is_pinned, in_flight.place.is_suspect) = (true, false);
+        in_flight.place.turn = Turn::None;
         self.len += 1;
         self.bytes += in_flight.place.size;
         self.delayed.insert((until, in_flight.place.number), in_flight);
@@ -133,7 +200,8 @@ impl Backlog {
 
     /// Returns the longest time since the fetch of a message that is not pinned.
     pub(super) fn longest_wait(&self, now: Instant) -> Duration {
-        let firsts = self.lines.values().filter_map(|line| line.waiting.front());
+        let waiting = self.lines.values().map(|line| &line.waiting).chain([&self.behind_any_key]);
+        let firsts = waiting.filter_map(Queue::front).chain(self.held.values().flatten());
         let places = firsts.chain(&self.ready).chain(&self.ready_small).map(|in_flight| &in_flight.place);
         places
             .filter(|place| !place.is_pinned)
@@ -165,14 +233,18 @@ impl Backlog {
         };
         // The lines come first, so that no turn passes to a message that leaves.
         let mut taken: Vec<_> = self.lines.values_mut().flat_map(|line| split(&mut line.waiting)).collect();
+        taken.extend(split(&mut self.behind_any_key));
+        let held = Vec::from_iter(self.held.values_mut().flat_map(split));
+        self.held.retain(|_, held| !held.is_empty());
         let (ready, small, delayed) =
             (split(&mut self.ready), split(&mut self.ready_small), take(&mut self.delayed));
         let going: BTreeMap<_, _>;
         (self.delayed, going) = delayed.into_iter().partition(|(_, in_flight)| stays(&in_flight.place));
-        for in_flight in ready.into_iter().chain(small).chain(going.into_values()) {
+        for in_flight in ready.into_iter().chain(small).chain(held).chain(going.into_values()) {
             self.pass_key(&in_flight.place);
             taken.push(in_flight);
         }
+        self.join_lines();
         self.len -= taken.len();
         self.bytes -= taken.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
         taken.sort_by_key(|in_flight| in_flight.place.number);

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::outage::{Outage, RetryPosition};
 use crate::clock::{after, earliest};
+use crate::consumer::outage::{Outage, RetryPosition};
 use crate::consumer::progress::StallReason;
 use crate::consumer::status::{PauseReason, Status, ThrottleReason};
 

@@ -8,33 +8,46 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::clock::after;
+use crate::source::{Capabilities, Cause, Nack};
 
 /// The number of failures in a row that begins a suspicion.
-const FAILURES: u32 = 20;
+pub(super) const FAILURES: u32 = 20;
 
 /// The time between two starts during a suspicion: 50 messages a second.
-const SPACING: Duration = Duration::from_millis(20);
+pub(super) const SPACING: Duration = Duration::from_millis(20);
 
 /// One failure in this time counts as an attempt, so that bad messages on a quiet queue end as dead letters.
 const COUNT_EVERY: Duration = Duration::from_secs(30);
 
 /// The delays in seconds. They are few, because RabbitMQ needs a queue for each.
 const DELAYS: [u64; 6] = [1, 2, 4, 8, 16, 32];
-const LONGEST_DELAY: Duration = Duration::from_secs(60);
+pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
 /// The limit for a delay that is stretched to let unread messages through.
-const LONGEST_STRETCH: Duration = Duration::from_secs(3_600);
+pub(super) const LONGEST_STRETCH: Duration = Duration::from_secs(3_600);
 
 /// The place of a postponed message when its delay is over.
 #[derive(Clone, Copy)]
-pub(in crate::consumer) enum RetryPosition {
+pub(crate) enum RetryPosition {
     EndOfQueue,
     FrontOfQueue,
     /// The message waits in the scheduler, and holds up its key.
     InPlace,
 }
 
-pub(super) enum Outage {
+impl RetryPosition {
+    /// Returns the position of a message that waits in the broker.
+    pub(crate) fn on(broker: Capabilities) -> Self {
+        if broker.retries_overtake { Self::FrontOfQueue } else { Self::EndOfQueue }
+    }
+}
+
+/// Returns the settlement that postpones a message.
+pub(crate) fn postponed(delay: Duration, why: impl ToString) -> Nack {
+    Nack::requeue_after(delay, Cause::new("suspected_outage").with_detail(why.to_string()))
+}
+
+pub(crate) enum Outage {
     /// The user has replaced this rule.
     Unwatched,
     Unsuspected {
@@ -43,7 +56,7 @@ pub(super) enum Outage {
     Suspected(Suspicion),
 }
 
-pub(super) struct Suspicion {
+pub(crate) struct Suspicion {
     since: Instant,
     next_start: Instant,
     next_counted: Instant,
@@ -56,11 +69,11 @@ pub(super) struct Suspicion {
 
 impl Outage {
     /// Returns the earliest time of the next start, if an outage is suspected.
-    pub(super) fn next_start(&self) -> Option<Instant> {
+    pub(crate) fn next_start(&self) -> Option<Instant> {
         if let Self::Suspected(suspicion) = self { Some(suspicion.next_start) } else { None }
     }
 
-    pub(super) fn start(&mut self, now: Instant) {
+    pub(crate) fn start(&mut self, now: Instant) {
         if let Self::Suspected(suspicion) = self {
             suspicion.next_start = after(now, SPACING);
         }
@@ -73,7 +86,18 @@ impl Outage {
         }
     }
 
-    pub(super) fn succeed(&mut self) {
+    pub(super) fn rest_until(&mut self, until: Instant) {
+        if let Self::Suspected(suspicion) = self {
+            suspicion.next_start = suspicion.next_start.max(until);
+        }
+    }
+
+    /// Returns the usual delay of a postponed message, which grows with the outage.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        if let Self::Suspected(suspicion) = self { suspicion.delay(now) } else { Duration::ZERO }
+    }
+
+    pub(crate) fn succeed(&mut self) {
         if !matches!(self, Self::Unwatched) {
             *self = Self::Unsuspected { failures: 0 };
         }
@@ -84,8 +108,8 @@ impl Outage {
         matches!(self, Self::Suspected(Suspicion { is_dead_lettering: true, .. }))
     }
 
-    /// Records a [failure](super::CallResult::Failure). Returns a delay if the message is postponed, and keeps its attempt.
-    pub(super) fn fail(
+    /// Records a [failure](super::scheduler::CallResult::Failure). Returns a delay if the message is postponed, and keeps its attempt.
+    pub(crate) fn fail(
         &mut self,
         number: u64,
         position: Option<RetryPosition>,
@@ -130,13 +154,16 @@ impl Suspicion {
         due <= now
     }
 
+    fn delay(&self, now: Instant) -> Duration {
+        let elapsed = now.saturating_duration_since(self.since);
+        DELAYS.into_iter().map(Duration::from_secs).find(|delay| *delay >= elapsed).unwrap_or(LONGEST_DELAY)
+    }
+
     fn postpone(&mut self, position: RetryPosition, now: Instant) -> Duration {
         while self.postponed.front().is_some_and(|due| *due <= now) {
             self.postponed.pop_front();
         }
-        let elapsed = now.saturating_duration_since(self.since);
-        let mut delays = DELAYS.into_iter().map(Duration::from_secs);
-        let grown = delays.find(|delay| *delay >= elapsed).unwrap_or(LONGEST_DELAY);
+        let grown = self.delay(now);
         // Messages that come back ahead of unread ones would take every start, unless they wait for longer than this.
         let round = SPACING.saturating_mul(u32::try_from(self.postponed.len()).unwrap_or(u32::MAX));
         let delay = match position {

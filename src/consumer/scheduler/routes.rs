@@ -1,0 +1,184 @@
+//! Keeps the rule for [outages](crate::consumer::outage) for each route of a router, so that one route holds back no other.
+//!
+//! A consumer without a router slows down as a whole, and leaves the rest of its queue unread. With a router, it must read
+//! on, to reach the messages of healthy routes. So the messages of a suspected route take turns. A few wait for theirs in
+//! the backlog, and the rest are postponed without a call.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::time::{Duration, Instant};
+
+use super::gate::CallResult;
+use crate::clock::after;
+use crate::consumer::outage::{FAILURES, LONGEST_DELAY, LONGEST_STRETCH, Outage, RetryPosition, SPACING};
+
+/// The number of messages of a route that wait for their turn in the backlog: the turns of one second.
+pub(super) const MAX_HELD: usize = 50;
+
+/// The time after which a suspicion ends if its route has no messages. A rare kind would otherwise stay suspected for days.
+const QUIET: Duration = Duration::from_secs(120);
+
+/// The least time between two returns of postponed messages, on average. It limits the work that they cause.
+const RETURN_SPACING: Duration = Duration::from_millis(1);
+
+/// The outages of all routes. Without a router, or without the rule, there are no routes.
+pub(super) struct RouteOutages {
+    routes: Vec<Route>,
+    /// The numbers of the routes whose outage is suspected.
+    suspected: Vec<usize>,
+    /// The number of times that `suspected` has changed.
+    changes: u64,
+    /// The failures since the last success of any route.
+    failures: u32,
+}
+
+struct Route {
+    outage: Outage,
+    running: usize,
+    /// The times at which the messages return that were postponed without a call.
+    returns: BinaryHeap<Reverse<Instant>>,
+    /// The time of the last failure, or of the last return that is expected.
+    active_until: Option<Instant>,
+}
+
+impl Route {
+    fn quiet_at(&self) -> Option<Instant> {
+        self.active_until.filter(|_| self.running == 0).map(|until| after(until, QUIET))
+    }
+
+    fn expect_return(&mut self, at: Instant) {
+        self.active_until = self.active_until.max(Some(at));
+    }
+}
+
+impl RouteOutages {
+    pub(super) fn new(routes: usize) -> Self {
+        let route = |_| Route {
+            outage: Outage::Unsuspected { failures: 0 },
+            running: 0,
+            returns: BinaryHeap::new(),
+            active_until: None,
+        };
+        Self { routes: (0..routes).map(route).collect(), suspected: Vec::new(), changes: 0, failures: 0 }
+    }
+
+    pub(super) fn suspected(&self) -> &[usize] {
+        &self.suspected
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    pub(super) fn is_dead_lettering(&self) -> bool {
+        self.suspected.iter().any(|route| self.routes[*route].outage.is_dead_lettering())
+    }
+
+    /// Returns the route that has the next turn among those that `have_messages`, and the time of that turn.
+    ///
+    /// The calls of a broken service often hang. So together, suspected routes get at most half of the workers.
+    pub(super) fn next_turn(
+        &self,
+        concurrency: usize,
+        have_messages: impl Fn(usize) -> bool,
+    ) -> Option<(Instant, usize)> {
+        let running: usize = self.suspected.iter().map(|route| self.routes[*route].running).sum();
+        let waiting = self.suspected.iter().copied().filter(|route| have_messages(*route));
+        let turns = waiting.filter_map(|route| Some((self.routes[route].outage.next_start()?, route)));
+        turns.min().filter(|_| running < (concurrency / 2).max(1))
+    }
+
+    pub(super) fn start(&mut self, route: usize, now: Instant) {
+        if let Some(route) = self.routes.get_mut(route) {
+            route.running += 1;
+            route.outage.start(now);
+        }
+    }
+
+    /// Records the result of a call, after which a suspected route gets no turn for the time `pause`. Returns a delay if
+    /// the message is postponed.
+    pub(super) fn finish(
+        &mut self,
+        (number, message): (usize, u64),
+        result: CallResult,
+        pause: Duration,
+        now: Instant,
+    ) -> Option<Duration> {
+        let route = self.routes.get_mut(number)?;
+        route.running -= 1;
+        let mut delay = None;
+        match result {
+            CallResult::Success => {
+                self.failures = 0;
+                route.outage.succeed();
+            }
+            CallResult::Failure { position, evidence } => {
+                // If all routes fail, a rare one must not spend its own 20 messages on finding that out.
+                let weight = if self.failures >= FAILURES { FAILURES } else { 1 };
+                self.failures = self.failures.saturating_add(evidence);
+                // A message that returns ahead of unread ones takes no turn from another route.
+                let position = position.map(|position| match position {
+                    RetryPosition::FrontOfQueue => RetryPosition::EndOfQueue,
+                    other => other,
+                });
+                delay = route.outage.fail(message, position, evidence * weight, now);
+                route.outage.rest_until(after(now, pause));
+                route.expect_return(after(now, delay.unwrap_or_default().max(pause)));
+            }
+            CallResult::Inconclusive => {}
+            CallResult::Skipped => route.outage.skip(now),
+        }
+        self.note_change(number);
+        delay
+    }
+
+    fn note_change(&mut self, number: usize) {
+        let route = &mut self.routes[number];
+        match (route.outage.next_start(), self.suspected.iter().position(|other| *other == number)) {
+            (Some(_), None) => self.suspected.push(number),
+            (None, Some(place)) => {
+                self.suspected.remove(place);
+                (route.returns, route.active_until) = (BinaryHeap::new(), None);
+            }
+            _ => return,
+        }
+        self.changes += 1;
+    }
+
+    /// Returns the delay for a message of a suspected route that gets no turn.
+    ///
+    /// The messages return as fast as turns come, so that a good one among many bad ones gets its call. If that would take
+    /// more than a minute, they are spread over its second half instead, because they must not stay away for long once the
+    /// service is back. Only from 60,000 messages on, the delay grows further.
+    pub(super) fn postpone(&mut self, route: usize, now: Instant) -> Duration {
+        let route = &mut self.routes[route];
+        while route.returns.peek().is_some_and(|Reverse(at)| *at <= now) {
+            route.returns.pop();
+        }
+        let waiting = u32::try_from(route.returns.len()).unwrap_or(u32::MAX);
+        let delay = match SPACING.saturating_mul(waiting) {
+            turn if turn <= LONGEST_DELAY => turn.max(route.outage.delay(now)),
+            _ => (LONGEST_DELAY - Duration::from_secs((waiting % 30).into()))
+                .max(RETURN_SPACING.saturating_mul(waiting))
+                .min(LONGEST_STRETCH),
+        };
+        let delay = Duration::from_secs(delay.as_secs());
+        route.returns.push(Reverse(after(now, delay)));
+        route.expect_return(after(now, delay));
+        delay
+    }
+
+    /// Returns the next time at which a suspicion ends by itself.
+    pub(super) fn next_end(&self) -> Option<Instant> {
+        self.suspected.iter().filter_map(|route| self.routes[*route].quiet_at()).min()
+    }
+
+    /// Ends the suspicion of routes without messages. Their next failure begins it again.
+    pub(super) fn end_quiet(&mut self, now: Instant) {
+        let is_quiet = |route: &Route| route.quiet_at().is_some_and(|at| at <= now);
+        while let Some(number) = self.suspected.iter().copied().find(|route| is_quiet(&self.routes[*route])) {
+            self.routes[number].outage = Outage::Unsuspected { failures: FAILURES - 1 };
+            self.note_change(number);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Decodes payloads for consumers, routes and streams, and decides what a failure means for the message.
+
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::error::HandlerError;
+use super::failure::chain;
+use super::guard::caught;
+use crate::codec::Codec;
+use crate::error::{BoxError, Error, ErrorKind};
+use crate::message::Message;
+
+/// A codec without its type.
+pub(crate) enum Decoder<T> {
+    /// Needs no box for a future.
+    Immediate(fn(&Message) -> Result<T, BoxError>),
+    Waiting(Arc<dyn DecodeAsync<T>>),
+}
+
+pub(crate) trait DecodeAsync<T>: Send + Sync {
+    fn start<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<T, BoxError>>;
+}
+
+impl<T: 'static, C: Codec<T>> DecodeAsync<T> for C {
+    fn start<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<T, BoxError>> {
+        Box::pin(self.decode_async(message))
+    }
+}
+
+impl<T: 'static> Decoder<T> {
+    pub(crate) fn new(codec: impl Codec<T>) -> Self {
+        Self::Waiting(Arc::new(codec))
+    }
+
+    /// Decodes JSON. Leaves the body alone if the handler is a router.
+    #[cfg(feature = "json")]
+    pub(crate) fn json() -> Self
+    where
+        T: serde::de::DeserializeOwned,
+    {
+        Self::Immediate(|message| {
+            let undecoded: &mut dyn std::any::Any = &mut Some(super::routes::Undecoded);
+            match undecoded.downcast_mut().and_then(Option::take) {
+                Some(undecoded) => Ok(undecoded),
+                None => crate::codec::decode_json(message),
+            }
+        })
+    }
+
+    /// Returns the payload. A panic of the codec is an error, too.
+    pub(crate) async fn decode(&self, message: &Message) -> Result<T, HandlerError> {
+        match self {
+            Self::Immediate(decode) => caught(|| decode(message))?.map_err(HandlerError::invalid_input),
+            Self::Waiting(codec) => {
+                match AssertUnwindSafe(caught(|| codec.start(message))?).catch_unwind().await {
+                    Ok(decoded) => decoded.map_err(classify),
+                    Err(panic) => Err(HandlerError::from_panic(panic)),
+                }
+            }
+        }
+    }
+}
+
+impl<T> Clone for Decoder<T> {
+    fn clone(&self) -> Self {
+        match self {
+            Self::Immediate(decode) => Self::Immediate(*decode),
+            Self::Waiting(codec) => Self::Waiting(Arc::clone(codec)),
+        }
+    }
+}
+
+/// Blames the message for the error of a codec, unless the error says that another try can succeed.
+fn classify(error: BoxError) -> HandlerError {
+    match HandlerError::asks_for_retry(&*error) {
+        Some(true) => HandlerError::from_error(error),
+        None if chain(&*error).any(is_about_a_service) => HandlerError::failed(error),
+        _ => HandlerError::invalid_input(error),
+    }
+}
+
+fn is_about_a_service(link: &(dyn std::error::Error + 'static)) -> bool {
+    use io::ErrorKind::{
+        BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, HostUnreachable, NetworkDown,
+        NetworkUnreachable, NotConnected, TimedOut,
+    };
+    // Parsers also return `io::Error`, with kinds such as `InvalidData` and `UnexpectedEof`.
+    const NETWORK: [io::ErrorKind; 9] = [
+        BrokenPipe,
+        ConnectionAborted,
+        ConnectionRefused,
+        ConnectionReset,
+        HostUnreachable,
+        NetworkDown,
+        NetworkUnreachable,
+        NotConnected,
+        TimedOut,
+    ];
+    link.downcast_ref::<Error>().is_some_and(|error| error.kind() != ErrorKind::Invalid)
+        || link.downcast_ref::<io::Error>().is_some_and(|error| NETWORK.contains(&error.kind()))
+        || link.is::<tokio::time::error::Elapsed>()
+}

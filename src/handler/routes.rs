@@ -1,0 +1,126 @@
+//! The part of a router that a consumer needs before a call: the route of each message.
+
+// Only the router creates routes.
+#![cfg_attr(not(feature = "json"), allow(dead_code))]
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+
+use super::guard::caught;
+use crate::error::BoxError;
+use crate::message::Message;
+
+/// The payload type of a [`Router`](crate::Router), whose routes decode the body themselves.
+#[cfg(feature = "json")]
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Undecoded;
+
+#[cfg(feature = "json")]
+impl<'de> serde::Deserialize<'de> for Undecoded {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde::de::IgnoredAny::deserialize(deserializer).map(|_| Self)
+    }
+}
+
+/// Returns the kind of a message, or the reason why it has none.
+pub(crate) type FindKind = Arc<dyn Fn(&Message) -> Result<Cow<'_, str>, BoxError> + Send + Sync>;
+
+/// The kinds of a router. Each has a route with a number from 1. All other messages have the route [`Self::OTHER`].
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct Routes {
+    find_kind: FindKind,
+    numbers: FxHashMap<Arc<str>, usize>,
+    /// The kind of each route from 1.
+    kinds: Vec<Arc<str>>,
+    /// The name of the handler of each route from 0. That route has one if there is a fallback.
+    handlers: Vec<Option<Arc<str>>>,
+    /// The reason why a consumer must not start.
+    mistake: Option<String>,
+}
+
+/// The route that a consumer has found, so that the router need not search again.
+#[derive(Clone, Copy)]
+pub(crate) struct Found {
+    /// The address of the routes. A route can lead to another router, whose numbers differ.
+    routes: usize,
+    route: usize,
+}
+
+impl Routes {
+    pub(crate) const OTHER: usize = 0;
+
+    pub(crate) fn new(find_kind: FindKind) -> Self {
+        let (numbers, kinds) = (FxHashMap::default(), Vec::new());
+        Self { find_kind, numbers, kinds, handlers: vec![None], mistake: None }
+    }
+
+    pub(crate) fn add(&mut self, kind: Arc<str>, handler: &str) {
+        if self.numbers.insert(Arc::clone(&kind), self.handlers.len()).is_some() {
+            self.mistake = Some(format!("the router has two routes for the kind {kind:?}; remove one"));
+        }
+        self.kinds.push(kind);
+        self.handlers.push(Some(handler.into()));
+    }
+
+    pub(crate) fn set_fallback(&mut self, handler: &str) {
+        self.handlers[Self::OTHER] = Some(handler.into());
+    }
+
+    pub(crate) fn mistake(&self) -> Option<&str> {
+        let is_empty = self.handlers.iter().all(Option::is_none);
+        self.mistake.as_deref().or(is_empty.then_some("the router has no routes; add one with `route`"))
+    }
+
+    /// Returns the number of routes, with [`Self::OTHER`].
+    pub(crate) fn count(&self) -> usize {
+        self.handlers.len()
+    }
+
+    pub(crate) fn kind(&self, route: usize) -> Option<&Arc<str>> {
+        self.kinds.get(route.checked_sub(1)?)
+    }
+
+    pub(crate) fn handler(&self, route: usize) -> Option<&Arc<str>> {
+        self.handlers.get(route)?.as_ref()
+    }
+
+    /// Returns the route of a message, with its kind or the reason why it has none.
+    pub(crate) fn find<'a>(&self, message: &'a Message) -> (usize, Result<Cow<'a, str>, BoxError>) {
+        let kind = message.kind().map_or_else(|| (self.find_kind)(message), |kind| Ok(kind.into()));
+        let route = kind.as_ref().ok().and_then(|kind| self.numbers.get(&**kind));
+        (route.copied().unwrap_or(Self::OTHER), kind)
+    }
+
+    /// Returns the route of a message, and its kind if that has no route. The router reports a failure at the call.
+    pub(crate) fn find_early(&self, message: &Message) -> (usize, Option<Arc<str>>) {
+        match caught(|| self.find(message)) {
+            Ok((Self::OTHER, kind)) => (Self::OTHER, kind.ok().map(|kind| shorten(&kind).into())),
+            Ok((route, _)) => (route, None),
+            Err(_) => (Self::OTHER, None),
+        }
+    }
+
+    pub(crate) fn found(&self, route: usize) -> Option<Found> {
+        (route != Self::OTHER).then(|| Found { routes: (&raw const *self).addr(), route })
+    }
+
+    /// Returns the route, if it is one of these.
+    pub(crate) fn recall(&self, found: Found) -> Option<usize> {
+        (found.routes == (&raw const *self).addr()).then_some(found.route)
+    }
+}
+
+/// Cuts a kind for events and logs. It comes from the producer, and can be as long as a body.
+pub(crate) fn shorten(kind: &str) -> &str {
+    kind.char_indices().nth(255).map_or(kind, |(end, _)| &kind[..end])
+}
+
+impl fmt::Debug for Routes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.kinds).finish()
+    }
+}

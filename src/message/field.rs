@@ -1,0 +1,80 @@
+//! Finds one field of a JSON body, without decoding the others.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::Message;
+use crate::codec::json_of;
+use crate::error::BoxError;
+
+impl Message {
+    /// Returns a field of the JSON body as text. `None` if it is missing or null.
+    ///
+    /// Dots in `path` lead into objects, unless a field has them in its name.
+    pub(crate) fn field(&self, path: &str) -> Result<Option<String>, BoxError> {
+        let json = json_of(self)?;
+        Ok(find(&json, path)?.map(text).transpose()?)
+    }
+}
+
+/// Returns the content of a string, and the JSON of any other value.
+pub(crate) fn text(value: &RawValue) -> serde_json::Result<String> {
+    if value.get().starts_with('"') { serde_json::from_str(value.get()) } else { Ok(value.get().to_owned()) }
+}
+
+fn find<'a>(json: &'a [u8], path: &str) -> Result<Option<&'a RawValue>, BoxError> {
+    let (first, rest) = path.split_once('.').unwrap_or((path, ""));
+    Ok(match fields(json, [path, first])? {
+        [None, Some(inner)] if inner.get().starts_with('{') => find(inner.get().as_bytes(), rest)?,
+        [whole, _] => whole,
+    })
+}
+
+/// Returns these fields of an object, unless they are null.
+pub(crate) fn fields<'a, const N: usize>(
+    json: &'a [u8],
+    names: [&str; N],
+) -> Result<[Option<&'a RawValue>; N], BoxError> {
+    let found = serde_json::Deserializer::from_slice(json).deserialize_map(Fields(names));
+    found.map_err(|error| format!("invalid JSON: {error}").into())
+}
+
+struct Fields<'a, const N: usize>([&'a str; N]);
+
+/// The name of a field. Only one with escapes is copied.
+#[derive(serde::Deserialize)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl<'de, const N: usize> Visitor<'de> for Fields<'_, N> {
+    type Value = [Option<&'de RawValue>; N];
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
+        let mut found = [None; N];
+        while let Some(Name(name)) = object.next_key()? {
+            match self.0.iter().position(|wanted| *wanted == name) {
+                Some(place) => found[place] = object.next_value()?,
+                None => drop(object.next_value::<IgnoredAny>()?),
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[test]
+fn a_field_is_found_by_its_path() {
+    let body =
+        r#"{"t\u0079pe": "a\"b", "n": 7, "none": null, "a.b": "flat", "a": {"b": "deep", "c": {"d": true}}}"#;
+    let field = |path| Message::new(body).field(path).unwrap();
+    for (path, expected) in [("type", "a\"b"), ("n", "7"), ("a.b", "flat"), ("a.c.d", "true")] {
+        assert_eq!(field(path).as_deref(), Some(expected), "{path}");
+    }
+    assert_eq!(["none", "missing", "n.x", "a.x", ""].map(field), [const { None }; 5]);
+    assert!(Message::new("[1]").field("type").unwrap_err().to_string().contains("expected an object"));
+}

@@ -1,0 +1,75 @@
+//! One route, without the types of its payload and its handler.
+
+use futures::future::BoxFuture;
+
+use super::kinds::data_of_cloud_event;
+use crate::error::BoxError;
+use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
+
+/// The handler of a route: any [`Handler`], or an async function of the state `S`, the payload `T` and the context.
+///
+/// `O` is its output. The compiler infers `M`, which keeps the two cases apart.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a handler for a route of this router",
+    label = "not a handler for this route",
+    note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, and can have the state first",
+    note = "the state of this router is `{S}`; set it with `with_state` before the route",
+    note = "all routes of a router have the same `O`, and `E` converts to a boxed error"
+)]
+pub trait IntoHandler<S, T, O, M> {
+    #[doc(hidden)]
+    type Handler: Handler<T, Output = O>;
+
+    #[doc(hidden)]
+    fn into_handler(self, state: &S) -> Self::Handler;
+}
+
+#[diagnostic::do_not_recommend]
+impl<S, T, O, H: Handler<T, Output = O>> IntoHandler<S, T, O, ()> for H {
+    type Handler = H;
+
+    fn into_handler(self, _: &S) -> H {
+        self
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S, T, O, F, Fut, E> IntoHandler<S, T, O, (S,)> for F
+where
+    S: Clone + Send + Sync + 'static,
+    F: Fn(S, T, Context) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<O, E>> + Send,
+    T: Send,
+    O: Send + 'static,
+    E: Into<BoxError> + 'static,
+{
+    type Handler = WithState<S, F>;
+
+    fn into_handler(self, state: &S) -> WithState<S, F> {
+        WithState::new(state.clone(), self)
+    }
+}
+
+pub(super) trait Call<O>: Send + Sync {
+    fn call(&self, context: Context) -> BoxFuture<'_, Result<O, HandlerError>>;
+}
+
+pub(super) struct Route<T, H> {
+    pub(super) decoder: Decoder<T>,
+    pub(super) handler: H,
+    pub(super) is_for_cloud_events: bool,
+}
+
+impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Route<T, H> {
+    fn call(&self, context: Context) -> BoxFuture<'_, Result<H::Output, HandlerError>> {
+        Box::pin(async move {
+            context.set_handled(false);
+            let data =
+                if self.is_for_cloud_events { data_of_cloud_event(context.message()) } else { Ok(None) };
+            let data = data.map_err(HandlerError::invalid_input)?;
+            let payload = self.decoder.decode(data.as_ref().unwrap_or(context.message())).await?;
+            context.set_handled(true);
+            self.handler.handle_owned(payload, context).await
+        })
+    }
+}

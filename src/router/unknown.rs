@@ -1,0 +1,92 @@
+//! Remembers when each unknown kind was first seen, so that its messages wait for a newer process for a limited time.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::handler::{Context, HandlerError};
+
+const LOG: &str = "windlass::router";
+
+/// The time for which the messages of an unknown kind are postponed.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// The delays. Each return is another chance for a newer process, but is a delivery on SQS and NATS. They are few, because
+/// RabbitMQ needs a queue for each.
+const FIRST_DELAY: Duration = Duration::from_secs(15);
+const LATER_DELAY: Duration = Duration::from_secs(60);
+
+/// The number of kinds that are remembered. So many new kinds are no deploy, so further ones are not postponed.
+const MAX_KINDS: usize = 10_000;
+
+/// The number of kinds that are logged.
+const MAX_LOGGED: usize = 100;
+
+#[derive(Default)]
+pub(super) struct UnknownKinds(Mutex<Seen>);
+
+#[derive(Default)]
+struct Seen {
+    first_at: HashMap<Box<str>, Instant>,
+    /// The time at which a full memory was last searched for old kinds.
+    swept_at: Option<Instant>,
+}
+
+impl Seen {
+    /// Returns the time since the kind was first seen, and true if that is now and is worth a line in the log.
+    fn note(&mut self, kind: &str, now: Instant) -> (Duration, bool) {
+        if let Some(first_at) = self.first_at.get(kind) {
+            return (now.saturating_duration_since(*first_at), false);
+        }
+        let is_since = |time: Instant, duration| now.saturating_duration_since(time) >= duration;
+        if self.first_at.len() == MAX_KINDS && self.swept_at.is_none_or(|at| is_since(at, LATER_DELAY)) {
+            // The postponed messages of these kinds have had the time to return, and to be dead-lettered.
+            self.first_at.retain(|_, first_at| !is_since(*first_at, 2 * PATIENCE));
+            self.swept_at = Some(now);
+        }
+        if self.first_at.len() == MAX_KINDS {
+            return (PATIENCE, false);
+        }
+        self.first_at.insert(kind.into(), now);
+        (Duration::ZERO, self.first_at.len() <= MAX_LOGGED)
+    }
+}
+
+impl UnknownKinds {
+    fn note(&self, kind: &str, context: &Context) -> (Duration, bool) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).note(kind, context.clock().now())
+    }
+
+    pub(super) fn ignore(&self, kind: &str, context: &Context) {
+        if self.note(kind, context).1 {
+            let queue = context.queue();
+            tracing::info!(target: LOG, queue, kind, "a kind has no route, so its messages are ignored");
+        }
+    }
+
+    /// Returns the error that postpones or dead-letters a message of this kind.
+    pub(super) fn refuse(&self, kind: &str, context: &Context) -> HandlerError {
+        let (age, is_new) = self.note(kind, context);
+        if is_new {
+            tracing::warn!(
+                target: LOG, queue = context.queue(), kind,
+                "a kind has no route, so its messages wait 10 minutes for a newer process, and are then dead-lettered; \
+                 add a `route`, a `fallback` or `ignore_unknown`"
+            );
+        }
+        let delay = if age < LATER_DELAY { FIRST_DELAY } else { LATER_DELAY };
+        HandlerError::UnknownKind { kind: kind.to_owned(), retry_after: (age < PATIENCE).then_some(delay) }
+    }
+}
+
+#[test]
+fn the_memory_is_bounded_and_makes_room_for_later_kinds() {
+    use crate::clock::{Clock, SystemClock};
+
+    let (mut seen, now) = (Seen::default(), SystemClock.now());
+    let logged = (0..2 * MAX_KINDS).filter(|number| seen.note(&number.to_string(), now).1).count();
+    assert_eq!((logged, seen.first_at.len()), (MAX_LOGGED, MAX_KINDS));
+    assert_eq!(seen.note("new", now + LATER_DELAY).0, PATIENCE);
+    assert_eq!(seen.note("7", now + LATER_DELAY).0, LATER_DELAY);
+    assert_eq!(seen.note("new", now + 2 * PATIENCE).0, Duration::ZERO);
+}
