@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use tokio_postgres::{Client, NoTls};
+use windlass::handler::WithState;
 use windlass::{Context, QueueConsumer, postgres};
 
-async fn book(amount: i64, context: Context, database: Arc<Mutex<Client>>) -> anyhow::Result<()> {
+async fn book(database: Arc<Mutex<Client>>, amount: i64, context: Context) -> anyhow::Result<()> {
     let mut database = database.lock().await; // a service would take a connection from its pool
     let transaction = database.transaction().await?;
     transaction.execute("SELECT windlass.ack($1)", &[&postgres::claim(&context)?]).await?;
@@ -36,9 +37,8 @@ async fn main() -> anyhow::Result<()> {
     broker.create_queue("bookings").await?;
     broker.publish("bookings", "250").await?;
 
-    let handler = move |amount: i64, context: Context| book(amount, context, Arc::clone(&database));
     println!("Press Ctrl-C to stop.");
     let source = broker.source("bookings").await?;
-    QueueConsumer::new(source, handler).run(windlass::shutdown_signal()).await?;
+    QueueConsumer::new(source, WithState::new(database, book)).run(windlass::shutdown_signal()).await?;
     Ok(())
 }

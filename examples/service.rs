@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use windlass::handler::WithState;
 use windlass::{Broker, ConsumerHandle, Context, Queue, QueueConsumer};
 
 const ORDERS: Queue<String> = Queue::new("orders");
@@ -16,25 +17,17 @@ const RETURNS: Queue<String> = Queue::new("returns");
 #[derive(Default)]
 struct Stock(Mutex<BTreeMap<String, i32>>);
 
-impl Stock {
-    async fn change(&self, item: String, count: i32) -> Result<(), std::io::Error> {
-        let mut stock = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *stock.entry(item).or_default() += count;
-        println!("{stock:?}");
-        Ok(())
-    }
+async fn change((stock, count): (Arc<Stock>, i32), item: String, _: Context) -> std::io::Result<()> {
+    let mut stock = stock.0.lock().unwrap_or_else(PoisonError::into_inner);
+    *stock.entry(item).or_default() += count;
+    println!("{stock:?}");
+    Ok(())
 }
 
 /// Does all that the service does with its broker.
 pub(crate) async fn serve(broker: &Broker) -> windlass::Result<[ConsumerHandle; 2]> {
     let stock = Arc::new(Stock::default());
-    let change_by = |count| {
-        let stock = Arc::clone(&stock);
-        move |item: String, _: Context| {
-            let stock = Arc::clone(&stock);
-            async move { stock.change(item, count).await }
-        }
-    };
+    let change_by = |count| WithState::new((Arc::clone(&stock), count), change);
     let orders = QueueConsumer::open(broker, &ORDERS, change_by(-1)).await?;
     let returns = QueueConsumer::open(broker, &RETURNS, change_by(1)).await?;
     Ok([orders.max_concurrent(16).start()?, returns.start()?])

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::routing::get;
+use windlass::handler::WithState;
 use windlass::source::Health;
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Queue, QueueConsumer};
 
@@ -44,10 +45,8 @@ pub(crate) async fn serve(
     broker: &Broker,
     client: Arc<impl Client>,
 ) -> anyhow::Result<(ConsumerHandle, axum::Router)> {
-    let handler = move |webhook, context| deliver(Arc::clone(&client), webhook, context);
-    let consumer = QueueConsumer::open(broker, &WEBHOOKS, handler)
+    let consumer = QueueConsumer::open(broker, &WEBHOOKS, WithState::new(client, deliver))
         .await?
-        .named("deliver")
         .max_concurrent(32)
         .rate_limit(100, Duration::from_secs(1))
         .max_per_key(3, windlass::consumer::header_key("tenant"))

@@ -16,6 +16,7 @@
 mod consumer;
 mod delay_line;
 mod drivers;
+mod free_queue;
 mod job;
 mod meter;
 mod options;

@@ -185,7 +185,12 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
             continue;
         };
         let nack = match delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. })) {
-            Some(delay) => postponed(delay, nack.cause()),
+            Some(delay) => {
+                if control.routes.is_some() {
+                    state.notes.update(&in_flight.message, |notes| notes.has_had_turn = true);
+                }
+                postponed(delay, nack.cause())
+            }
             None => control.retry_policy.apply(nack.clone(), &in_flight.message),
         };
         if matches!(nack, Nack::Retry { .. }) && state.keeper.loss(in_flight.id).is_none() {

@@ -87,6 +87,8 @@ pub(super) struct Notes {
     pub(super) has_failed_alone: bool,
     /// True if the message was returned to the queue so that other consumers can take it.
     pub(super) was_offered: bool,
+    /// True if the message has failed while an outage of its route was suspected.
+    pub(super) has_had_turn: bool,
 }
 
 /// The outcome of a message, and the settlement that follows from it. Each step of a call refines it.

@@ -519,11 +519,13 @@ impl Scheduler {
         }
         self.routes.end_quiet(now);
         self.backlog.hold_only(self.routes.suspected());
-        let max_held = MAX_HELD.min(self.rules.max_waiting).max(1);
+        // A message that has had a turn may be a bad one, so it leaves the room to others.
+        let max_held = |next: &InFlight| if next.notes.has_had_turn { MAX_HELD / 10 } else { MAX_HELD };
         while let Some(next @ InFlight { place, .. }) = self.backlog.peek()
             && place.turn == Turn::None
             && self.routes.suspected().contains(&place.route)
-            && (self.backlog.held(place.route) < max_held || self.rules.keeps_order(next))
+            && (self.backlog.held(place.route) < max_held(next).min(self.rules.max_waiting).max(1)
+                || self.rules.keeps_order(next))
         {
             self.backlog.hold_next();
         }

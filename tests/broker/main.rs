@@ -5,6 +5,8 @@
 mod broker;
 mod bulk;
 #[cfg(feature = "json")]
+#[cfg(feature = "json")]
+mod conversions;
 mod copies;
 mod dead_letters;
 mod history;

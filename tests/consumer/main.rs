@@ -9,6 +9,8 @@ mod bench;
 mod circuit_breaker;
 mod consumer;
 mod decisions;
+#[cfg(feature = "json")]
+mod decoding;
 mod errors;
 mod events;
 #[cfg(feature = "metrics")]
@@ -26,6 +28,10 @@ mod panics;
 mod payloads;
 mod policies;
 mod quick_calls;
+#[cfg(feature = "json")]
+mod route_outages;
+#[cfg(feature = "json")]
+mod router;
 #[cfg(feature = "tower")]
 mod service;
 mod settling;

@@ -21,7 +21,7 @@ use windlass::{
 use crate::overtaking::Overtaking;
 
 #[derive(Debug, Clone, Copy)]
-enum Kind {
+pub(crate) enum Kind {
     /// Retries go to the end of the queue.
     Plain,
     /// Retries come first, as over AMQP 1.0.
@@ -30,8 +30,21 @@ enum Kind {
     Counting,
 }
 
-const KINDS: [Kind; 3] = [Kind::Plain, Kind::Overtaking, Kind::Counting];
-const SUSPECTED: Status = Status::Throttled(ThrottleReason::SuspectedOutage);
+pub(crate) const KINDS: [Kind; 3] = [Kind::Plain, Kind::Overtaking, Kind::Counting];
+pub(crate) const SUSPECTED: Status = Status::Throttled(ThrottleReason::SuspectedOutage);
+
+pub(crate) fn open(kind: Kind) -> (ControlledClock, MemoryQueue, Arc<dyn MessageSource>) {
+    let clock = ControlledClock::new();
+    let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
+    let source = match kind {
+        Kind::Plain => queue.source(),
+        _ => {
+            let driver = Overtaking::new(queue.driver(), clock.clone(), matches!(kind, Kind::Counting));
+            Arc::new(Engine::new(driver, Arc::new(clock.clone())))
+        }
+    };
+    (clock, queue, source)
+}
 
 struct Service {
     clock: ControlledClock,
@@ -42,15 +55,7 @@ struct Service {
 
 impl Service {
     fn new(kind: Kind) -> Self {
-        let clock = ControlledClock::new();
-        let queue = MemoryBroker::with_clock(clock.clone()).queue("work");
-        let source = match kind {
-            Kind::Plain => queue.source(),
-            _ => {
-                let driver = Overtaking::new(queue.driver(), clock.clone(), matches!(kind, Kind::Counting));
-                Arc::new(Engine::new(driver, Arc::new(clock.clone())))
-            }
-        };
+        let (clock, queue, source) = open(kind);
         Self { clock, queue, source, is_down: Arc::default() }
     }
 

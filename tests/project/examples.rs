@@ -192,6 +192,8 @@ async fn run_example(name: &str) -> String {
 async fn the_other_examples_run() {
     let printed = run_example("pipeline").await;
     assert_eq!(printed, "shipping the lamp of order-7\nshipping the desk of order-7\n");
+    let printed = run_example("orders").await;
+    assert!(printed.ends_with("to ship: \"lamp\"\n"), "{printed}");
     let printed = run_example("dead_letters").await;
     assert!(
         printed.starts_with("a: terminal: no contract for 250 cents\nb: validation:input: "),

@@ -13,6 +13,8 @@ mod errors;
 mod examples;
 mod layers;
 mod logs;
+#[cfg(feature = "json")]
+mod orders;
 #[cfg(unix)]
 mod package;
 #[cfg(feature = "cli")]

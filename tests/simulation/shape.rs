@@ -8,9 +8,11 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, RetryPolicy, default_on_result};
-use windlass::handler::{BatchResult, CircuitBreaker};
+use windlass::handler::{BatchResult, CircuitBreaker, Handler};
 use windlass::source::Settlement;
-use windlass::{BatchConsumer, BatchContext, Context, HandlerError, Message, MessageSource, QueueConsumer};
+use windlass::{
+    BatchConsumer, BatchContext, Context, HandlerError, Message, MessageSource, QueueConsumer, Router,
+};
 
 use crate::random::Random;
 
@@ -21,6 +23,13 @@ pub(crate) trait Program: Send + Sync + 'static {
     fn on_result(&self, result: &Result<(), HandlerError>, _: &Message) -> Settlement {
         default_on_result(result)
     }
+}
+
+/// Returns a router that spreads the messages over two routes by their ids.
+pub(crate) fn two_routes(handler: impl Handler<Bytes, Output = ()>) -> Router {
+    let handler = Arc::new(handler);
+    let router = Router::by(|message| Some((message.id().bytes().last()? % 2).to_string()));
+    router.route_with_codec("0", Raw, Arc::clone(&handler)).route_with_codec("1", Raw, handler)
 }
 
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use windlass::{BatchConsumer, BatchContext, Context, Error, ErrorKind, Message, 
 use crate::faulty::{Faulty, Truth};
 use crate::handler::{Ledger, Limits, Simulated, key};
 use crate::random::Random;
+use crate::shape::two_routes;
 
 /// Runs one simulation, and panics if a message is lost or treated wrongly.
 pub(crate) fn simulate(seed: u64, verbose: bool) {
@@ -279,7 +280,13 @@ impl World {
             }};
         }
         let source = driver.into_source();
-        let handle = if batch_size == 1 {
+        let handle = if batch_size == 1 && self.random.percent(40) {
+            let handler = move |_: Bytes, context: Context| {
+                let simulated = Arc::clone(&simulated);
+                async move { simulated.handle(&[context], false).await.remove(0) }
+            };
+            start!(QueueConsumer::new(source, two_routes(handler)))
+        } else if batch_size == 1 {
             start!(QueueConsumer::with_codec(source, Raw, move |_: Bytes, context: Context| {
                 let simulated = Arc::clone(&simulated);
                 async move { simulated.handle(&[context], false).await.remove(0) }

@@ -3,16 +3,14 @@
 use std::hint::black_box;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 use windlass::clock::SystemClock;
-use windlass::engine::{Action, Driver, Engine};
-use windlass::source::Capabilities;
+use windlass::engine::Engine;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
+use crate::free_queue::FreeQueue;
 use crate::job::Task;
 use crate::meter::{Measurement, Meter};
 use crate::report::{self, median};
@@ -121,7 +119,11 @@ pub(crate) async fn run(is_plain: bool, case: Case) -> Measurement {
         .enable_all()
         .build()
         .unwrap();
-    let backlog = Backlog::new(case);
+    let templates = (0..KEYS).map(|key| {
+        let message = Message::new(r#"{"n":7}"#);
+        if case.has_keys { message.with_header(KEY, key.to_string()) } else { message }
+    });
+    let backlog = FreeQueue::new(templates.collect(), case.messages);
     let meter = Meter::start();
     let consumed = match is_plain {
         true => runtime.spawn(consume_in_loop(backlog, case)),
@@ -147,7 +149,7 @@ async fn handle(payload: Payload, yields: bool) -> Result<(), HandlerError> {
     Ok(())
 }
 
-async fn consume(backlog: &'static Backlog, Case { has_keys, yields, .. }: Case) {
+async fn consume(backlog: &'static FreeQueue, Case { has_keys, yields, .. }: Case) {
     let source = Arc::new(Engine::new(backlog, Arc::new(SystemClock)));
     let handler = move |payload: Payload, _: Context| handle(payload, yields);
     let mut consumer = QueueConsumer::new(source, handler).max_concurrent(WORKERS);
@@ -158,7 +160,7 @@ async fn consume(backlog: &'static Backlog, Case { has_keys, yields, .. }: Case)
     backlog.all_acked.cancelled().await;
 }
 
-async fn consume_in_loop(backlog: &'static Backlog, Case { yields, .. }: Case) {
+async fn consume_in_loop(backlog: &'static FreeQueue, Case { yields, .. }: Case) {
     let workers = Arc::new(Semaphore::new(WORKERS));
     for message in backlog.take(usize::MAX) {
         let permit = Arc::clone(&workers).acquire_owned().await.unwrap();
@@ -169,69 +171,4 @@ async fn consume_in_loop(backlog: &'static Backlog, Case { yields, .. }: Case) {
         });
     }
     backlog.all_acked.cancelled().await;
-}
-
-/// A queue that costs almost nothing, because it delivers clones of a few messages.
-///
-/// It is never freed, so that tasks do not contend for a reference count.
-struct Backlog {
-    templates: Vec<Message>,
-    length: usize,
-    taken: AtomicUsize,
-    acked: AtomicUsize,
-    all_acked: CancellationToken,
-}
-
-impl Backlog {
-    fn new(case: Case) -> &'static Self {
-        let templates = (0..KEYS).map(|key| {
-            let message = Message::new(r#"{"n":7}"#);
-            if case.has_keys { message.with_header(KEY, key.to_string()) } else { message }
-        });
-        let (templates, (taken, acked, all_acked)) = (templates.collect(), Default::default());
-        Box::leak(Box::new(Self { templates, length: case.messages, taken, acked, all_acked }))
-    }
-
-    fn take(&self, max: usize) -> impl Iterator<Item = Message> {
-        let end = |start: usize| start.saturating_add(max).min(self.length);
-        let start =
-            self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |start| Some(end(start))).unwrap();
-        (start..end(start)).map(|number| self.templates[number % KEYS].clone())
-    }
-
-    fn ack(&self, count: usize) {
-        if self.acked.fetch_add(count, Ordering::Relaxed) + count == self.length {
-            self.all_acked.cancel();
-        }
-    }
-}
-
-impl Driver for &'static Backlog {
-    type Token = ();
-
-    fn queue_name(&self) -> &str {
-        "overhead"
-    }
-
-    fn system(&self) -> &'static str {
-        "bench"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
-    }
-
-    async fn fetch(&self, max: usize) -> windlass::Result<Vec<(Message, ())>> {
-        Ok(self.take(max).map(|message| (message, ())).collect())
-    }
-
-    async fn settle(&self, batch: &[((), Action)]) -> windlass::Result<Vec<windlass::Result<()>>> {
-        if let Some((_, action)) = batch.iter().find(|(_, action)| !matches!(action, Action::Remove)) {
-            // The message would never be acked. A panic would end only this task, and the turn would hang.
-            eprintln!("a healthy message was settled with {action:?}");
-            std::process::exit(1);
-        }
-        self.ack(batch.len());
-        Ok(batch.iter().map(|_| Ok(())).collect())
-    }
 }
