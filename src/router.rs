@@ -40,6 +40,7 @@
 //! **An unknown kind** may be meant for the next version of your service. So its messages are postponed, and keep their
 //! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`.
 //! [`fallback`](Router::fallback) handles them instead, and [`ignore_unknown`](Router::ignore_unknown) deletes them.
+//! SQS and NATS count each delivery, so the newer process sees up to three further attempts there.
 //!
 //! **An [outage](crate::guide::failures#outages)** of one route holds back only that route. Events, metrics and dead
 //! letters show the kind.

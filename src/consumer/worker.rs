@@ -87,10 +87,11 @@ impl Workers {
     pub(super) async fn run(self: Arc<Self>, pause: Duration) -> Result<()> {
         let control = &*self.caller.control;
         let (queue, clock) = (Arc::clone(&control.queue), Arc::clone(&control.clock));
+        let (shutdown, has_exact_attempts) = (control.shutdown.clone(), control.rules.has_exact_attempts);
         let mut worker = Worker {
             shared: &self,
             control,
-            origin: Arc::new(Origin { queue, clock, shutdown: control.shutdown.clone() }),
+            origin: Arc::new(Origin { queue, clock, shutdown, has_exact_attempts }),
             activity: Activity::None,
             batch: Vec::new(),
             acks: Vec::new(),

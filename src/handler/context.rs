@@ -28,6 +28,9 @@ pub(crate) struct Origin {
     pub(crate) clock: Arc<dyn Clock>,
     /// The parent of the tokens of these calls.
     pub(crate) shutdown: CancellationToken,
+    /// False if the broker counts each delivery as an attempt.
+    #[cfg_attr(not(feature = "json"), allow(dead_code))]
+    pub(crate) has_exact_attempts: bool,
 }
 
 impl Context {
@@ -43,7 +46,12 @@ impl Context {
     }
 
     fn without_queue(transport: &'static str, message: Message, token: CancellationToken) -> Self {
-        let origin = Origin { queue: "".into(), clock: Arc::new(SystemClock), shutdown: token.clone() };
+        let origin = Origin {
+            queue: "".into(),
+            clock: Arc::new(SystemClock),
+            shutdown: token.clone(),
+            has_exact_attempts: true,
+        };
         Self::for_queue(message, Arc::new(origin), Record::new(transport, Duration::ZERO), Some(token))
     }
 
@@ -77,6 +85,11 @@ impl Context {
     #[cfg(feature = "json")]
     pub(crate) fn route(&self) -> Option<Found> {
         self.route
+    }
+
+    #[cfg(feature = "json")]
+    pub(crate) fn has_exact_attempts(&self) -> bool {
+        self.origin.has_exact_attempts
     }
 
     /// Records whether a router has passed the message to a handler.

@@ -11,10 +11,7 @@ const LOG: &str = "windlass::router";
 /// The time for which the messages of an unknown kind are postponed.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// The delays. Each return is another chance for a newer process, but is a delivery on SQS and NATS. They are few, because
-/// RabbitMQ needs a queue for each.
-const FIRST_DELAY: Duration = Duration::from_secs(15);
-const LATER_DELAY: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// The number of kinds that are remembered. So many new kinds are no deploy, so further ones are not postponed.
 const MAX_KINDS: usize = 10_000;
@@ -39,7 +36,7 @@ impl Seen {
             return (now.saturating_duration_since(*first_at), false);
         }
         let is_since = |time: Instant, duration| now.saturating_duration_since(time) >= duration;
-        if self.first_at.len() == MAX_KINDS && self.swept_at.is_none_or(|at| is_since(at, LATER_DELAY)) {
+        if self.first_at.len() == MAX_KINDS && self.swept_at.is_none_or(|at| is_since(at, MINUTE)) {
             // The postponed messages of these kinds have had the time to return, and to be dead-lettered.
             self.first_at.retain(|_, first_at| !is_since(*first_at, 2 * PATIENCE));
             self.swept_at = Some(now);
@@ -74,8 +71,21 @@ impl UnknownKinds {
                  add a `route`, a `fallback` or `ignore_unknown`"
             );
         }
-        let delay = if age < LATER_DELAY { FIRST_DELAY } else { LATER_DELAY };
+        let delay = delay(age, context.has_exact_attempts());
         HandlerError::UnknownKind { kind: kind.to_owned(), retry_after: (age < PATIENCE).then_some(delay) }
+    }
+}
+
+/// Returns the delay for a kind of this age. There are few different ones, because RabbitMQ needs a queue for each.
+///
+/// Each return is another chance to meet a newer process. But if each delivery is an attempt, that process cannot tell
+/// the returns from failures. There, a message returns at most three times.
+fn delay(age: Duration, has_exact_attempts: bool) -> Duration {
+    match (has_exact_attempts, age.as_secs() / 60) {
+        (true, 0) => MINUTE / 4,
+        (true, _) | (false, 0) => MINUTE,
+        (false, 1..5) => MINUTE * 4,
+        (false, _) => MINUTE * 5,
     }
 }
 
@@ -86,7 +96,7 @@ fn the_memory_is_bounded_and_makes_room_for_later_kinds() {
     let (mut seen, now) = (Seen::default(), SystemClock.now());
     let logged = (0..2 * MAX_KINDS).filter(|number| seen.note(&number.to_string(), now).1).count();
     assert_eq!((logged, seen.first_at.len()), (MAX_LOGGED, MAX_KINDS));
-    assert_eq!(seen.note("new", now + LATER_DELAY).0, PATIENCE);
-    assert_eq!(seen.note("7", now + LATER_DELAY).0, LATER_DELAY);
+    assert_eq!(seen.note("new", now + MINUTE).0, PATIENCE);
+    assert_eq!(seen.note("7", now + MINUTE).0, MINUTE);
     assert_eq!(seen.note("new", now + 2 * PATIENCE).0, Duration::ZERO);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use windlass::bullmq::{Job, JobOptions, NAME, job_name};
 use windlass::codec::{ContentType, Json};
-use windlass::{Context, HandlerError, Message, QueueConsumer};
+use windlass::{Context, HandlerError, Message, QueueConsumer, Router};
 
 use crate::support::ledger::{Ledger, publish};
 use crate::support::{receive, until};
@@ -19,6 +19,7 @@ with_both_versions!(
     node_follows_the_options_of_a_published_job,
     an_idle_worker_for_node_is_woken,
     completed_jobs_stay_as_configured,
+    the_name_of_a_job_is_its_kind,
 );
 
 const ADD_5000: &str = "await kept.queue.addBulk(Array.from({ length: 5000 }, (_, data) => ({ name: 'count', data, opts: { attempts: 2 } })));";
@@ -166,4 +167,22 @@ async fn the_marker_has_the_time_of_the_first_delayed_job() {
         markers.push(run::<(String, u64)>(&redis, "ZPOPMIN bull:orders:marker").await);
     }
     assert_eq!(markers[0], markers[1]);
+}
+
+async fn the_name_of_a_job_is_its_kind(mut shop: Shop) {
+    async fn echo<T: serde::Serialize>(data: T, context: Context) -> Result<(), HandlerError> {
+        let job = context.message().metadata::<Job>().unwrap();
+        job.set_result(&(std::any::type_name::<T>(), data)).map_err(HandlerError::terminal)
+    }
+    shop.node.run("for (const [name, data] of [['refund', 1], ['count', 7], ['flag', true]]) await kept.queue.add(name, data)").await;
+    shop.broker.publish("orders", Message::new("8").with_kind("count")).await.unwrap();
+    let router = Router::new().route("count", echo::<u32>).route("flag", echo::<bool>);
+    let consumer = QueueConsumer::new(shop.source().await, router).start().unwrap();
+    let seen = "await until(async () => await kept.queue.getCompletedCount() === 3 && await kept.queue.getDelayedCount());
+        const done = (await kept.queue.getCompleted()).sort((a, b) => a.id - b.id);
+        const [waiting] = await kept.queue.getDelayed();
+        return [...done.map((job) => [job.name, ...job.returnvalue]), [waiting.name, waiting.attemptsMade]];";
+    let expected = json!([["count", "u32", 7], ["flag", "bool", true], ["count", "u32", 8], ["refund", 0]]);
+    assert_eq!(shop.node.run(seen).await, expected);
+    consumer.stop().await;
 }

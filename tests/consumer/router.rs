@@ -19,6 +19,7 @@ use windlass::{
     BatchConsumer, BatchContext, Context, ErrorKind, HandlerError, Message, Queue, QueueConsumer, Router,
 };
 
+use crate::outages::{Kind, open};
 use crate::support::{Logs, log_to};
 
 type Calls = Arc<Mutex<Vec<String>>>;
@@ -210,6 +211,15 @@ async fn a_newer_process_takes_an_unknown_kind_as_its_first_attempt() {
     let router = shop.routes(Router::new()).route("refund", number);
     let _new = QueueConsumer::new(shop.queue.source(), router).start().unwrap();
     assert_eq!(shop.after(60).await, ["number 3, attempt 1"]);
+}
+
+#[tokio::test]
+async fn an_unknown_kind_returns_only_three_times_if_the_broker_counts_deliveries() {
+    let (clock, queue, source) = open(Kind::Counting);
+    queue.publish(Message::new("1").with_kind("refund"));
+    let consumer = QueueConsumer::new(source, Router::new().route("decline", decline)).start().unwrap();
+    clock.advance(Duration::from_secs(601)).await;
+    assert_eq!((consumer.stats().requeued, consumer.stats().dead_lettered), (3, 1));
 }
 
 #[tokio::test]

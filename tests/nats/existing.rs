@@ -259,3 +259,34 @@ async fn sources_take_turns_if_few_may_wait() {
     };
     tokio::join!(ack_next(&sources[0]), ack_next(&sources[1]), publish);
 }
+
+#[cfg(feature = "json")]
+#[tokio::test]
+async fn a_router_takes_the_subject_as_the_kind_also_for_a_retry() {
+    use windlass::consumer::{Journal, RetryPolicy};
+    use windlass::{Context, QueueConsumer, Router};
+
+    let ((_nats, plain, broker), journal) = (with_stream().await, Journal::new());
+    for (subject, body) in [("orders.viewed", "noise"), ("orders.paid", "250"), ("orders.cancelled", "true")]
+    {
+        plain.publish(subject, body).await;
+    }
+    let paid = async |cents: u64, context: Context| {
+        if context.attempt() > 1 && cents == 250 { Ok(()) } else { Err("again") }
+    };
+    let cancelled = async |_: bool, _: Context| Ok::<_, &str>(());
+    let router =
+        Router::new().route("orders.paid", paid).route("orders.cancelled", cancelled).ignore_unknown();
+    let consumer = QueueConsumer::new(broker.source_with("ORDERS", &group("billing")).await.unwrap(), router);
+    let consumer = consumer.retry_policy(RetryPolicy::delays([Duration::from_millis(10)]));
+    let _consumer = consumer.on_event(journal.recorder()).start().unwrap();
+    until("all deliveries are settled", async || journal.events().len() == 4).await;
+    let mut seen = Vec::from_iter(
+        journal.events().into_iter().map(|event| format!("{} {}", event.kind.unwrap(), event.outcome.name())),
+    );
+    seen.sort();
+    assert_eq!(
+        seen,
+        ["orders.cancelled done", "orders.paid done", "orders.paid failed", "orders.viewed not_called"]
+    );
+}
