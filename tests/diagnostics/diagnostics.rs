@@ -1,0 +1,6 @@
+//! Pins the errors of the compiler for wrong handlers. After a change, run it with `TRYBUILD=overwrite`, and read the texts.
+
+#[test]
+fn a_wrong_handler_gets_a_clear_error() {
+    trybuild::TestCases::new().compile_fail("wrong/*.rs");
+}
