@@ -4,9 +4,14 @@
 //! |---|---|
 //! | [`Json`], the default | JSON, with serde |
 //! | [`Raw`] | the bytes as they are |
+//! | `Protobuf` (feature `protobuf`) | Protocol Buffers, with prost |
+//! | `ConfluentAvro` (feature `confluent-avro`) | Avro for a `SchemaRegistry`, with serde |
+//! | `ConfluentJson` (feature `confluent-json`) | JSON for a `SchemaRegistry`, with serde |
+//! | `ConfluentProtobuf` (feature `confluent-protobuf`) | Protocol Buffers for a `SchemaRegistry`, with prost |
 //! | `Lz4` around another codec (feature `lz4`) | the body of that codec, compressed |
 //! | [`Decompress`] around another codec | the body of that codec, which may arrive [compressed](#compression) |
 //! | [`ContentType`] around another codec | the body of that codec, with a checked content type |
+//! | [`Optional`] around another codec | the body of that codec, or a Kafka tombstone for `None` |
 //! | a [`Queue`](crate::Queue) or a [`Topic`](crate::Topic) | the body of its codec |
 //!
 //! A message that cannot be decoded is dead-lettered with the cause `validation:input`, without calling the handler.
@@ -36,8 +41,8 @@
 //!
 //! # Compression
 //!
-//! [`Json`] decompresses a body by its [content encoding](Message::content_encoding), in any case and also in a list such
-//! as `gzip, identity` or `gzip:UTF-8`. Any other label, such as `ISO-8859-1`, is ignored.
+//! The codecs for JSON, Protobuf and Avro decompress a body by its [content encoding](Message::content_encoding), in any case
+//! and also in a list such as `gzip, identity` or `gzip:UTF-8`. Any other label, such as `ISO-8859-1`, is ignored.
 //!
 //! | content encoding | body | feature |
 //! |---|---|---|
@@ -54,21 +59,37 @@
 //! [setting of the broker](crate::guide::connecting#compression).
 
 pub(crate) mod compression;
+#[cfg(any(feature = "confluent-avro", feature = "confluent-json", feature = "confluent-protobuf"))]
+mod confluent;
 mod decompress;
 #[cfg(feature = "json")]
 mod json;
 #[cfg(feature = "lz4")]
 mod lz4;
+mod optional;
+#[cfg(feature = "protobuf")]
+mod protobuf;
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
+#[cfg(feature = "confluent-avro")]
+pub use confluent::ConfluentAvro;
+#[cfg(feature = "confluent-json")]
+pub use confluent::ConfluentJson;
+#[cfg(feature = "confluent-protobuf")]
+pub use confluent::ConfluentProtobuf;
+#[cfg(any(feature = "confluent-avro", feature = "confluent-json", feature = "confluent-protobuf"))]
+pub use confluent::SchemaRegistry;
 pub use decompress::Decompress;
 #[cfg(feature = "json")]
 pub(crate) use json::{decode as decode_json, json_of};
 #[cfg(feature = "lz4")]
 pub use lz4::Lz4;
+pub use optional::Optional;
+#[cfg(feature = "protobuf")]
+pub use protobuf::Protobuf;
 
 use crate::error::BoxError;
 use crate::message::Message;

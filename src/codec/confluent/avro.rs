@@ -1,0 +1,171 @@
+//! The codec for Avro with a schema in the registry.
+
+mod logical;
+mod mismatch;
+mod reader;
+mod types;
+mod writer;
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde::de::value::UnitDeserializer;
+use serde_value::Value;
+
+use self::mismatch::Mismatch;
+use self::types::Types;
+use super::cache::Cache;
+use super::client::Client;
+use super::frame::{self, Frame};
+use super::registry::SchemaRegistry;
+use super::schema::{CANNOT_PUBLISH, Registered};
+use crate::codec::Codec;
+use crate::codec::optional::tombstone;
+use crate::error::{BoxError, Result};
+use crate::message::Message;
+
+/// Avro with a schema in a [`SchemaRegistry`], with serde. Needs the feature `confluent-avro`.
+///
+/// ```no_run
+/// use windlass::codec::{ConfluentAvro, SchemaRegistry};
+/// use windlass::{Context, HandlerError, Queue, QueueConsumer};
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Order {
+///     item: String,
+///     note: Option<String>,
+/// }
+///
+/// async fn ship(order: Order, _: Context) -> Result<(), HandlerError> {
+///     println!("{}", order.item);
+///     Ok(())
+/// }
+///
+/// # async fn example(broker: windlass::Broker) -> windlass::Result<()> {
+/// let codec = ConfluentAvro::new(&SchemaRegistry::new("http://localhost:8081"))?;
+/// let consumer = QueueConsumer::open(&broker, &Queue::with_codec("orders", codec.clone()), ship).await?.start()?;
+///
+/// // Only a publisher needs a subject.
+/// let orders = Queue::with_codec("orders", codec.with_latest_schema("orders-value").await?);
+/// broker.send(&orders, &Order { item: "lamp".into(), note: None }).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Types
+///
+/// | Avro | Rust |
+/// |---|---|
+/// | `record` | a struct with any name, and its fields in any order |
+/// | `int`, `long`, `float`, `double` | any number that can hold the value |
+/// | `bytes`, `fixed` | `Vec<u8>`, `Bytes`, `[u8; N]` |
+/// | `enum` | an enum with the symbols as variants, or a `String` |
+/// | a union with `null` | `Option` |
+/// | a union of several types | an enum with variants that are named after them, such as `Card(Card)` and `Long(i64)`, or an untagged enum |
+/// | `decimal`, up to 38 digits | a type that serde stores as text, such as `String` or `rust_decimal::Decimal`, or `f64` |
+/// | `uuid` | `Uuid`, `String` |
+/// | `date`, `time-*`, `timestamp-*`, `local-timestamp-*` | the number, or a type that serde stores as ISO 8601, as in chrono and jiff |
+///
+/// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep.
+///
+/// # When the schema changes
+///
+/// A record is read with the schema that wrote it, and your type takes the place of the reader's schema. Fields that your
+/// type lacks are skipped. A field that older records lack needs an `Option` or `#[serde(default)]`. Use `#[serde(alias)]`
+/// for a renamed field, and `#[serde(other)]` for new symbols of an enum.
+///
+/// In a published record, fields that your type lacks get their defaults from the schema. A field that the schema lacks is
+/// an error, because its value would be lost.
+#[derive(Clone)]
+pub struct ConfluentAvro {
+    cache: Arc<Cache<Types>>,
+    publishing: Option<Arc<Registered<Types>>>,
+}
+
+impl ConfluentAvro {
+    /// Creates a codec that can decode. Sends no request.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the URL, the token, the `ca` or the `timeout` of `registry` is invalid.
+    pub fn new(registry: &SchemaRegistry) -> Result<Self> {
+        Ok(Self { cache: Cache::new(Client::new(registry)?), publishing: None })
+    }
+
+    /// Returns a codec that also publishes, with the schema that is now the newest of `subject`. The subject of a topic is
+    /// usually `<topic>-value`. The schema may have references.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the subject does not exist, `Invalid` if it has no valid Avro schema, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn with_latest_schema(&self, subject: &str) -> Result<Self> {
+        Ok(Self { publishing: Some(Arc::new(self.cache.client.latest(subject).await?)), ..self.clone() })
+    }
+
+    /// Returns a codec that also publishes, with `schema`. Registers it if `subject` does not have it yet.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the schema is invalid or incompatible, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
+        let registered = self.cache.client.register(subject, schema).await?;
+        Ok(Self { publishing: Some(Arc::new(registered)), ..self.clone() })
+    }
+
+    fn write(&self, payload: &Value) -> Result<Message, BoxError> {
+        if matches!(payload, Value::Option(None) | Value::Unit) {
+            return Ok(tombstone());
+        }
+        let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
+        let mut body = frame::start(*id);
+        writer::write(schema, payload, &mut body)
+            .map_err(|mismatch| format!("the payload does not fit schema {id}: {mismatch}"))?;
+        Ok(Message::new(body))
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentAvro {
+    fn encode(&self, payload: &T) -> Result<Message, BoxError> {
+        self.write(&serde_value::to_value(payload)?)
+    }
+
+    fn decode(&self, message: &Message) -> Result<T, BoxError> {
+        if message.is_tombstone() {
+            return read_tombstone();
+        }
+        let frame = Frame::read(message)?;
+        read(&frame, &*self.cache.get(frame.id)?)
+    }
+
+    async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
+        if message.is_tombstone() {
+            return read_tombstone();
+        }
+        let frame = Frame::read(message)?;
+        let types = self.cache.fetch(frame.id).await?;
+        read(&frame, &types)
+    }
+}
+
+fn read<T: DeserializeOwned>(frame: &Frame<'_>, types: &Types) -> Result<T, BoxError> {
+    reader::read(types, frame.payload())
+        .map_err(|mismatch| format!("invalid Avro for schema {}: {mismatch}", frame.id).into())
+}
+
+fn read_tombstone<T: DeserializeOwned>() -> Result<T, BoxError> {
+    T::deserialize(UnitDeserializer::<Mismatch>::new())
+        .map_err(|_| "the record is a tombstone; let the handler take an `Option`".into())
+}
+
+impl fmt::Debug for ConfluentAvro {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfluentAvro")
+            .field("url", &self.cache.client.url.as_str())
+            .field("schema", &self.publishing.as_ref().map(|registered| registered.id))
+            .finish_non_exhaustive()
+    }
+}

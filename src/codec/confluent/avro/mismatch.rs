@@ -1,0 +1,43 @@
+//! The error for a value that does not fit its Avro type, with the path to its field.
+
+use std::fmt;
+
+#[derive(Debug)]
+pub(super) struct Mismatch {
+    text: String,
+    /// The fields around the value, innermost first.
+    path: Vec<String>,
+}
+
+impl Mismatch {
+    pub(super) fn new(text: impl fmt::Display) -> Self {
+        Self { text: text.to_string(), path: Vec::new() }
+    }
+
+    pub(super) fn in_field(mut self, name: &str) -> Self {
+        self.path.push(name.to_owned());
+        self
+    }
+
+    pub(super) fn depth(&self) -> usize {
+        self.path.len()
+    }
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.path.is_empty() {
+            let path: Vec<_> = self.path.iter().rev().map(String::as_str).collect();
+            write!(f, "at `{}`: ", path.join("."))?;
+        }
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Mismatch {}
+
+impl serde::de::Error for Mismatch {
+    fn custom<T: fmt::Display>(text: T) -> Self {
+        Self::new(text)
+    }
+}

@@ -1,0 +1,210 @@
+//! Parses an Avro schema into a table of types. The registry has validated it, so only what the encoding needs is read.
+
+use std::collections::HashMap;
+use std::ops::Index;
+
+use serde_json::Value;
+
+use super::logical::Logical;
+use crate::codec::confluent::schema::Schema;
+
+/// The deepest nesting of values. A recursive type could otherwise overflow the stack.
+pub(super) const MAX_DEPTH: usize = 100;
+
+/// The types of a schema. They refer to each other by their positions, so they can be recursive.
+pub(super) struct Types {
+    table: Vec<Type>,
+    root: usize,
+}
+
+pub(super) struct Type {
+    /// The full name of a record, an enum or a fixed. For other types, their keyword, such as `long`.
+    pub(super) name: String,
+    pub(super) kind: Kind,
+    pub(super) logical: Option<Logical>,
+}
+
+pub(super) enum Kind {
+    Null,
+    Boolean,
+    Int,
+    Long,
+    Float,
+    Double,
+    Bytes,
+    String,
+    Fixed(usize),
+    Enum(Vec<String>),
+    Array(usize),
+    Map(usize),
+    /// No branch is a union itself.
+    Union(Vec<usize>),
+    Record(Vec<Field>),
+}
+
+pub(super) struct Field {
+    pub(super) name: String,
+    pub(super) of: usize,
+    pub(super) default: Option<serde_value::Value>,
+}
+
+impl Type {
+    pub(super) fn short_name(&self) -> &str {
+        self.name.rsplit('.').next().unwrap_or_default()
+    }
+
+    /// Returns true if this variant of a Rust enum stands for the type in a union.
+    pub(super) fn is_called(&self, variant: &str) -> bool {
+        !matches!(self.kind, Kind::Null)
+            && (variant == self.name || variant.eq_ignore_ascii_case(self.short_name()))
+    }
+}
+
+impl Types {
+    pub(super) fn root(&self) -> &Type {
+        &self[self.root]
+    }
+
+    /// Returns true if the schema is just `bytes`. Confluent's clients write such a value without its length.
+    pub(super) fn is_raw(&self) -> bool {
+        matches!(self.root().kind, Kind::Bytes)
+    }
+}
+
+impl Index<usize> for Types {
+    type Output = Type;
+
+    fn index(&self, position: usize) -> &Type {
+        &self.table[position]
+    }
+}
+
+impl Schema for Types {
+    const TYPE: &str = "AVRO";
+
+    fn parse(text: &str, references: &[(String, String)]) -> Result<Self, String> {
+        let mut parser = Parser::default();
+        let mut parse =
+            |text| parser.parse(&serde_json::from_str(text).map_err(|error| error.to_string())?, "");
+        for (_, text) in references {
+            parse(text)?;
+        }
+        let root = parse(text)?;
+        Ok(Self { table: parser.table, root })
+    }
+}
+
+#[derive(Default)]
+struct Parser {
+    table: Vec<Type>,
+    named: HashMap<String, usize>,
+}
+
+impl Parser {
+    /// Returns the position of the type that `json` defines or names. serde_json limits the depth of the recursion.
+    fn parse(&mut self, json: &Value, namespace: &str) -> Result<usize, String> {
+        let keyword = match json {
+            Value::Array(branches) => return self.parse_union(branches, namespace),
+            Value::String(keyword) => keyword,
+            _ => match json.get("type").ok_or("a type lacks `type`")? {
+                Value::String(keyword) => keyword,
+                inner => return self.parse(inner, namespace),
+            },
+        };
+        let kind = match keyword.as_str() {
+            "null" => Kind::Null,
+            "boolean" => Kind::Boolean,
+            "int" => Kind::Int,
+            "long" => Kind::Long,
+            "float" => Kind::Float,
+            "double" => Kind::Double,
+            "bytes" => Kind::Bytes,
+            "string" => Kind::String,
+            "array" if json.is_object() => Kind::Array(self.parse(&json["items"], namespace)?),
+            "map" if json.is_object() => Kind::Map(self.parse(&json["values"], namespace)?),
+            "record" | "error" | "enum" | "fixed" if json.is_object() => {
+                return self.parse_named(keyword, json, namespace);
+            }
+            name => {
+                let found = self.named.get(&full_name(name, namespace)).or_else(|| self.named.get(name));
+                return found
+                    .copied()
+                    .ok_or_else(|| format!("the type `{name}` is neither defined nor referenced"));
+            }
+        };
+        Ok(self.add(keyword, kind, json))
+    }
+
+    fn parse_union(&mut self, branches: &[Value], namespace: &str) -> Result<usize, String> {
+        let branches: Vec<_> =
+            branches.iter().map(|json| self.parse(json, namespace)).collect::<Result<_, _>>()?;
+        if branches.iter().any(|branch| matches!(self.table[*branch].kind, Kind::Union(_))) {
+            return Err("a union contains a union".into());
+        }
+        Ok(self.add("union", Kind::Union(branches), &Value::Null))
+    }
+
+    fn parse_named(&mut self, keyword: &str, json: &Value, namespace: &str) -> Result<usize, String> {
+        let name = json["name"].as_str().ok_or_else(|| format!("a type `{keyword}` lacks `name`"))?;
+        let name = full_name(name, json["namespace"].as_str().unwrap_or(namespace));
+        let lacks = |attribute: &str| format!("`{name}` lacks valid `{attribute}`");
+        let kind = match keyword {
+            "enum" => {
+                Kind::Enum(serde_json::from_value(json["symbols"].clone()).map_err(|_| lacks("symbols"))?)
+            }
+            "fixed" => Kind::Fixed(serde_json::from_value(json["size"].clone()).map_err(|_| lacks("size"))?),
+            _ => Kind::Record(Vec::new()),
+        };
+        // A record gets its position before its fields are parsed, because they can refer to it.
+        let position = self.add(&name, kind, json);
+        self.named.insert(name.clone(), position);
+        if matches!(self.table[position].kind, Kind::Record(_)) {
+            let namespace = name.rsplit_once('.').unwrap_or_default().0;
+            let fields = json["fields"].as_array().ok_or_else(|| lacks("fields"))?.iter().map(|field| {
+                let default = field.get("default").map(serde_value::to_value).transpose();
+                Ok(Field {
+                    name: field["name"].as_str().ok_or_else(|| lacks("fields"))?.to_owned(),
+                    of: self.parse(&field["type"], namespace)?,
+                    default: default.map_err(|error| error.to_string())?,
+                })
+            });
+            let fields = fields.collect::<Result<_, String>>()?;
+            self.table[position].kind = Kind::Record(fields);
+        }
+        Ok(position)
+    }
+
+    fn add(&mut self, name: &str, kind: Kind, json: &Value) -> usize {
+        self.table.push(Type { name: name.to_owned(), logical: logical(&kind, json), kind });
+        self.table.len() - 1
+    }
+}
+
+fn full_name(name: &str, namespace: &str) -> String {
+    if name.contains('.') || namespace.is_empty() {
+        name.trim_start_matches('.').to_owned()
+    } else {
+        format!("{namespace}.{name}")
+    }
+}
+
+/// Returns `None` for a logical type that is unknown or invalid. Avro then uses the underlying type.
+fn logical(kind: &Kind, json: &Value) -> Option<Logical> {
+    let small = |number: &Value| u8::try_from(number.as_u64()?).ok().map(usize::from);
+    let name = json["logicalType"].as_str()?;
+    let (family, unit) = name.rsplit_once('-').unwrap_or((name, ""));
+    let nanos =
+        [("millis", 1_000_000), ("micros", 1_000), ("nanos", 1)].into_iter().find(|known| known.0 == unit);
+    Some(match (family, kind, nanos) {
+        ("decimal", Kind::Bytes | Kind::Fixed(_), _) => Logical::Decimal {
+            precision: json["precision"].as_u64()?.try_into().ok()?,
+            scale: json.get("scale").map_or(Some(0), small)?,
+        },
+        ("uuid", Kind::String | Kind::Fixed(16), _) => Logical::Uuid,
+        ("date", Kind::Int, _) => Logical::Date,
+        ("time", Kind::Int | Kind::Long, Some((_, nanos))) => Logical::Time { nanos },
+        ("timestamp", Kind::Long, Some((_, nanos))) => Logical::Timestamp { nanos },
+        ("local-timestamp", Kind::Long, Some((_, nanos))) => Logical::LocalTimestamp { nanos },
+        _ => return None,
+    })
+}

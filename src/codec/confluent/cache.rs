@@ -1,0 +1,146 @@
+//! Keeps the schemas that records have named, and decides when to ask the registry for one.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared, WeakShared};
+use tokio::sync::Semaphore;
+
+use super::client::Client;
+use super::schema::{Schema, SchemaId};
+use crate::clock::after;
+use crate::error::{Error, ErrorKind, Result};
+
+const MAX_SCHEMAS: usize = 1_000;
+const MAX_FAILURES: usize = 1_000;
+
+/// The limit for lookups that have a connection at the same time.
+const MAX_REQUESTS: usize = 32;
+
+/// The time for which a failure is repeated without a request.
+const PAUSE: Duration = Duration::from_secs(1);
+
+type Lookup<S> = BoxFuture<'static, Result<Arc<S>>>;
+
+pub(super) struct Cache<S> {
+    pub(super) client: Client,
+    requests: Semaphore,
+    state: Mutex<State<S>>,
+}
+
+/// Failures are kept apart from schemas, so that bad ids cannot evict good ones.
+struct State<S> {
+    /// Each schema, with the value of `uses` when it was last used.
+    schemas: HashMap<SchemaId, (Arc<S>, u64)>,
+    uses: u64,
+    /// Each failure, with the end of its pause.
+    failures: HashMap<SchemaId, (Error, Instant)>,
+    /// The callers own and poll a lookup. So there is no task, and a lookup ends with its last caller.
+    lookups: HashMap<SchemaId, WeakShared<Lookup<S>>>,
+    /// The error of the latest lookup and the end of its pause, if that lookup has timed out.
+    timeout: Option<(Error, Instant)>,
+}
+
+impl<S: Schema> Cache<S> {
+    pub(super) fn new(client: Client) -> Arc<Self> {
+        let (schemas, failures, lookups) = Default::default();
+        let state = Mutex::new(State { schemas, uses: 0, failures, lookups, timeout: None });
+        Arc::new(Self { client, requests: Semaphore::new(MAX_REQUESTS), state })
+    }
+
+    /// Returns a schema without a request.
+    pub(super) fn get(&self, id: SchemaId) -> Result<Arc<S>> {
+        let known = self.known(&mut self.lock(), id).unwrap_or_else(|| {
+            let text = "the schema has not been fetched yet; call `decode_async`, which can wait for it";
+            Err(self.client.error(ErrorKind::NotFound, text))
+        });
+        known.map_err(|error| error.with_context("schema", id.to_string()))
+    }
+
+    /// Returns a schema, from the registry if necessary. Cancel safe.
+    pub(super) async fn fetch(self: &Arc<Self>, id: SchemaId) -> Result<Arc<S>> {
+        let result = async {
+            let lookup = {
+                let mut state = self.lock();
+                match self.known(&mut state, id) {
+                    Some(known) => return known,
+                    None => self.join_or_start(&mut state, id)?,
+                }
+            };
+            lookup.await
+        };
+        result.await.map_err(|error| error.with_context("schema", id.to_string()))
+    }
+
+    fn known(&self, state: &mut State<S>, id: SchemaId) -> Option<Result<Arc<S>>> {
+        if let Some((schema, used)) = state.schemas.get_mut(&id) {
+            state.uses += 1;
+            *used = state.uses;
+            return Some(Ok(Arc::clone(schema)));
+        }
+        let (error, end) = state.failures.get(&id)?;
+        (self.client.clock.now() < *end).then(|| Err(error.clone()))
+    }
+
+    fn join_or_start(self: &Arc<Self>, state: &mut State<S>, id: SchemaId) -> Result<Shared<Lookup<S>>> {
+        state.lookups.retain(|_, lookup| lookup.upgrade().is_some());
+        // A registry that hangs would occupy every worker, and hold up the records whose schemas are known. So after
+        // the pause, one caller tries again while the others fail at once. An older timeout is no evidence.
+        if let Some((error, end)) = &state.timeout {
+            let now = self.client.clock.now();
+            if now < *end || !state.lookups.is_empty() && now < after(*end, self.client.timeout) {
+                return Err(error.clone());
+            }
+        }
+        if let Some(lookup) = state.lookups.get(&id).and_then(WeakShared::upgrade) {
+            return Ok(lookup);
+        }
+        let lookup = Arc::clone(self).look_up(id).boxed().shared();
+        state.lookups.extend(lookup.downgrade().map(|weak| (id, weak)));
+        Ok(lookup)
+    }
+
+    async fn look_up(self: Arc<Self>, id: SchemaId) -> Result<Arc<S>> {
+        let request = async {
+            // The semaphore is never closed.
+            let _permit = self.requests.acquire().await;
+            self.client.fetch(id).await.map(Arc::new)
+        };
+        let result = self.client.in_time(request).await;
+        self.lock().record(id, &result, self.client.clock.now());
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<S>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S> State<S> {
+    fn record(&mut self, id: SchemaId, result: &Result<Arc<S>>, now: Instant) {
+        self.lookups.remove(&id);
+        self.failures.retain(|_, (_, end)| now < *end);
+        self.timeout = None;
+        match result {
+            Ok(schema) => {
+                if self.schemas.len() >= MAX_SCHEMAS
+                    && let Some((&oldest, _)) = self.schemas.iter().min_by_key(|(_, (_, used))| *used)
+                {
+                    self.schemas.remove(&oldest);
+                }
+                self.uses += 1;
+                self.schemas.insert(id, (Arc::clone(schema), self.uses));
+            }
+            Err(error) => {
+                let failure = (error.clone(), after(now, PAUSE));
+                if error.kind() == ErrorKind::Timeout {
+                    self.timeout = Some(failure);
+                } else if self.failures.len() < MAX_FAILURES {
+                    self.failures.insert(id, failure);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! The client of the registry's API. Every call is bounded in time and size, and no error contains a secret.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
+use reqwest::redirect::Policy;
+use reqwest::{RequestBuilder, StatusCode, Url};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::registry::{Login, SchemaRegistry};
+use super::schema::{Registered, Schema, SchemaId};
+use crate::clock::{Clock, within};
+use crate::error::{BoxError, Chain, Error, ErrorKind, Result};
+
+const OPERATION: &str = "use schema registry";
+const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
+const NO_REGISTRY: &str = "check that the URL is that of a schema registry";
+
+/// The limit for a reply, and for all references of a schema together. A registry takes schemas of about 1 MB.
+const MAX_BYTES: usize = 16 * 1024 * 1024;
+
+/// The longest chain of schemas that refer to each other.
+const MAX_REFERENCE_DEPTH: usize = 32;
+
+/// The longest part of the registry's reason that an error repeats, in characters.
+const MAX_REASON: usize = 500;
+
+/// Shorter than the idle time of the registry, because a request on a closing connection would fail.
+const MAX_IDLE: Duration = Duration::from_secs(20);
+
+pub(super) struct Client {
+    http: reqwest::Client,
+    pub(super) url: Url,
+    /// Texts that no error may contain. A server can repeat what it was sent.
+    secrets: Vec<String>,
+    pub(super) timeout: Duration,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+#[derive(Deserialize)]
+struct Stored {
+    schema: String,
+    /// Missing for Avro.
+    #[serde(rename = "schemaType")]
+    format: Option<String>,
+    references: Option<Vec<Reference>>,
+}
+
+#[derive(Deserialize, Clone, PartialEq, Eq, Hash)]
+struct Reference {
+    name: String,
+    subject: String,
+    version: i32,
+}
+
+#[derive(Deserialize)]
+struct Version {
+    id: u32,
+    #[serde(flatten)]
+    stored: Stored,
+}
+
+/// The references of a schema that have been requested, and the names and texts of those that are complete.
+#[derive(Default)]
+struct References {
+    seen: HashSet<Reference>,
+    texts: Vec<(String, String)>,
+    bytes: usize,
+}
+
+impl Client {
+    pub(super) fn new(registry: &SchemaRegistry) -> Result<Self> {
+        let invalid = |text: &str| Error::new(ErrorKind::Invalid, OPERATION).with_message(text);
+        let url = registry.url.clone().ok_or_else(|| {
+            invalid(
+                "the URL is invalid; write `https://[user:password@]host[:port][/path]`, \
+                 and percent-encode special characters in the password",
+            )
+        })?;
+        if registry.timeout.is_zero() {
+            return Err(invalid("`timeout` is 0 s; use a longer time"));
+        }
+        let mut headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MEDIA_TYPE))]);
+        let mut secrets = Vec::new();
+        if let Some(login) = &registry.login {
+            let (scheme, token) = match login {
+                Login::Bearer(token) => ("Bearer", token.trim().to_owned()),
+                Login::Basic { user, password } => {
+                    secrets.extend([user.clone(), password.clone()]);
+                    ("Basic", BASE64.encode(format!("{user}:{password}")))
+                }
+            };
+            let mut value = HeaderValue::try_from(format!("{scheme} {token}"))
+                .map_err(|_| invalid("`bearer_token` contains control characters; remove them"))?;
+            value.set_sensitive(true);
+            headers.insert(AUTHORIZATION, value);
+            secrets.push(token);
+            secrets.retain(|secret| !secret.is_empty());
+        }
+        let tls = tls_config(&url, registry.ca.as_deref()).map_err(|error| {
+            invalid("`ca` cannot be used; pass certificates in PEM format").with_source(error)
+        })?;
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(Policy::none())
+            .pool_idle_timeout(MAX_IDLE)
+            .default_headers(headers)
+            .tls_backend_preconfigured(tls)
+            .build()
+            .map_err(|error| Error::new(ErrorKind::Other, OPERATION).with_source(error.without_url()))?;
+        Ok(Self { http, url, secrets, timeout: registry.timeout, clock: Arc::clone(&registry.clock) })
+    }
+
+    /// Returns the schema with this id. The caller sets the time limit, with [`in_time`](Self::in_time).
+    pub(super) async fn fetch<S: Schema>(&self, id: SchemaId) -> Result<S> {
+        let folder = if matches!(id, SchemaId::Guid(_)) { "guids" } else { "ids" };
+        let request = self.http.get(self.url_of(&["schemas", folder, &id.to_string()]));
+        let missing = "the schema does not exist; check that the producer uses this registry";
+        self.parse(self.send(request, missing).await?).await
+    }
+
+    /// Returns the newest schema of a subject.
+    pub(super) async fn latest<S: Schema>(&self, subject: &str) -> Result<Registered<S>> {
+        let work = async {
+            let request = self.http.get(self.url_of(&["subjects", subject, "versions", "latest"]));
+            let missing =
+                "the subject does not exist; check its name, or register a schema with `with_schema`";
+            let Version { id, stored } = self.send(request, missing).await?;
+            Ok(Registered { id, schema: self.parse(stored).await? })
+        };
+        self.in_time(work).await.map_err(|error| error.with_context("subject", subject))
+    }
+
+    /// Returns a schema of a subject, and registers it if it is new. Looks first, because that needs no right to write.
+    pub(super) async fn register<S: Schema>(&self, subject: &str, text: &str) -> Result<Registered<S>> {
+        #[derive(Deserialize)]
+        struct Reply {
+            id: u32,
+        }
+        let body = json!({ "schemaType": S::TYPE, "schema": text }).to_string();
+        let post =
+            |path| self.http.post(self.url_of(path)).header(CONTENT_TYPE, MEDIA_TYPE).body(body.clone());
+        let path = ["subjects", subject, "versions"];
+        let work = async {
+            let Reply { id } = match self.send(post(&path[..2]), NO_REGISTRY).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    self.send(post(&path), NO_REGISTRY).await?
+                }
+                found => found?,
+            };
+            // Consumers get the registry's version of the text, so publish with that one.
+            Ok(Registered { id, schema: self.fetch(SchemaId::Number(id)).await? })
+        };
+        self.in_time(work).await.map_err(|error| error.with_context("subject", subject))
+    }
+
+    pub(super) async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        within(&*self.clock, self.timeout, Box::pin(work)).await.unwrap_or_else(|| {
+            let text = format!("no reply within {:?}; check the registry, or raise `timeout`", self.timeout);
+            Err(self.error(ErrorKind::Timeout, text))
+        })
+    }
+
+    pub(super) fn error(&self, kind: ErrorKind, text: impl Into<String>) -> Error {
+        Error::new(kind, OPERATION).with_message(text).with_context("url", self.url.as_str())
+    }
+
+    async fn parse<S: Schema>(&self, stored: Stored) -> Result<S> {
+        let format = stored.format.as_deref().unwrap_or("AVRO");
+        if format != S::TYPE {
+            let text = format!(
+                "the schema has the type {format}, expected {}; use the codec for that type",
+                S::TYPE
+            );
+            return Err(self.error(ErrorKind::Invalid, text));
+        }
+        let mut references = References::default();
+        if S::NEEDS_REFERENCES {
+            self.collect(stored.references, 0, &mut references).await?;
+        }
+        S::parse(&stored.schema, &references.texts).map_err(|reason| {
+            self.error(
+                ErrorKind::Invalid,
+                format!("the schema cannot be used: {reason}; register a corrected one"),
+            )
+        })
+    }
+
+    /// Fetches each reference once, and lists it after its own references.
+    async fn collect(
+        &self,
+        wanted: Option<Vec<Reference>>,
+        depth: usize,
+        found: &mut References,
+    ) -> Result<()> {
+        for reference in wanted.into_iter().flatten() {
+            if !found.seen.insert(reference.clone()) {
+                continue;
+            }
+            let Reference { name, subject, version } = reference;
+            let mut url = self.url_of(&["subjects", &subject, "versions", &version.to_string()]);
+            // Old records still need a version that has been deleted softly.
+            url.set_query(Some("deleted=true"));
+            let missing = format!(
+                "the schema refers to version {version} of {subject:?}, which does not exist; restore it"
+            );
+            let stored: Stored = self.send(self.http.get(url), &missing).await?;
+            found.bytes += stored.schema.len();
+            if depth == MAX_REFERENCE_DEPTH || found.bytes > MAX_BYTES {
+                let text = format!(
+                    "the references of the schema exceed {MAX_REFERENCE_DEPTH} levels or {MAX_BYTES} bytes; use fewer"
+                );
+                return Err(self.error(ErrorKind::Invalid, text));
+            }
+            Box::pin(self.collect(stored.references, depth + 1, found)).await?;
+            found.texts.push((name, stored.schema));
+        }
+        Ok(())
+    }
+
+    fn url_of(&self, path: &[&str]) -> Url {
+        let mut url = self.url.clone();
+        // Every URL of HTTP has segments.
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path);
+        }
+        url
+    }
+
+    /// Sends a request. `missing` explains a reply with 404.
+    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder, missing: &str) -> Result<T> {
+        let mut response = request.send().await.map_err(|error| self.disconnected(error))?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.disconnected(error))? {
+            body.extend_from_slice(&chunk);
+            if body.len() > MAX_BYTES {
+                let text = format!("the reply is larger than {MAX_BYTES} bytes; {NO_REGISTRY}");
+                return Err(self.error(ErrorKind::Other, text));
+            }
+        }
+        if !response.status().is_success() {
+            return Err(self.refusal(response.status(), &body, missing));
+        }
+        // The error of serde would quote the reply, which may repeat a secret.
+        serde_json::from_slice(&body)
+            .map_err(|_| self.error(ErrorKind::Other, format!("the reply has no schema; {NO_REGISTRY}")))
+    }
+
+    fn disconnected(&self, error: reqwest::Error) -> Error {
+        let error = error.without_url();
+        // rustls writes both `invalid peer certificate` and `CertificateRequired`.
+        let text = if Chain(&error).to_string().contains("ertificate") {
+            "a certificate was refused; check the host in the URL, or pass the authority to `SchemaRegistry::ca`"
+        } else {
+            "the registry is unreachable; check that it runs, and its URL"
+        };
+        self.error(ErrorKind::Disconnected, text).with_source(error)
+    }
+
+    fn refusal(&self, status: StatusCode, body: &[u8], missing: &str) -> Error {
+        #[derive(Deserialize)]
+        struct Refusal {
+            error_code: u32,
+            message: String,
+        }
+        let refusal = serde_json::from_slice::<Refusal>(body).ok();
+        let (kind, fix) = match (status.as_u16(), refusal.as_ref().map(|refusal| refusal.error_code)) {
+            (401, _) => (ErrorKind::Unauthorized, "check `basic_auth` or `bearer_token`"),
+            (403, _) => (ErrorKind::Unauthorized, "give these credentials access to the subject"),
+            (404, Some(_)) => (ErrorKind::NotFound, missing),
+            (404, None) => (ErrorKind::NotFound, NO_REGISTRY),
+            (409, Some(_)) => {
+                (ErrorKind::Invalid, "change the schema so that it is compatible with earlier versions")
+            }
+            (422, Some(42201)) => (ErrorKind::Invalid, "correct the schema"),
+            (429, _) => (ErrorKind::Refused, "try again later, or raise the quota of the registry"),
+            (300..=399, _) => {
+                (ErrorKind::Refused, "redirects are not followed, so use their target as the URL")
+            }
+            _ => (ErrorKind::Refused, "check the state and the log of the registry"),
+        };
+        let reason = refusal
+            .filter(|refusal| !self.secrets.iter().any(|secret| refusal.message.contains(secret)))
+            .map(|refusal| format!(" ({:?})", refusal.message.chars().take(MAX_REASON).collect::<String>()));
+        self.error(kind, format!("the registry replied {status}{}; {fix}", reason.unwrap_or_default()))
+    }
+}
+
+fn tls_config(url: &Url, ca: Option<&[u8]>) -> Result<ClientConfig, BoxError> {
+    let mut roots = RootCertStore::empty();
+    if let Some(pem) = ca {
+        for certificate in CertificateDer::pem_slice_iter(pem) {
+            // The error of the parser quotes a line, which may be part of a key.
+            roots.add(certificate.map_err(|_| "a section is malformed")?)?;
+        }
+        if roots.is_empty() {
+            return Err("it has no certificate".into());
+        }
+    }
+    if url.scheme() == "https" {
+        // If the store of the system is unreadable and needed, the handshake fails with a hint at `ca`.
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
+}

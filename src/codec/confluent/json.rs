@@ -1,0 +1,167 @@
+//! The codec for JSON with a schema in the registry.
+
+use std::fmt;
+use std::sync::Arc;
+
+use boon::{Compiler, Draft, SchemaIndex, Schemas, SchemeUrlLoader};
+use reqwest::Url;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::client::Client;
+use super::frame::{self, Frame};
+use super::registry::SchemaRegistry;
+use super::schema::{CANNOT_PUBLISH, Registered, Schema};
+use crate::codec::optional::tombstone;
+use crate::codec::{Codec, decode_json};
+use crate::error::{BoxError, Result};
+use crate::message::Message;
+
+/// JSON with a JSON Schema in a [`SchemaRegistry`], with serde. Needs the feature `confluent-json`.
+///
+/// A payload is validated against the schema when it is published. A received record only has to fit your type, so
+/// consumers never wait for the registry. A payload of `None` is a Kafka tombstone, in both directions.
+///
+/// ```no_run
+/// # async fn example(broker: windlass::Broker) -> windlass::Result<()> {
+/// use windlass::Queue;
+/// use windlass::codec::{ConfluentJson, SchemaRegistry};
+///
+/// let registry = SchemaRegistry::new("http://localhost:8081");
+/// let codec = ConfluentJson::new(&registry)?.with_schema("counts-value", r#"{"type": "integer"}"#).await?;
+/// broker.send(&Queue::with_codec("counts", codec), &7).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct ConfluentJson {
+    client: Arc<Client>,
+    publishing: Option<Arc<Registered<Validator>>>,
+}
+
+impl ConfluentJson {
+    /// Creates a codec that can decode. Sends no request.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the URL, the token, the `ca` or the `timeout` of `registry` is invalid.
+    pub fn new(registry: &SchemaRegistry) -> Result<Self> {
+        Ok(Self { client: Arc::new(Client::new(registry)?), publishing: None })
+    }
+
+    /// Returns a codec that also publishes, with the schema that is now the newest of `subject`. The subject of a topic is
+    /// usually `<topic>-value`. The schema may have references.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the subject does not exist, `Invalid` if it has no valid JSON Schema, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn with_latest_schema(&self, subject: &str) -> Result<Self> {
+        Ok(Self { publishing: Some(Arc::new(self.client.latest(subject).await?)), ..self.clone() })
+    }
+
+    /// Returns a codec that also publishes, with `schema`. Registers it if `subject` does not have it yet.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the schema is invalid or incompatible, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
+        Ok(Self { publishing: Some(Arc::new(self.client.register(subject, schema).await?)), ..self.clone() })
+    }
+
+    fn write(&self, payload: &Value) -> Result<Message, BoxError> {
+        if payload.is_null() {
+            return Ok(tombstone());
+        }
+        let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
+        if let Err(error) = schema.schemas.validate(payload, schema.root) {
+            let causes: Vec<_> = error.causes.iter().map(|cause| one_line(cause)).collect();
+            return Err(format!("the payload does not fit schema {id}: {}", causes.join("; ")).into());
+        }
+        let mut body = frame::start(*id);
+        serde_json::to_writer(&mut body, payload)?;
+        Ok(Message::new(body))
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentJson {
+    fn encode(&self, payload: &T) -> Result<Message, BoxError> {
+        self.write(&serde_json::to_value(payload)?)
+    }
+
+    fn decode(&self, message: &Message) -> Result<T, BoxError> {
+        if message.is_tombstone() {
+            return decode_json(message);
+        }
+        let frame = Frame::read(message)?;
+        serde_json::from_slice(frame.payload()).map_err(|error| {
+            // Reads again to find the field. Valid bodies do not pay for it.
+            let mut json = serde_json::Deserializer::from_slice(frame.payload());
+            let tracked = serde_path_to_error::deserialize::<_, T>(&mut json).err();
+            let text = tracked.map_or_else(|| error.to_string(), |tracked| tracked.to_string());
+            format!("invalid JSON for schema {}: {text}", frame.id).into()
+        })
+    }
+}
+
+impl fmt::Debug for ConfluentJson {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfluentJson")
+            .field("url", &self.client.url.as_str())
+            .field("schema", &self.publishing.as_ref().map(|registered| registered.id))
+            .finish_non_exhaustive()
+    }
+}
+
+struct Validator {
+    schemas: Schemas,
+    root: SchemaIndex,
+}
+
+impl Schema for Validator {
+    const TYPE: &str = "JSON";
+
+    fn parse(text: &str, references: &[(String, String)]) -> Result<Self, String> {
+        Self::compile(text, references).map_err(|error| one_line(&format_args!("{error:#}")))
+    }
+}
+
+impl Validator {
+    fn compile(text: &str, references: &[(String, String)]) -> Result<Self, Box<dyn std::error::Error>> {
+        let mut compiler = Compiler::new();
+        compiler.set_default_draft(Draft::V7);
+        // The default loader would read the files that a schema names.
+        compiler.use_loader(Box::new(SchemeUrlLoader::new()));
+
+        // A reference has the name that stands in `$ref`. That name is relative to the `$id` of the schema that uses it.
+        let root = Url::parse("registry://schemas/root")?;
+        let mut documents = vec![(root.as_str(), serde_json::from_str::<Value>(text)?)];
+        for (name, text) in references {
+            documents.push((name, serde_json::from_str(text)?));
+        }
+        let ids =
+            documents.iter().filter_map(|(name, json)| root.join(json["$id"].as_str().unwrap_or(name)).ok());
+        let mut bases: Vec<_> =
+            [root.clone()].into_iter().chain(ids).filter_map(|id| id.join(".").ok()).collect();
+        bases.sort();
+        bases.dedup();
+        for (name, json) in &documents {
+            compiler.add_resource(root.join(name)?.as_str(), json.clone())?;
+        }
+        for (name, json) in &documents[1..] {
+            for base in &bases {
+                compiler.add_resource(base.join(name)?.as_str(), json.clone())?;
+            }
+        }
+
+        let mut schemas = Schemas::new();
+        let root = compiler.compile(root.as_str(), &mut schemas)?;
+        Ok(Self { schemas, root })
+    }
+}
+
+fn one_line(error: &dyn fmt::Display) -> String {
+    error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,172 @@
+//! The codec for Protocol Buffers with a schema in the registry.
+
+mod outline;
+
+use std::fmt;
+use std::sync::Arc;
+
+use self::outline::{MAX_DEPTH, Outline};
+use super::cache::Cache;
+use super::client::Client;
+use super::frame::{self, Frame};
+use super::registry::SchemaRegistry;
+use super::schema::{CANNOT_PUBLISH, Registered};
+use super::varint;
+use crate::codec::Codec;
+use crate::codec::protobuf::{parse, refuse_tombstone};
+use crate::error::{BoxError, ErrorKind, Result};
+use crate::message::Message;
+
+/// Protocol Buffers with a schema in a [`SchemaRegistry`], with the types of prost. Needs the feature
+/// `confluent-protobuf`.
+///
+/// A codec is for one message type of the schema, which may be nested. A record of another type is invalid, because prost
+/// could read it into the wrong fields. To read Kafka tombstones, wrap the codec in [`Optional`](crate::codec::Optional).
+///
+/// ```no_run
+/// # #[derive(prost::Message)]
+/// # struct Order {}
+/// # async fn example(broker: windlass::Broker, order: Order) -> windlass::Result<()> {
+/// use windlass::Queue;
+/// use windlass::codec::{ConfluentProtobuf, SchemaRegistry};
+///
+/// let registry = SchemaRegistry::new("http://localhost:8081");
+/// let codec = ConfluentProtobuf::new(&registry, "shop.Order")?.with_latest_schema("orders-value").await?;
+/// broker.send(&Queue::with_codec("orders", codec), &order).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct ConfluentProtobuf {
+    cache: Arc<Cache<Outline>>,
+    name: Arc<str>,
+    /// The start of each published body: the schema id and the message indexes.
+    prefix: Option<Arc<[u8]>>,
+}
+
+impl ConfluentProtobuf {
+    /// Creates a codec that can decode the message type with this full name, such as `shop.Order` or `shop.Order.Line`.
+    /// Sends no request.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the URL, the token, the `ca` or the `timeout` of `registry` is invalid.
+    pub fn new(registry: &SchemaRegistry, name: impl Into<String>) -> Result<Self> {
+        let name = name.into().trim_start_matches('.').into();
+        Ok(Self { cache: Cache::new(Client::new(registry)?), name, prefix: None })
+    }
+
+    /// Returns a codec that also publishes, with the schema that is now the newest of `subject`. The subject of a topic is
+    /// usually `<topic>-value`. The schema may have references.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the subject does not exist, `Invalid` if its schema lacks the message type, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn with_latest_schema(&self, subject: &str) -> Result<Self> {
+        self.publishing(&self.cache.client.latest(subject).await?)
+    }
+
+    /// Returns a codec that also publishes, with `schema`, the text of a `.proto` file. Registers it if `subject` does not
+    /// have it yet. The file can import only the types that the registry knows itself, such as `google/protobuf/*`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the schema is invalid, is incompatible or lacks the message type, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
+        self.publishing(&self.cache.client.register(subject, schema).await?)
+    }
+
+    fn publishing(&self, Registered { id, schema }: &Registered<Outline>) -> Result<Self> {
+        let indexes = schema.indexes_of(&self.name).ok_or_else(|| {
+            let text = format!("schema {id} has no message `{}`; use one of {}", self.name, schema.names());
+            self.cache.client.error(ErrorKind::Invalid, text)
+        })?;
+        let mut prefix = frame::start(*id);
+        write_indexes(indexes, &mut prefix);
+        Ok(Self { prefix: Some(prefix.into()), ..self.clone() })
+    }
+
+    fn read<T: prost::Message + Default>(
+        &self,
+        record: &Record<'_>,
+        outline: &Outline,
+    ) -> Result<T, BoxError> {
+        let Record { frame, indexes, start } = record;
+        if outline.may_mean(indexes, &self.name) {
+            return parse(&frame.payload()[*start..]);
+        }
+        let found = outline
+            .name_at(indexes)
+            .map_or_else(|| format!("unknown message {indexes:?}"), |name| format!("`{name}`"));
+        let (id, name) = (frame.id, &self.name);
+        Err(format!("the record is the {found} of schema {id}, expected `{name}`; check the name in `ConfluentProtobuf::new`").into())
+    }
+}
+
+impl<T: prost::Message + Default> Codec<T> for ConfluentProtobuf {
+    fn encode(&self, payload: &T) -> Result<Message, BoxError> {
+        let mut body = self.prefix.as_deref().ok_or(CANNOT_PUBLISH)?.to_vec();
+        body.reserve_exact(payload.encoded_len());
+        payload.encode(&mut body)?;
+        Ok(Message::new(body))
+    }
+
+    fn decode(&self, message: &Message) -> Result<T, BoxError> {
+        let record = Record::read(message)?;
+        self.read(&record, &*self.cache.get(record.frame.id)?)
+    }
+
+    async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
+        let record = Record::read(message)?;
+        let outline = self.cache.fetch(record.frame.id).await?;
+        self.read(&record, &outline)
+    }
+}
+
+impl fmt::Debug for ConfluentProtobuf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfluentProtobuf")
+            .field("url", &self.cache.client.url.as_str())
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A frame with its message indexes: `[1, 0]` is the first nested message of the second message in the schema.
+struct Record<'a> {
+    frame: Frame<'a>,
+    indexes: Vec<usize>,
+    /// The start of the Protobuf data in the payload of the frame.
+    start: usize,
+}
+
+impl<'a> Record<'a> {
+    fn read(message: &'a Message) -> Result<Self, BoxError> {
+        refuse_tombstone(message)?;
+        let frame = Frame::read(message)?;
+        let mut rest = frame.header_rest.unwrap_or(frame.payload());
+        let indexes = read_indexes(&mut rest).ok_or(
+            "the message indexes after the schema id are invalid; check that the producer writes Protobuf",
+        )?;
+        let start = if frame.header_rest.is_some() { 0 } else { frame.payload().len() - rest.len() };
+        Ok(Self { frame, indexes, start })
+    }
+}
+
+fn read_indexes(bytes: &mut &[u8]) -> Option<Vec<usize>> {
+    let mut next = || usize::try_from(varint::read(bytes)?).ok();
+    match next()? {
+        0 => Some(vec![0]),
+        count @ ..=MAX_DEPTH => (0..count).map(|_| next()).collect(),
+        _ => None,
+    }
+}
+
+fn write_indexes(indexes: &[usize], out: &mut Vec<u8>) {
+    // An empty list stands for the first message.
+    let indexes = if indexes == [0] { &[] } else { indexes };
+    varint::write_size(indexes.len(), out);
+    indexes.iter().for_each(|index| varint::write_size(*index, out));
+}
