@@ -14,7 +14,7 @@
 //! | [`Optional`] around another codec | the body of that codec, or a Kafka tombstone for `None` |
 //! | a [`Queue`](crate::Queue) or a [`Topic`](crate::Topic) | the body of its codec |
 //!
-//! A message that cannot be decoded is dead-lettered with the cause `validation:input`, without calling the handler.
+//! To write your own, implement [`Codec`]:
 //!
 //! ```
 //! use windlass::codec::Codec;
@@ -38,6 +38,14 @@
 //! const SHARDS: Queue<u32, BigEndian> = Queue::with_codec("shards", BigEndian);
 //! assert_eq!(SHARDS.encode(&7).unwrap().body()[..], [0, 0, 0, 7]);
 //! ```
+//!
+//! # Errors
+//!
+//! A message that cannot be decoded is dead-lettered with the cause `validation:input`, without calling the handler.
+//!
+//! A codec can also fail for the moment, for example while its schema registry is down. It then returns an error that is, or is
+//! caused by, a [`windlass::Error`](crate::Error) of any kind except `Invalid`. Such a message is retried, and the failure
+//! counts like one of the handler.
 //!
 //! # Compression
 //!

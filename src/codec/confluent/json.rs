@@ -71,24 +71,25 @@ impl ConfluentJson {
         Ok(Self { publishing: Some(Arc::new(self.client.register(subject, schema).await?)), ..self.clone() })
     }
 
-    fn write(&self, payload: &Value) -> Result<Message, BoxError> {
+    fn write(&self, json: &[u8]) -> Result<Message, BoxError> {
+        let payload: Value = serde_json::from_slice(json)?;
         if payload.is_null() {
             return Ok(tombstone());
         }
         let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
-        if let Err(error) = schema.schemas.validate(payload, schema.root) {
+        if let Err(error) = schema.schemas.validate(&payload, schema.root) {
             let causes: Vec<_> = error.causes.iter().map(|cause| one_line(cause)).collect();
             return Err(format!("the payload does not fit schema {id}: {}", causes.join("; ")).into());
         }
         let mut body = frame::start(*id);
-        serde_json::to_writer(&mut body, payload)?;
+        body.extend(json);
         Ok(Message::new(body))
     }
 }
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentJson {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
-        self.write(&serde_json::to_value(payload)?)
+        self.write(&serde_json::to_vec(payload)?)
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {

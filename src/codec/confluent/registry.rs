@@ -38,6 +38,9 @@ use crate::clock::{Clock, SystemClock};
 /// the other workers stay free. [`Codec::decode`](crate::codec::Codec::decode) cannot wait: it returns `NotFound` until
 /// `decode_async` has fetched the schema.
 ///
+/// These failures count like those of a handler. So a long outage can dead-letter a few records, unless the consumer has a
+/// [`circuit_breaker`](crate::QueueConsumer::circuit_breaker).
+///
 /// The rules of data contracts, such as the encryption of fields, are not applied.
 #[derive(Clone)]
 #[must_use]
