@@ -128,7 +128,8 @@ impl Writer<'_> {
     /// Writes the first branch that fits. Tries the one that a variant names, then those of the value's own kind, and
     /// then those that need a conversion. So an `i64` is a `long` in `["double", "long"]`.
     fn union(self, branches: &[usize], value: &Value, out: &mut Vec<u8>) -> Result {
-        let branches = branches.iter().map(|branch| &self.types[*branch]).enumerate();
+        let types = branches.iter().map(|branch| &self.types[*branch]);
+        let branches = types.clone().enumerate();
         let variant = match value {
             Value::Map(entries) if entries.len() == 1 && !self.is_default => entries.first_key_value(),
             _ => None,
@@ -151,7 +152,7 @@ impl Writer<'_> {
             }
         }
         Err(closest.unwrap_or_else(|| {
-            let types: Vec<_> = branches.map(|(_, of)| expectation(of)).collect();
+            let types: Vec<_> = types.map(expectation).collect();
             Mismatch::new(format_args!("{} fits none of the types {}", describe(value), types.join(", ")))
         }))
     }
