@@ -43,9 +43,10 @@
 //!
 //! A message that cannot be decoded is dead-lettered with the cause `validation:input`, without calling the handler.
 //!
-//! A codec can also fail for the moment, for example while its schema registry is down. It then returns an error that is, or is
-//! caused by, a [`windlass::Error`](crate::Error) of any kind except `Invalid`. Such a message is retried, and the failure
-//! counts like one of the handler.
+//! A codec can also fail for the moment, for example while its schema registry is down. The message is then retried, and the
+//! failure counts like one of the handler. To fail in this way, return [`HandlerError::failed`](crate::HandlerError::failed).
+//! An error also counts if its cause is a broken connection, a timeout, or a [`windlass::Error`](crate::Error) that is not
+//! `Invalid`. A codec that must wait implements [`decode_async`](Codec::decode_async).
 //!
 //! # Compression
 //!

@@ -64,8 +64,10 @@
 //!
 //! | feature | default | for |
 //! |---|---|---|
-//! | `json` | yes | JSON payloads: [`QueueConsumer::new`], and `json_lines` |
-//! | `lz4` | no | compressed payloads: `codec::Lz4` |
+//! | `json` | yes | JSON payloads: [`QueueConsumer::new`], `Router` and `json_lines` |
+//! | `gzip`, `zstd`, `lz4` | no | [compressed](codec#compression) payloads; `gzip` includes deflate |
+//! | `protobuf` | no | Protobuf payloads, with prost: `codec::Protobuf` |
+//! | `confluent-avro`, `confluent-json`, `confluent-protobuf` | no | payloads whose schemas are in Confluent's Schema Registry: `codec::SchemaRegistry` |
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
 //! | `metrics` | no | metrics of consumers: `metrics::recorder` |

@@ -78,8 +78,8 @@ impl UnknownKinds {
 
 /// Returns the delay for a kind of this age. There are few different ones, because RabbitMQ needs a queue for each.
 ///
-/// Each return is another chance to meet a newer process. But if each delivery is an attempt, that process cannot tell
-/// the returns from failures. There, a message returns at most three times.
+/// Each return is another chance to meet a newer process. But if each delivery is an attempt, that process takes
+/// the returns for failures. There, a message returns at most three times.
 fn delay(age: Duration, has_exact_attempts: bool) -> Duration {
     match (has_exact_attempts, age.as_secs() / 60) {
         (true, 0) => MINUTE / 4,
