@@ -63,6 +63,20 @@ impl Format {
             .or_else(|| (body.starts_with(b"\x78") && has_zlib_header(body)).then_some(Self::Deflate))
     }
 
+    /// Like [`of_body`](Self::of_body), for a body in Base64.
+    fn of_base64(body: &[u8]) -> Option<Self> {
+        const STARTS: [(&str, Format); 6] = [
+            ("H4sI", Format::Gzip),
+            ("KLUv/", Format::Zstd),
+            ("BCJNG", Format::Lz4("lz4")),
+            // zlib at its default, best and fastest level.
+            ("eJ", Format::Deflate),
+            ("eN", Format::Deflate),
+            ("eA", Format::Deflate),
+        ];
+        STARTS.into_iter().find_map(|(start, format)| body.starts_with(start.as_bytes()).then_some(format))
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::Gzip => "gzip",
@@ -122,27 +136,42 @@ pub(crate) fn plain_body_within(message: &Message, max_bytes: usize) -> Result<C
             return Ok(Cow::Borrowed(body));
         }
     }
-    match encoding_header(message).and_then(|label| decompress(label, body, max_bytes)) {
+    let Some(label) = encoding_header(message) else { return Ok(Cow::Borrowed(body)) };
+    match decompress(label, body, max_bytes) {
         Some(Ok(plain)) => Ok(Cow::Owned(plain)),
-        Some(Err(error)) if Format::of_body(body).is_some() => Err(error),
+        Some(Err(error)) if may_be_compressed(label, body) => Err(error),
         // A gateway can copy the headers of an HTTP request whose body it has already decompressed.
         _ => Ok(Cow::Borrowed(body)),
     }
+}
+
+/// Returns false if the body is surely plain. For a format without a mark at its start, only text is.
+fn may_be_compressed(label: &str, body: &[u8]) -> bool {
+    let has_no_mark = Format::all_in(label).any(|format| matches!(format, Format::Deflate | Format::Lz4(_)));
+    Format::of_body(body).or_else(|| Format::of_base64(body)).is_some()
+        || has_no_mark && str::from_utf8(body).is_err()
 }
 
 /// Returns `None` if `label` names no compression.
 fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Option<Result<Vec<u8>, BoxError>> {
     let mut formats = Format::all_in(label);
     let format = formats.next()?;
-    Some(match formats.next() {
-        None => format.decompress(body, max_bytes),
-        Some(second) => Err(format!(
-            "the body is compressed as `{}` and again as `{}`; let the producer compress it once",
-            format.name(),
-            second.name()
-        )
-        .into()),
-    })
+    if let Some(second) = formats.next() {
+        let (first, second) = (format.name(), second.name());
+        let text =
+            format!("the body is compressed as `{first}` and again as `{second}`; compress it only once");
+        return Some(Err(text.into()));
+    }
+    // SQS takes only text, so its producers send compressed bytes in Base64.
+    #[cfg(any(feature = "json", feature = "sqs"))]
+    if Format::of_base64(body).is_some() {
+        use base64::Engine as _;
+        let text = Vec::from_iter(body.iter().copied().filter(|byte| !byte.is_ascii_whitespace()));
+        if let Ok(body) = base64::engine::general_purpose::STANDARD.decode(text) {
+            return Some(format.decompress(&body, max_bytes));
+        }
+    }
+    Some(format.decompress(body, max_bytes))
 }
 
 /// Returns the value of a header such as `Content-Encoding`.
@@ -156,14 +185,14 @@ pub(crate) fn encoding_header(message: &Message) -> Option<&str> {
 /// Returns advice for a body that a codec could not decode, if the body looks compressed.
 #[cfg(feature = "json")]
 pub(crate) fn hint(message: &Message, body: &[u8]) -> Option<String> {
-    if let Some(format) = Format::of_body(body) {
+    if let Some(format) = Format::of_body(body).or_else(|| Format::of_base64(body)) {
         let name = format.name();
-        return Some(if body.len() == message.body().len() {
+        return Some(if std::ptr::eq(body, &message.body()[..]) {
             format!(
                 "the body looks compressed as `{name}`; let the producer set the content encoding `{name}`"
             )
         } else {
-            format!("the decompressed body looks compressed as `{name}`; let the producer compress it once")
+            format!("the decompressed body looks compressed as `{name}`; compress it only once")
         });
     }
     let label = message.content_encoding().or_else(|| encoding_header(message))?.trim();

@@ -38,7 +38,7 @@ mod json {
     }
 
     #[test]
-    fn json_refuses_only_compressed_bodies() {
+    fn json_refuses_a_plain_body_only_if_its_label_names_a_compression() {
         let order = Order { item: "lamp".into(), lines: vec![Line { count: 1 }] };
         let message = ORDERS.encode(&order).unwrap();
         assert_eq!(message.content_type(), Some("application/json"));

@@ -16,6 +16,8 @@ pub(crate) mod bullmq;
 pub(crate) mod cases;
 mod certificates;
 pub(crate) mod child;
+#[cfg(all(feature = "gzip", feature = "lz4", feature = "zstd"))]
+pub(crate) mod compressed;
 #[cfg(feature = "json")]
 pub(crate) mod copy_cases;
 #[cfg(unix)]
