@@ -3,6 +3,7 @@
 mod backend;
 mod bulk;
 mod caveats;
+mod compression;
 mod creation;
 mod listing;
 mod migration;
@@ -33,6 +34,7 @@ use self::caveats::Caveats;
 use self::sources::OpenSources;
 use crate::clock::Clock;
 use crate::codec::Codec;
+use crate::connection::Compression;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
 use crate::precompiled::Precompiled;
@@ -57,7 +59,7 @@ use crate::source::{MessageSource, SourceOptions};
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Broker(Arc<Open<dyn Backend>>);
+pub struct Broker(Arc<Open<dyn Backend>>, Compression);
 
 /// A backend, with the sources that it has opened.
 struct Open<B: ?Sized> {
@@ -72,7 +74,10 @@ impl Broker {
     /// Creates a broker from its implementation. For authors of a [`Backend`].
     pub fn new(backend: impl Backend) -> Self {
         let (deploy, catalog, caveats) = (OnceLock::new(), OnceLock::new(), Caveats::default());
-        Self(Arc::new(Open { sources: OpenSources::default(), deploy, catalog, caveats, backend }))
+        Self(
+            Arc::new(Open { sources: OpenSources::default(), deploy, catalog, caveats, backend }),
+            Compression::None,
+        )
     }
 
     /// Returns the backend, unless this connection is closed.
@@ -136,7 +141,7 @@ impl Broker {
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
-        self.traced(queue, message.into(), |message| backend.publish(queue, message))
+        self.traced(queue, self.compress(message.into())?, |message| backend.publish(queue, message))
             .await
             .map_err(name_queue(queue))
     }
@@ -157,9 +162,11 @@ impl Broker {
     ) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
-        self.traced(queue, message.into(), |message| backend.publish_after(queue, message, delay))
-            .await
-            .map_err(name_queue(queue))
+        self.traced(queue, self.compress(message.into())?, |message| {
+            backend.publish_after(queue, message, delay)
+        })
+        .await
+        .map_err(name_queue(queue))
     }
 
     /// Publishes a payload to a typed queue. For headers, use [`Queue::message`].
@@ -233,7 +240,7 @@ impl Broker {
     pub async fn publish_to(&self, exchange: &str, key: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", exchange)?;
         let (backend, message) =
-            (self.backend("publish")?, message.into().with_route(Route::new(exchange, key)));
+            (self.backend("publish")?, self.compress(message.into())?.with_route(Route::new(exchange, key)));
         let published = self.traced(exchange, message, |message| backend.publish_to(exchange, key, message));
         published.await.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish").with_message(format!(
@@ -276,7 +283,7 @@ impl Broker {
     pub async fn broadcast(&self, topic: &str, message: impl Into<Message>) -> Result<()> {
         check_name("broadcast", topic)?;
         let backend = self.backend("broadcast")?;
-        let message = message.into().with_route(Route::new(topic, ""));
+        let message = self.compress(message.into())?.with_route(Route::new(topic, ""));
         self.traced(topic, message, |message| backend.broadcast(topic, message)).await
     }
 

@@ -187,6 +187,7 @@ impl Connector {
             Some(prepare) => prepare(endpoint.clone()).await.map_err(|error| clarity.conceal(error))?,
             None => None,
         };
+        let compression = endpoint.compression;
         let broker = Box::pin(connect(endpoint)).await.map_err(|error| clarity.conceal(error))?;
         if let Some(deploy) = deploy {
             broker.deploy_with(deploy);
@@ -194,7 +195,7 @@ impl Connector {
         if let Some(catalog) = catalog {
             broker.list_with(catalog);
         }
-        Ok(broker)
+        Ok(broker.with_compression(compression))
     }
 }
 

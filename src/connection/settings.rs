@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
+use super::compression::Compression;
 use super::tls::{Tls, Verify};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -13,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// |---|---|---|
 /// | `url` | `<PREFIX>_URL` | |
 /// | `host`, `port`, `database`, `user`, `password` | `<PREFIX>_HOST` and so on | |
-/// | `password_file`, `startup_timeout_ms`, `publish_timeout_ms`, `lease_ms` | `<PREFIX>_PASSWORD_FILE` and so on | the same name |
+/// | `password_file`, `startup_timeout_ms`, `publish_timeout_ms`, `lease_ms`, `compression` | `<PREFIX>_PASSWORD_FILE` and so on | the same name |
 /// | `tls` | `<PREFIX>_TLS=true` | `tls=true` |
 /// | `tls.ca_file` and the other fields of [`Tls`] | `<PREFIX>_TLS_CA_FILE` and so on | `tls_ca_file` and so on |
 ///
@@ -65,15 +66,19 @@ pub struct Settings {
     /// The time after which the messages of a crashed consumer are delivered again, on brokers with leases. Default:
     /// 30,000 ms, and 60,000 ms on SQS. On NATS, it applies only to new queues.
     pub lease_ms: Option<u64>,
+    /// The algorithm that compresses new payloads above 1 KiB. Upgrade all consumers before you set it. BullMQ refuses
+    /// it. Default: `none`.
+    pub compression: Option<Compression>,
 }
 
 impl Settings {
     /// The settings that each URL can have as parameters.
-    pub(crate) const PARAMETERS: [&str; 10] = [
+    pub(crate) const PARAMETERS: [&str; 11] = [
         "password_file",
         "startup_timeout_ms",
         "publish_timeout_ms",
         "lease_ms",
+        "compression",
         "tls",
         "tls_ca_file",
         "tls_certificate_file",
@@ -145,6 +150,10 @@ impl Settings {
             "startup_timeout_ms" => self.startup_timeout_ms = time()?,
             "publish_timeout_ms" => self.publish_timeout_ms = time()?,
             "lease_ms" => self.lease_ms = time()?,
+            "compression" => {
+                let unknown = || invalid("must be `gzip`, `deflate`, `zstd`, `lz4` or `none`");
+                self.compression = Some(Compression::parse(value).ok_or_else(unknown)?);
+            }
             "tls" => match value {
                 "true" => drop(self.tls.get_or_insert_default()),
                 "false" => self.tls = None,
@@ -219,6 +228,13 @@ mod tests {
         assert_eq!(tls.unwrap().ca_file, Some("/ca".into()));
         assert!(read(&[("MQ_PORT", "x")]).unwrap_err().to_string().contains("MQ_PORT"));
         assert!(read(&[("MQ_TLS_CA", "/ca")]).is_err());
+    }
+
+    #[test]
+    fn a_variable_names_the_compression() {
+        assert_eq!(read(&[("MQ_COMPRESSION", "Zstd")]).unwrap().compression, Some(super::Compression::Zstd));
+        let error = read(&[("MQ_COMPRESSION", "true")]).unwrap_err().to_string();
+        assert!(error.contains("MQ_COMPRESSION") && error.contains("`gzip`"), "{error}");
     }
 
     #[test]

@@ -27,8 +27,9 @@ pub use publisher::JobOptions;
 pub(crate) use publisher::{export, import};
 
 use crate::broker::Broker;
+use crate::connection::Compression;
 use crate::drivers::common::endpoint::Endpoint;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 
 const LOG: &str = "windlass::bullmq";
 
@@ -36,6 +37,12 @@ const LOG: &str = "windlass::bullmq";
 const BATCH: usize = 500;
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    if endpoint.compression != Compression::None {
+        return Err(Error::new(ErrorKind::Unsupported, "open").with_message(
+            "BullMQ cannot use the setting `compression`, because workers for Node read the data of a job as JSON; \
+             remove the setting",
+        ));
+    }
     let (options, server) = options::read(endpoint)?;
     backend::connect(options, server).await
 }

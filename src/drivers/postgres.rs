@@ -156,7 +156,8 @@ impl Postgres {
     fn connect_boxed(self) -> Precompiled<'static, Result<Broker>> {
         Box::pin(async move {
             let connected = backend::connect(self.options()?).await;
-            connected.map_err(|error| self.endpoint.url.clarity.conceal(error))
+            let broker = connected.map_err(|error| self.endpoint.url.clarity.conceal(error))?;
+            Ok(broker.with_compression(self.endpoint.compression))
         })
     }
 

@@ -102,9 +102,9 @@ impl Redis {
             let tls = self.ca_file.map(|file| Tls { ca_file: Some(file), ..Tls::default() });
             let mut endpoint = Endpoint::new(Settings { tls, ..Settings::new(url) }, Dialect::STANDARD)?;
             endpoint.lease = self.lease.or(endpoint.lease);
-            let clarity = endpoint.url.clarity;
+            let (clarity, compression) = (endpoint.url.clarity, endpoint.compression);
             let connecting = async { backend::connect(Options::new(endpoint, trust, FORMS)?).await };
-            connecting.await.map_err(|error| clarity.conceal(error))
+            Ok(connecting.await.map_err(|error| clarity.conceal(error))?.with_compression(compression))
         })
     }
 }

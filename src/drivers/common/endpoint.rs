@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use super::url::{Dialect, Host, Url, invalid};
 use crate::clock::{SystemClock, within};
-use crate::connection::{ConnectionEvent, Credentials, Settings, Tls};
+use crate::connection::{Compression, ConnectionEvent, Credentials, Settings, Tls};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time limit for the credentials function.
@@ -31,6 +31,7 @@ pub(crate) struct Endpoint {
     pub(crate) startup_timeout: Option<Duration>,
     pub(crate) publish_timeout: Option<Duration>,
     pub(crate) lease: Option<Duration>,
+    pub(crate) compression: Compression,
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) credentials: Option<GetCredentials>,
     pub(crate) on_event: Option<OnEvent>,
@@ -61,6 +62,7 @@ impl Endpoint {
             startup_timeout: time(settings.startup_timeout_ms, of_url.startup_timeout_ms),
             publish_timeout: time(settings.publish_timeout_ms, of_url.publish_timeout_ms),
             lease: time(settings.lease_ms, of_url.lease_ms),
+            compression: settings.compression.or(of_url.compression).unwrap_or_default(),
             password_file,
             credentials: None,
             on_event: None,
@@ -71,6 +73,7 @@ impl Endpoint {
         if endpoint.publish_timeout == Some(Duration::ZERO) {
             return Err(invalid("`publish_timeout_ms` must be at least 1"));
         }
+        endpoint.compression.check()?;
         Ok(endpoint)
     }
 

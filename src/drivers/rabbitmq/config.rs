@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::connection::{Credentials, Settings, Tls, environment, with_prefix};
+use crate::connection::{Compression, Credentials, Settings, Tls, environment, with_prefix};
 use crate::drivers::common::amqp_url::Parameters;
 use crate::drivers::common::endpoint::{Endpoint, read_password};
 use crate::drivers::common::url::{Address, Clarity, Dialect, Host};
@@ -56,6 +56,8 @@ pub struct Config {
     #[serde(skip)]
     pub(super) startup_timeout: Option<Duration>,
     #[serde(skip)]
+    pub(super) compression: Compression,
+    #[serde(skip)]
     pub(super) clarity: Clarity,
 }
 
@@ -74,6 +76,7 @@ impl Default for Config {
             channel_max: None,
             certificate_login: false,
             startup_timeout: None,
+            compression: Compression::None,
             clarity: Clarity::Clear,
         }
     }
@@ -133,6 +136,7 @@ impl Config {
             channel_max: parameters.channel_max,
             certificate_login: parameters.certificate_login,
             startup_timeout: endpoint.startup_timeout,
+            compression: endpoint.compression,
             clarity: url.clarity,
             ..default
         })

@@ -35,19 +35,23 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
 #[must_use]
 pub struct RabbitMq {
     config: GetConfig,
-    /// The settings that stay the same: the observer, and the time limit for the startup.
+    /// The settings that stay the same: the observer, the time limit for the startup, and the compression.
     endpoint: Endpoint,
 }
 
 impl RabbitMq {
     /// Uses these settings for each connection.
     pub fn new(config: Config) -> Self {
-        let endpoint = Endpoint { startup_timeout: config.startup_timeout, ..Endpoint::default() };
+        let endpoint = Endpoint {
+            startup_timeout: config.startup_timeout,
+            compression: config.compression,
+            ..Endpoint::default()
+        };
         Self { endpoint, ..Self::with_config(move || std::future::ready(Ok(config.clone()))) }
     }
 
     /// Calls a function for the settings of each connection, so that rotated passwords are used. The call may take up to
-    /// 10 s. The parameter `startup_timeout_ms` has no effect here.
+    /// 10 s. The parameters `startup_timeout_ms` and `compression` have no effect here.
     pub fn with_config<F: Future<Output = Result<Config>> + Send + 'static>(
         config: impl Fn() -> F + Send + Sync + 'static,
     ) -> Self {
@@ -80,7 +84,8 @@ impl RabbitMq {
             let _ = channel.close(200, "".into()).await;
             publishing.set_publish_timeout(consuming.publish_timeout());
             let probes = Probes::new(Dialer::silent(&self.endpoint), self.config);
-            Ok(super::broker(Client { consuming, probes, publisher: Publisher::new(publishing, bulk) }))
+            let client = Client { consuming, probes, publisher: Publisher::new(publishing, bulk) };
+            Ok(super::broker(client).with_compression(self.endpoint.compression))
         })
     }
 }
