@@ -166,7 +166,8 @@ impl DeadLetters {
 
     /// Selects messages whose body contains this text. Call it again to add another text.
     ///
-    /// With the feature `lz4`, a compressed body is searched in its plain form.
+    /// A [compressed](crate::codec#compression) body is searched in its plain form. If it cannot be decompressed, it is
+    /// searched as it was sent.
     pub fn body_contains(mut self, text: impl Into<String>) -> Self {
         self.filter.texts.push(text.into());
         self

@@ -4,11 +4,14 @@
 
 mod broker;
 mod bulk;
+mod compressing;
 #[cfg(feature = "json")]
 #[cfg(feature = "json")]
 mod conversions;
 mod copies;
 mod dead_letters;
+#[cfg(all(feature = "json", feature = "gzip", feature = "lz4", feature = "zstd"))]
+mod decompressing;
 mod history;
 #[cfg(feature = "json")]
 mod json_lines;

@@ -4,6 +4,7 @@
 
 mod browser;
 mod commands;
+mod compression;
 mod consuming;
 mod copies;
 mod dashboard;

@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use windlass::broker::Copying;
 use windlass::dead_letters::{DeadLetters, Plan, Summary};
 use windlass::source::SourceOptions;
-use windlass::{Broker, Error, ErrorKind, Message, Result, json_lines};
+use windlass::{Broker, Error, ErrorKind, Result, json_lines};
 
 use super::args::{Dlq, Selection};
+use super::bodies::Shown;
 use super::terminal::{Exit, Output, Progress, stop_signal, warn_of};
 use super::views;
 
@@ -89,7 +90,7 @@ async fn show(
     letters: DeadLetters,
     selection: &Selection,
     default_limit: usize,
-    view: fn(&[Message]) -> String,
+    view: fn(&[Shown]) -> String,
 ) -> Result<Output> {
     let (limit, mut messages) = (selection.limit.unwrap_or(default_limit), Vec::new());
     let keep = |message| {
@@ -103,6 +104,7 @@ async fn show(
         )
     });
     messages.truncate(limit);
+    let messages = Shown::all(messages);
     let text = match (&messages[..], summary.total) {
         ([], 0) => "no dead letters".to_owned(),
         ([], _) if more.is_none() => format!("no match among {} dead letters", summary.seen()),

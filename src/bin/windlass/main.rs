@@ -2,6 +2,7 @@
 
 mod admin;
 mod args;
+mod bodies;
 mod commands;
 mod letters;
 mod messages;

@@ -5,20 +5,19 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
-use windlass::codec::{Codec, Lz4, Raw};
 use windlass::dead_letters::{Breakdown, CauseGroup};
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 
+use super::bodies::{Plain, Shown};
 use super::terminal::{Output, age, printable, shorten, table};
 
 /// The number of groups in a table.
 const MAX_GROUPS: usize = 30;
 
-pub(crate) fn list(messages: &[Message]) -> String {
-    let rows = messages.iter().map(|message| {
+pub(crate) fn list(messages: &[Shown]) -> String {
+    let rows = messages.iter().map(|Shown { message, .. }| {
         let letter = DeadLetter::of(message);
         let cell = |text: &dyn Fn(&DeadLetter) -> String| letter.as_ref().map_or("-".to_owned(), text);
         [
@@ -32,15 +31,18 @@ pub(crate) fn list(messages: &[Message]) -> String {
 }
 
 /// Shows the headers, which include the reason, and the bodies.
-pub(crate) fn peek(messages: &[Message]) -> String {
-    let texts = messages.iter().map(|message| {
+pub(crate) fn peek(messages: &[Shown]) -> String {
+    let texts = messages.iter().map(|shown @ Shown { message, .. }| {
         let headers = message.headers().iter().map(|(name, value)| {
             let value = to_json_value(value);
             [name.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
         });
-        let body = Lz4::new(Raw).decode(message).unwrap_or_else(|_| message.body().clone());
-        let body: Vec<_> = String::from_utf8_lossy(&body).lines().map(printable).collect();
-        format!("{}\n\n{}\n", table(["id", message.id()], headers), body.join("\n"))
+        let mut text = format!("{}\n\n", table(["id", message.id()], headers));
+        for (number, line) in String::from_utf8_lossy(shown.body()).lines().enumerate() {
+            text.extend([if number == 0 { "" } else { "\n" }, &printable(line)]);
+        }
+        text.extend(shown.note().map(|note| format!("\n\n({})", printable(&note))));
+        text + "\n"
     });
     texts.collect::<Vec<_>>().join("\n")
 }
@@ -90,10 +92,11 @@ pub(crate) fn group_to_json(group: &CauseGroup) -> Value {
     })
 }
 
-pub(crate) fn to_json(message: &Message) -> Value {
+pub(crate) fn to_json(shown: &Shown) -> Value {
+    let message = &shown.message;
     let letter = DeadLetter::of(message);
     let text = std::str::from_utf8(message.body()).ok();
-    json!({
+    let mut json = json!({
         "id": message.id(),
         "cause": letter.as_ref().map(|letter| letter.cause.code()),
         "error": letter.as_ref().and_then(|letter| letter.cause.detail()),
@@ -103,7 +106,21 @@ pub(crate) fn to_json(message: &Message) -> Value {
         "headers": to_json_object(message.headers()),
         "body": text,
         "body_base64": text.is_none().then(|| STANDARD.encode(message.body())),
-    })
+    });
+    match &shown.plain {
+        Some(Ok(Plain { start, bytes })) => {
+            let text = std::str::from_utf8(start).ok();
+            json["decompressed"] = json!({
+                "body": text,
+                "body_base64": text.is_none().then(|| STANDARD.encode(start)),
+                "bytes": bytes,
+                "is_cut": start.len() < *bytes,
+            });
+        }
+        Some(Err(error)) => json["decompressed"] = json!({ "error": error }),
+        None => {}
+    }
+    json
 }
 
 fn to_json_object(headers: &Headers) -> Value {

@@ -1,5 +1,6 @@
 //! The pages that read dead letters: those of a queue, and a single one.
 
+use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -15,10 +16,10 @@ use super::page::{Failure, Frame, Page, render};
 use super::queues::Cards;
 use super::selection::Selection;
 use super::text::{self, Body, ago, number, start};
+use crate::codec::compression::plain_body;
 use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally, fingerprint};
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
-use crate::operations::body::readable;
 use crate::overview::QueueStatus;
 use crate::source::DeadLetter;
 
@@ -186,12 +187,16 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
         let text = "It was redriven or deleted, or another consumer holds it.";
         app.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
     })?;
-    let body = readable(&message);
+    let mut facts = facts(&message, app.monitor.clock.wall());
+    let body = plain_body(&message).unwrap_or_else(|error| {
+        facts.push(("Not decompressed", error.to_string()));
+        Cow::Borrowed(message.body())
+    });
     Ok(render(&LetterPage {
         frame: app.frame(),
         selection: only(&message, &selection.all()),
         id: message.id().into(),
-        facts: facts(&message, app.monitor.clock.wall()),
+        facts,
         headers: message.headers().iter().map(|(name, value)| (name.into(), text::header(value))).collect(),
         body: Body::new(&body),
         bytes: number(body.len() as u64),

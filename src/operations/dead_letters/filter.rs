@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use super::action::Action;
 use super::breakdown::{is_in_group, pattern};
 use crate::message::{HeaderValue, Message};
-use crate::operations::body::readable;
+use crate::operations::body::contains_any;
 use crate::queue::origin_of;
 use crate::source::{Cause, DeadLetter};
 
@@ -44,9 +44,10 @@ impl Filter {
             && any_or_none(&self.errors, is_in_error)
             && self.matches_age(letter, now)
             && self.matches_headers(message)
-            && self.matches_body(message)
             && self.group.is_none_or(|key| is_in_group(cause, key))
             && self.fingerprints.as_ref().is_none_or(|known| known.contains(&fingerprint(message)))
+            // The body comes last, because it may have to be decompressed.
+            && (self.texts.is_empty() || contains_any(message, &self.texts))
     }
 
     fn matches_age(&self, letter: Option<&DeadLetter>, now: SystemTime) -> bool {
@@ -65,14 +66,6 @@ impl Filter {
             let mut values = self.headers.iter().filter(|(other, _)| other == name);
             values.any(|(_, value)| value.is_none() || value.as_deref() == scalar_text(found).as_deref())
         })
-    }
-
-    fn matches_body(&self, message: &Message) -> bool {
-        self.texts.is_empty() || {
-            let body = readable(message);
-            let body = String::from_utf8_lossy(&body);
-            self.texts.iter().any(|text| body.contains(text))
-        }
     }
 }
 
