@@ -28,6 +28,8 @@ mod network;
 mod permissions;
 mod probes;
 mod publishing;
+#[cfg(all(feature = "json", feature = "gzip", feature = "zstd"))]
+mod python;
 mod refusals;
 mod routing;
 mod settings;

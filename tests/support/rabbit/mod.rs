@@ -9,6 +9,7 @@ pub(crate) mod counts;
 mod management;
 mod node;
 mod options;
+mod pika;
 mod raw;
 pub(crate) mod stored;
 
@@ -18,4 +19,5 @@ pub(crate) use cluster::Cluster;
 pub(crate) use management::{Management, segment};
 pub(crate) use node::{Node, Series};
 pub(crate) use options::{Options, Tls};
+pub(crate) use pika::pika;
 pub(crate) use raw::{QueueType, Raw};
