@@ -27,7 +27,7 @@
 //!
 //! # Selecting
 //!
-//! All commands use the same filter, and search the whole queue. A dead letter must meet each kind of condition, with
+//! All commands use the same filter, and search the whole queue. A dead letter must meet each type of condition, with
 //! any of its values. A redrive also keeps the messages that name another queue or none.
 //!
 //! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs. On SQS, it can then miss
@@ -62,6 +62,7 @@
 mod action;
 mod breakdown;
 mod filter;
+mod kinds;
 mod pass;
 mod plan;
 mod run;
@@ -79,7 +80,7 @@ pub use plan::Plan;
 
 pub(super) use action::Action;
 #[cfg(feature = "dashboard")]
-pub(super) use {breakdown::Tally, filter::fingerprint};
+pub(super) use {breakdown::Tally, filter::fingerprint, kinds::kind_of};
 
 use self::filter::{Filter, Selector};
 use crate::broker::{Broker, Copying};
@@ -133,6 +134,15 @@ impl DeadLetters {
     /// attempt counts, too: `panic` selects the messages whose retries ended with a panic.
     pub fn cause(mut self, code: impl Into<String>) -> Self {
         self.filter.causes.push(code.into());
+        self
+    }
+
+    /// Selects dead letters of this kind, such as `order.created`. Call it again to add another kind.
+    ///
+    /// The kind is the one that a router has [recorded](crate::source::Cause::kind), or else the one that the publisher
+    /// has [set](crate::Message::with_kind).
+    pub fn kind(mut self, kind: impl Into<String>) -> Self {
+        self.filter.kinds.push(kind.into());
         self
     }
 
@@ -298,6 +308,7 @@ impl fmt::Debug for DeadLetters {
         f.debug_struct("DeadLetters")
             .field("queue", &self.queue)
             .field("causes", &self.filter.causes)
+            .field("kinds", &self.filter.kinds)
             .field("ids", &self.filter.ids)
             .finish_non_exhaustive()
     }

@@ -36,6 +36,10 @@ impl DeadLetter {
     #[cfg(any(feature = "rabbitmq", feature = "sqs"))]
     pub(crate) const DETAIL: &str = DETAIL;
 
+    /// The header with the kind of the message, which a record can lack, too.
+    #[cfg(feature = "sqs")]
+    pub(crate) const KIND: &str = KIND;
+
     /// Returns the record on `message`. `None` if it is no dead letter.
     ///
     /// If the broker itself has dead-lettered a message, it gets a record when it is read from a dead-letter queue.

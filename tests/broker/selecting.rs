@@ -236,3 +236,41 @@ async fn a_run_gets_past_any_number_of_other_queues_dead_letters_unless_the_brok
         assert_eq!(shared.stats().ready, 11_501 - done);
     }
 }
+
+#[tokio::test]
+async fn the_recorded_kind_comes_before_the_published_one_and_splits_no_group() {
+    let long = "é".repeat(200);
+    let (all, _queue) = with([
+        letter("a", "terminal", "declined").with_kind("old").with_header("windlass-cause-kind", "paid"),
+        letter("b", "terminal", "declined").with_kind("paid"),
+        letter("c", "terminal", "declined").with_kind("created"),
+        letter("d", "terminal", "declined").with_kind(""),
+        letter("e", "panic", "").with_kind(&long),
+        letter("f", "panic", "").with_header("windlass-cause-kind", &*long),
+    ]);
+    for (kinds, expected) in [(&["paid"][..], "a b"), (&["old", "pai"], ""), (&["created", &long], "c e f")] {
+        let letters = kinds.iter().copied().fold(all.clone(), DeadLetters::kind);
+        assert_eq!(ids(&letters.list().await.unwrap()), expected);
+    }
+    let groups = Vec::from_iter(
+        all.breakdown().await.unwrap().groups.into_iter().map(|group| (group.count, group.kinds)),
+    );
+    assert_eq!(
+        groups,
+        [(4, vec![("paid".into(), 2), ("created".into(), 1)]), (2, vec![("é".repeat(127), 2)])]
+    );
+}
+
+#[tokio::test]
+async fn a_breakdown_counts_a_bounded_number_of_kinds_exactly() {
+    let of_cause = |cause| {
+        (0..240).map(move |number| {
+            letter("a", &format!("cause {cause}"), "").with_kind((number % 120).to_string())
+        })
+    };
+    let groups = with((0..110).flat_map(of_cause)).0.breakdown().await.unwrap().groups;
+    assert!(groups.len() == 110 && groups.iter().all(|group| group.count == 240));
+    assert_eq!(groups.iter().map(|group| group.kinds.len()).max(), Some(100));
+    let counts = Vec::from_iter(groups.iter().flat_map(|group| &group.kinds).map(|(_, count)| *count));
+    assert!(counts.len() <= 10_000 && counts.iter().all(|count| *count == 2));
+}

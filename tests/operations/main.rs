@@ -8,6 +8,7 @@ mod compression;
 mod consuming;
 mod copies;
 mod dashboard;
+mod kinds;
 mod listing;
 mod moving;
 mod program;

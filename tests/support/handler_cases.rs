@@ -11,12 +11,14 @@ use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::consumer::{Journal, RetryPolicy};
+use windlass::dead_letters::DeadLetters;
+use windlass::source::{Delivery, Nack};
 use windlass::{
     BatchConsumer, BatchContext, Broker, ConsumerHandle, Context, HandlerError, Message, MessageSource,
     QueueConsumer,
 };
 
-use super::wait::{bounded, is_empty, until};
+use super::wait::{bounded, is_empty, receive, until, until_some};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -31,6 +33,7 @@ macro_rules! handler_tests {
                 batches_fill_up_and_settle_each_message: $broker,
                 a_message_for_later_returns_as_the_same_attempt: $broker,
                 a_busy_tenant_does_not_hold_up_the_others: $broker,
+                a_dead_letter_keeps_its_kind_until_a_redrive: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
             $($exceptions)*
@@ -129,6 +132,50 @@ pub(crate) async fn a_busy_tenant_does_not_hold_up_the_others(broker: &Broker) {
     unblock.cancel();
     finish(broker, queue, consumer, 80).await;
     assert_eq!(journal.calls().len(), 80);
+}
+
+/// The kind is in a header of the producer, so only the record can name it.
+#[cfg(feature = "json")]
+pub(crate) async fn a_dead_letter_keeps_its_kind_until_a_redrive(broker: &Broker) {
+    let (queue, kinds) = ("handlers-kinds", ["order.created", "order.paid €"]);
+    broker.create_queue(queue).await.unwrap();
+    for kind in kinds {
+        broker
+            .publish(queue, Message::new("{}").with_id(&kind[6..10]).with_header("event", kind))
+            .await
+            .unwrap();
+    }
+    let fail = async |_: Bytes, _: Context| Err::<(), _>(HandlerError::terminal("declined"));
+    let router = windlass::Router::by_header("event")
+        .route_with_codec(kinds[0], Raw, fail)
+        .route_with_codec(kinds[1], Raw, fail);
+    finish(
+        broker,
+        queue,
+        QueueConsumer::new(broker.source(queue).await.unwrap(), router).start().unwrap(),
+        2,
+    )
+    .await;
+
+    let letters = DeadLetters::new(broker, queue);
+    let both = async || {
+        until_some("both dead letters are stored", async || {
+            letters.breakdown().await.ok().filter(|breakdown| breakdown.summary.done == 2)
+        })
+        .await
+    };
+    let groups = both().await.groups;
+    assert_eq!((groups.len(), &groups[0].kinds[..]), (1, &kinds.map(|kind| (kind.to_owned(), 1))[..]));
+
+    assert_eq!(letters.clone().kind(kinds[1]).redrive().await.unwrap().done, 1);
+    let source = broker.source(queue).await.unwrap();
+    let Delivery { message, receipt } = receive(&source).await;
+    assert_eq!((message.id(), message.headers().get("windlass-cause-kind")), ("paid", None));
+    source.nack(receipt, Nack::dead_letter("again")).await.unwrap();
+    source.close().await.unwrap();
+    let found =
+        Vec::from_iter(both().await.groups.into_iter().map(|group| (group.cause.unwrap(), group.kinds)));
+    assert_eq!(found, [("again".into(), vec![]), ("terminal".into(), vec![(kinds[0].to_owned(), 1)])]);
 }
 
 pub(crate) async fn a_loop_keeps_the_leases_of_its_deliveries(broker: &Broker) {

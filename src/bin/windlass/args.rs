@@ -26,8 +26,8 @@ Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FI
 parts of WINDLASS_URL. They do not apply to --url.";
 
 /// The options that select dead letters.
-const FILTERS: [&str; 8] =
-    ["causes", "errors", "ids", "headers", "texts", "older_than", "newer_than", "limit"];
+const FILTERS: [&str; 9] =
+    ["causes", "kinds", "errors", "ids", "headers", "texts", "older_than", "newer_than", "limit"];
 
 /// Shows queues, publishes and moves messages, and finds, redrives and purges dead letters
 #[derive(Debug, Parser)]
@@ -252,6 +252,10 @@ pub(crate) struct Selection {
     /// Only dead letters with this cause, or whose last attempt had it, such as `terminal` or `panic`. Can be repeated
     #[arg(long = "cause", value_name = "CODE")]
     pub(crate) causes: Vec<String>,
+
+    /// Only messages of this kind, such as `order.created`. Can be repeated
+    #[arg(long = "kind", value_name = "KIND", value_parser = Text::new())]
+    pub(crate) kinds: Vec<String>,
 
     /// Only dead letters whose last error contains this text. Can be repeated
     #[arg(long = "error", value_name = "TEXT", value_parser = Text::new())]

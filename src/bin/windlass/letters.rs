@@ -70,9 +70,11 @@ pub(crate) async fn run(
 }
 
 fn select(broker: &Broker, options: &SourceOptions, selection: &Selection) -> DeadLetters {
-    let Selection { queue, causes, errors, ids, headers, texts, older_than, newer_than, limit } = selection;
+    let Selection { queue, causes, kinds, errors, ids, headers, texts, older_than, newer_than, limit } =
+        selection;
     let mut letters = DeadLetters::new(broker, queue).options(options.clone());
     letters = causes.iter().fold(letters, DeadLetters::cause);
+    letters = kinds.iter().fold(letters, DeadLetters::kind);
     letters = errors.iter().fold(letters, DeadLetters::error_contains);
     letters = ids.iter().fold(letters, DeadLetters::id);
     letters = texts.iter().fold(letters, DeadLetters::body_contains);

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::{Breakdown, CauseGroup};
 use windlass::message::{HeaderValue, Headers};
@@ -16,18 +17,36 @@ use super::terminal::{Output, age, printable, shorten, table};
 /// The number of groups in a table.
 const MAX_GROUPS: usize = 30;
 
+/// The number of kinds of one group in a table.
+const MAX_KINDS: usize = 5;
+
+/// Returns the kind by which `--kind` selects a dead letter.
+fn kind(message: &Message) -> Option<String> {
+    let recorded = DeadLetter::of(message).and_then(|letter| letter.cause.kind().map(str::to_owned));
+    let published = || message.headers().get("windlass-kind")?.as_str().map(str::to_owned);
+    recorded.or_else(published).filter(|kind| !kind.is_empty())
+}
+
 pub(crate) fn list(messages: &[Shown]) -> String {
     let rows = messages.iter().map(|Shown { message, .. }| {
         let letter = DeadLetter::of(message);
         let cell = |text: &dyn Fn(&DeadLetter) -> String| letter.as_ref().map_or("-".to_owned(), text);
         [
             message.id().to_owned(),
+            kind(message).map_or("-".into(), |kind| shorten(&kind, 60)),
             cell(&|letter| shorten(&letter.cause.to_string(), 60)),
             cell(&|letter| letter.attempts.to_string()),
             cell(&|letter| age_of(Some(letter.at))),
         ]
     });
-    table(["id", "cause", "attempts", "age"], rows)
+    if messages.iter().any(|shown| kind(&shown.message).is_some()) {
+        table(["id", "kind", "cause", "attempts", "age"], rows)
+    } else {
+        table(
+            ["id", "cause", "attempts", "age"],
+            rows.map(|[id, _, cause, attempts, age]| [id, cause, attempts, age]),
+        )
+    }
 }
 
 /// Shows the headers, which include the reason, and the bodies.
@@ -64,14 +83,33 @@ pub(crate) fn groups(groups: &[CauseGroup]) -> String {
             shorten(group.error.as_deref().unwrap_or(unknown), 80),
             age_of(group.first_at),
             age_of(group.last_at),
+            kinds(group),
         ]
     });
-    let mut text = table(["count", "cause", "last error", "oldest", "newest"], rows);
+    let mut text = if shown.iter().any(|group| !group.kinds.is_empty()) {
+        table(["count", "cause", "last error", "oldest", "newest", "kinds"], rows)
+    } else {
+        let rows = rows.map(|[count, cause, error, oldest, newest, _]| [count, cause, error, oldest, newest]);
+        table(["count", "cause", "last error", "oldest", "newest"], rows)
+    };
     if !others.is_empty() {
         let count: u64 = others.iter().map(|group| group.count).sum();
         text += &format!("\n and {count} in {} smaller groups; `--json` shows all", others.len());
     }
     text
+}
+
+fn kinds(group: &CauseGroup) -> String {
+    match &group.kinds[..] {
+        [] => "-".into(),
+        [(kind, count)] if *count == group.count => shorten(kind, 60),
+        kinds => {
+            let shown = &kinds[..kinds.len().min(MAX_KINDS)];
+            let others = group.count - shown.iter().map(|(_, count)| count).sum::<u64>();
+            let texts = shown.iter().map(|(kind, count)| format!("{} ({count})", shorten(kind, 60)));
+            Vec::from_iter(texts.chain((others > 0).then(|| format!("{others} more")))).join(", ")
+        }
+    }
 }
 
 fn age_of(time: Option<SystemTime>) -> String {
@@ -82,14 +120,19 @@ fn age_of(time: Option<SystemTime>) -> String {
 pub(crate) fn group_to_json(group: &CauseGroup) -> Value {
     let time =
         |at: Option<SystemTime>| Some(time(at?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()));
-    json!({
+    let mut json = json!({
         "cause": group.cause,
         "error": group.error,
         "is_rest": group.is_rest,
         "count": group.count,
         "first_at": time(group.first_at),
         "last_at": time(group.last_at),
-    })
+    });
+    if !group.kinds.is_empty() {
+        json["kinds"] =
+            group.kinds.iter().map(|(kind, count)| json!({ "kind": kind, "count": count })).collect();
+    }
+    json
 }
 
 pub(crate) fn to_json(shown: &Shown) -> Value {
@@ -107,6 +150,9 @@ pub(crate) fn to_json(shown: &Shown) -> Value {
         "body": text,
         "body_base64": text.is_none().then(|| STANDARD.encode(message.body())),
     });
+    if let Some(kind) = kind(message) {
+        json["kind"] = kind.into();
+    }
     match &shown.plain {
         Some(Ok(Plain { start, bytes })) => {
             let text = std::str::from_utf8(start).ok();

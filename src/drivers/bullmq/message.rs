@@ -128,8 +128,9 @@ impl Stored {
             None => ("failed", failure.reason.as_deref().map(text)),
         };
         let since_epoch = Duration::from_millis(parse(&failure.finished_at).unwrap_or(0));
+        let cause = detail.into_iter().fold(Cause::new(code.to_owned()), Cause::with_detail);
         let letter = DeadLetter {
-            cause: detail.into_iter().fold(Cause::new(code.to_owned()), Cause::with_detail),
+            cause: stored["kind"].as_str().into_iter().fold(cause, Cause::with_kind),
             attempts: self.attempts_made.max(1),
             queue: queue.name.clone(),
             at: SystemTime::UNIX_EPOCH.checked_add(since_epoch).unwrap_or(SystemTime::UNIX_EPOCH),

@@ -86,7 +86,11 @@ impl Step {
                     .arg(stack)
             }
             Self::Fail { attempts, cause } => {
-                let record = json!({ "code": cause.code(), "detail": cause.detail() }).to_string();
+                let mut record = json!({ "code": cause.code(), "detail": cause.detail() });
+                if let Some(kind) = cause.kind() {
+                    record["kind"] = kind.into();
+                }
+                let record = record.to_string();
                 script.arg("fail").arg(attempts).arg(reason(cause)).arg(stack.with(cause)).arg(record)
             }
         };

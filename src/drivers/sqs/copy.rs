@@ -83,7 +83,10 @@ pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> 
         let brief = without(message, &[DeadLetter::DETAIL]);
         let has_id_of_sqs = sent.is_some_and(|sent| sent.message_id.as_deref() == Some(message.id()));
         messages.extend([message.clone(), brief.clone()]);
-        messages.extend(has_id_of_sqs.then(|| brief.with_id("")));
+        let brief = if has_id_of_sqs { brief.with_id("") } else { brief };
+        messages.extend(has_id_of_sqs.then(|| brief.clone()));
+        // A cause without its kind is better than none.
+        messages.extend(brief.headers().get(DeadLetter::KIND).map(|_| without(&brief, &[DeadLetter::KIND])));
     }
     // Without its mark, a refused dead letter would return to the handler.
     if DeadLetter::pending(message).is_none() {

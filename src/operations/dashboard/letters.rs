@@ -17,7 +17,7 @@ use super::queues::Cards;
 use super::selection::Selection;
 use super::text::{self, Body, ago, number, start};
 use crate::codec::compression::plain_body;
-use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally, fingerprint};
+use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally, fingerprint, kind_of};
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::overview::QueueStatus;
@@ -26,6 +26,9 @@ use crate::source::DeadLetter;
 /// The numbers of dead letters and of groups on a page.
 const LETTERS: u64 = 25;
 const GROUPS: usize = 20;
+
+/// The number of kinds that are shown for one group.
+const KINDS: usize = 10;
 
 /// The length of the longest id in a URL. A server refuses much longer ones.
 const LONGEST_ID: usize = 1_024;
@@ -43,6 +46,8 @@ struct QueuePage {
 
 struct Found {
     summary: Summary,
+    /// True if a match has a kind.
+    has_kinds: bool,
     groups: Groups,
     rows: Vec<Row>,
     /// The positions of the rows among the matches.
@@ -56,6 +61,7 @@ struct Found {
 #[template(path = "groups.html")]
 pub(super) struct Groups {
     rows: Vec<GroupRow>,
+    has_kinds: bool,
     total: u64,
     /// Describes the groups that are left out.
     more: Option<String>,
@@ -65,13 +71,23 @@ struct GroupRow {
     url: Option<String>,
     cause: String,
     error: String,
+    kinds: Vec<KindCount>,
+    /// The number of dead letters that `kinds` does not count.
+    others: u64,
     count: u64,
     last: String,
+}
+
+struct KindCount {
+    url: Option<String>,
+    kind: String,
+    count: u64,
 }
 
 struct Row {
     url: String,
     id: String,
+    kind: String,
     cause: String,
     error: String,
     attempts: String,
@@ -156,6 +172,7 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
     let page = |skip| Selection { skip, ..selection.clone() }.url("queue");
     Ok(Found {
         summary,
+        has_kinds: breakdown.groups.iter().any(|group| !group.kinds.is_empty()),
         groups: Groups::new(&breakdown, Some(selection), now),
         rows,
         range: format!(
@@ -213,6 +230,7 @@ fn facts(message: &Message, now: SystemTime) -> Vec<(&'static str, String)> {
     let letter = DeadLetter::of(message);
     let letter = letter.as_ref();
     let facts = [
+        ("Kind", kind_of(message, letter).map(Into::into)),
         ("Cause", Some(letter.map_or("no readable reason", |letter| letter.cause.code()).into())),
         ("Last error", letter.and_then(|letter| letter.cause.detail()).map(Into::into)),
         ("Attempts", letter.map(|letter| letter.attempts.to_string())),
@@ -232,6 +250,7 @@ impl Row {
         Self {
             url: only(message, all).url("letter"),
             id: if message.id().is_empty() { "(no id)".into() } else { start(message.id(), 60) },
+            kind: start(kind_of(message, letter).unwrap_or_default(), 60),
             cause: letter.map_or("no readable reason", |letter| letter.cause.code()).into(),
             error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
             attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
@@ -241,12 +260,20 @@ impl Row {
 }
 
 impl Groups {
-    /// With a selection, each group leads to its dead letters.
+    /// With a selection, each group leads to its dead letters, and so does each kind in it.
     pub(super) fn new(
         Breakdown { groups, summary }: &Breakdown,
         selection: Option<&Selection>,
         now: SystemTime,
     ) -> Self {
+        let kind = |group: &CauseGroup, (kind, count): &(String, u64)| KindCount {
+            url: selection.zip(group.key()).map(|(selection, key)| {
+                Selection { kind: Some(key), message_kind: kind.clone(), skip: 0, ..selection.clone() }
+                    .url("queue")
+            }),
+            kind: start(kind, 60),
+            count: *count,
+        };
         let row = |group: &CauseGroup| GroupRow {
             url: selection.zip(group.key()).map(|(selection, key)| {
                 Selection { kind: Some(key), skip: 0, ..selection.clone() }.url("queue")
@@ -261,6 +288,8 @@ impl Groups {
             } else {
                 start(group.error.as_deref().unwrap_or_default(), 300)
             },
+            kinds: group.kinds.iter().take(KINDS).map(|entry| kind(group, entry)).collect(),
+            others: group.count - group.kinds.iter().take(KINDS).map(|(_, count)| count).sum::<u64>(),
             count: group.count,
             last: ago(group.last_at, now),
         };
@@ -269,6 +298,7 @@ impl Groups {
             let count = text::letters(others.iter().map(|group| group.count).sum());
             format!("Not shown: {count} in smaller groups. Search for their cause or their error.")
         });
-        Self { rows: shown.iter().map(row).collect(), total: summary.done, more }
+        let has_kinds = shown.iter().any(|group| !group.kinds.is_empty());
+        Self { rows: shown.iter().map(row).collect(), has_kinds, total: summary.done, more }
     }
 }

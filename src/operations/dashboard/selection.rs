@@ -13,6 +13,8 @@ pub(super) struct Selection {
     pub(super) name: String,
     pub(super) group: String,
     pub(super) cause: String,
+    /// The kind of the message. Released URLs use the name `kind` for a group.
+    pub(super) message_kind: String,
     pub(super) error: String,
     /// `name` or `name=value`.
     pub(super) header: String,
@@ -47,6 +49,7 @@ impl Selection {
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
         let mut letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.letter);
         letters = given(&self.cause).into_iter().fold(letters, DeadLetters::cause);
+        letters = given(&self.message_kind).into_iter().fold(letters, DeadLetters::kind);
         letters = given(&self.error).into_iter().fold(letters, DeadLetters::error_contains);
         letters = given(&self.text).into_iter().fold(letters, DeadLetters::body_contains);
         letters = given(&self.id).into_iter().fold(letters, DeadLetters::id);
@@ -65,6 +68,7 @@ impl Selection {
             ("name", &self.name),
             ("group", &self.group),
             ("cause", &self.cause),
+            ("message_kind", &self.message_kind),
             ("error", &self.error),
             ("header", &self.header),
             ("text", &self.text),

@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::SystemTime;
 
 use super::Summary;
+use super::kinds::{self, KindCounter, kind_of};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter};
 
@@ -40,6 +41,11 @@ pub struct CauseGroup {
     pub is_rest: bool,
     /// The number of dead letters.
     pub count: u64,
+    /// The [kinds](super::DeadLetters::kind) of these dead letters, each with its number, the most frequent first.
+    ///
+    /// The numbers add up to less than `count` if some dead letters have no kind. A group lists at most the first 100
+    /// kinds that were found, and fewer if there are thousands in all groups together.
+    pub kinds: Vec<(String, u64)>,
     /// The earliest time at which one was dead-lettered.
     pub first_at: Option<SystemTime>,
     /// The latest such time.
@@ -49,10 +55,11 @@ pub struct CauseGroup {
 impl CauseGroup {
     fn new(cause: Option<&str>, error: Option<&str>, is_rest: bool) -> Self {
         let (cause, error) = (cause.map(str::to_owned), error.map(str::to_owned));
-        Self { cause, error, is_rest, count: 0, first_at: None, last_at: None }
+        Self { cause, error, is_rest, count: 0, kinds: Vec::new(), first_at: None, last_at: None }
     }
 
-    fn add(&mut self, at: Option<SystemTime>) {
+    fn add(&mut self, at: Option<SystemTime>, kind: Option<&str>, counter: &mut KindCounter) {
+        counter.add(&mut self.kinds, kind);
         self.count += 1;
         (self.first_at, self.last_at) = (self.first_at.into_iter().chain(at).min(), self.last_at.max(at));
     }
@@ -90,9 +97,12 @@ pub(super) fn pattern(mut error: &str) -> String {
     pattern
 }
 
-/// Has, for each pattern, its group and the groups of its first few errors.
 #[derive(Default)]
-pub(crate) struct Tally(HashMap<u64, (CauseGroup, Vec<CauseGroup>)>);
+pub(crate) struct Tally {
+    /// For each pattern, its group and the groups of its first few errors.
+    patterns: HashMap<u64, (CauseGroup, Vec<CauseGroup>)>,
+    kinds: KindCounter,
+}
 
 impl Tally {
     pub(crate) fn add(&mut self, message: &Message) {
@@ -101,14 +111,15 @@ impl Tally {
         let code = letter.as_ref().map(|letter| letter.cause.code());
         let error = letter.as_ref().and_then(|letter| letter.cause.detail());
         let pattern = error.map(pattern);
-        let fits = |key, limit| self.0.len() < limit || self.0.contains_key(&key);
+        let fits = |key, limit| self.patterns.len() < limit || self.patterns.contains_key(&key);
         let (code, pattern, is_rest) = match pattern.as_deref() {
             pattern if fits(key(code, pattern, false), MAX_PATTERNS) => (code, pattern, false),
             _ => (code.filter(|_| fits(key(code, None, true), 2 * MAX_PATTERNS)), None, true),
         };
         let new = || (CauseGroup::new(code, pattern, is_rest), Vec::new());
-        let (all, variants) = self.0.entry(key(code, pattern, is_rest)).or_insert_with(new);
-        all.add(at);
+        let (all, variants) = self.patterns.entry(key(code, pattern, is_rest)).or_insert_with(new);
+        let kind = kind_of(message, letter.as_ref());
+        all.add(at, kind, &mut self.kinds);
         if variants.len() <= MAX_VARIANTS && variants.iter().all(|variant| variant.error.as_deref() != error)
         {
             variants.push(CauseGroup::new(code, error, false));
@@ -116,7 +127,7 @@ impl Tally {
         variants
             .iter_mut()
             .filter(|variant| variant.error.as_deref() == error)
-            .for_each(|variant| variant.add(at));
+            .for_each(|variant| variant.add(at, kind, &mut self.kinds));
     }
 
     pub(crate) fn finish(self, summary: Summary) -> Breakdown {
@@ -125,7 +136,8 @@ impl Tally {
                 true => vec![all],
                 false => variants,
             };
-        let mut groups: Vec<_> = self.0.into_values().flat_map(choose).collect();
+        let mut groups: Vec<_> = self.patterns.into_values().flat_map(choose).collect();
+        groups.iter_mut().for_each(|group| kinds::sort(&mut group.kinds));
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone(), group.error.clone()));
         Breakdown { groups, summary }
     }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use super::action::Action;
 use super::breakdown::{is_in_group, pattern};
+use super::kinds::{kind_of, shorten};
 use crate::message::{HeaderValue, Message};
 use crate::operations::body::contains_any;
 use crate::queue::origin_of;
@@ -17,6 +18,7 @@ use crate::source::{Cause, DeadLetter};
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Filter {
     pub(super) causes: Vec<String>,
+    pub(super) kinds: Vec<String>,
     pub(super) ids: Vec<String>,
     pub(super) errors: Vec<String>,
     /// Each name is a separate condition.
@@ -41,6 +43,7 @@ impl Filter {
             |text: &String| error.is_some_and(|error| error.contains(text) || pattern(error).contains(text));
         any_or_none(&self.ids, |id| id == message.id())
             && any_or_none(&self.causes, |code| cause.is_some_and(|cause| has_code(cause, code)))
+            && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(shorten(kind)))
             && any_or_none(&self.errors, is_in_error)
             && self.matches_age(letter, now)
             && self.matches_headers(message)
