@@ -107,3 +107,12 @@ fn make_room(message: Message, mut native: Attributes) -> Result<Form> {
     let types: Headers = moved.map(|(name, attribute)| (name, attribute.data_type)).collect();
     Ok((message.with_header(TYPES, types), native))
 }
+
+#[test]
+fn a_dead_letter_loses_its_detail_and_then_its_kind_before_its_cause() {
+    let names = [DeadLetter::DETAIL, DeadLetter::KIND, "windlass-cause"];
+    let letter = names.into_iter().fold(Message::new("{}"), |letter, name| letter.with_header(name, "a"));
+    let kept = |(form, _): Form| names.map(|name| form.headers().get(name).is_some());
+    let kept = Vec::from_iter(forms(&letter, false).unwrap().into_iter().map(kept));
+    assert_eq!(kept[..4], [[true; 3], [false, true, true], [false, false, true], [false; 3]]);
+}
