@@ -11,6 +11,7 @@ mod compressed;
 mod memory;
 
 use std::process::Command;
+use std::time::Duration;
 
 use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
@@ -18,7 +19,7 @@ use windlass::codec::{Codec, Json};
 
 const BYTES: usize = 256 << 20;
 
-/// Runs each body in a process of its own, so that the peak of the memory belongs to it.
+/// Runs each body in a separate process, so that the peak of the memory belongs to it.
 #[test]
 fn all_forms() {
     let mut orders = Vec::with_capacity(BYTES + 100);
@@ -48,13 +49,21 @@ fn one_form() {
     let body = std::fs::read(std::env::var("BOMB").unwrap()).unwrap();
     let message = Message::new(body).with_content_encoding(std::env::var("LABEL").unwrap());
     let before = memory::peak_megabytes(std::process::id());
+    let busy = cpu_time();
     let mut times = [(); 9].map(|()| {
         let start = SystemClock.now();
         let error = Codec::<u32>::decode(&Json, &message).unwrap_err();
         assert!(error.to_string().contains("max_bytes"), "{error}");
         SystemClock.now() - start
     });
+    let busy = (cpu_time() - busy) / 9;
     times.sort();
     let mebibytes = (memory::peak_megabytes(std::process::id()) - before) * 1e6 / f64::from(1 << 20);
-    eprintln!("{:.1?}, {mebibytes:.1} MiB", times[4]);
+    eprintln!("{:.1?}, {busy:.1?} of CPU time, {mebibytes:.1} MiB", times[4]);
+}
+
+/// Returns the time for which this thread has run, which does not grow with the load of the machine.
+fn cpu_time() -> Duration {
+    let counts = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    Duration::from_nanos(counts.split(' ').next().unwrap().parse().unwrap())
 }

@@ -1,9 +1,11 @@
 //! Finds out if a body is compressed, and decompresses it within a limit of size.
 
 #[cfg(any(feature = "gzip", feature = "lz4", feature = "zstd"))]
-pub(super) mod bounded;
+mod bounded;
 #[cfg(feature = "gzip")]
 mod gzip;
+#[cfg(any(feature = "gzip", feature = "lz4"))]
+pub(super) mod stream;
 #[cfg(feature = "zstd")]
 mod zstd;
 

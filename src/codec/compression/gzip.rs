@@ -4,7 +4,7 @@ use std::io::Read;
 
 use flate2::bufread::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 
-use super::{GZIP_MAGIC, bounded, has_zlib_header};
+use super::{GZIP_MAGIC, bounded, has_zlib_header, stream};
 use crate::error::BoxError;
 
 /// The number of bytes that one compressed byte can stand for.
@@ -27,7 +27,7 @@ pub(super) fn decompress_deflate(body: &[u8], max_bytes: usize) -> Result<Vec<u8
         check_stated_size(body, max_bytes)?;
     }
     let name = if is_gzip { "gzip" } else { "deflate" };
-    bounded::expand(body.len(), max_bytes, |plain, room| {
+    stream::decompress(body.len(), max_bytes, |output| {
         let mut unread = body;
         let decoder: Box<dyn Read> = if is_gzip {
             Box::new(MultiGzDecoder::new(&mut unread))
@@ -36,7 +36,8 @@ pub(super) fn decompress_deflate(body: &[u8], max_bytes: usize) -> Result<Vec<u8
         } else {
             Box::new(DeflateDecoder::new(&mut unread))
         };
-        let fits = bounded::read(decoder, plain, room)
+        let fits = output
+            .read(decoder)
             .map_err(|error| format!("invalid {name}: {error}; is the content encoding right?"))?;
         if fits && !unread.is_empty() {
             let bytes = unread.len();
@@ -45,7 +46,7 @@ pub(super) fn decompress_deflate(body: &[u8], max_bytes: usize) -> Result<Vec<u8
             )
             .into());
         }
-        Ok(fits)
+        Ok(())
     })
 }
 

@@ -6,18 +6,31 @@ use zstd::zstd_safe::{self, DCtx};
 use super::bounded;
 use crate::error::BoxError;
 
+/// The factor from one size of the buffer to the next. The sizes are counted down from the limit (16 KiB, 1 MiB, 64 MiB),
+/// so the earlier tries add little work.
+const STEP: usize = 64;
+
 /// Reads all frames in one call. The output then serves as the window, so a large window needs no memory.
 pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxError> {
     if matches!(zstd_safe::get_frame_content_size(body), Ok(Some(stated)) if stated > max_bytes as u64) {
         return Err(bounded::too_large(max_bytes));
     }
     let mut context = DCtx::try_create().ok_or("there is no memory to decompress zstd")?;
-    bounded::expand(body.len(), max_bytes, |plain, _| match context.decompress(plain, body) {
-        Ok(_) => Ok(true),
-        Err(code) if zstd_safe::is_error_kind(code, ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall) => Ok(false),
-        Err(code) => {
-            Err(format!("invalid zstd: {}; is the content encoding right?", zstd_safe::get_error_name(code))
-                .into())
+    let mut too_small = body.len().saturating_mul(8).max(bounded::MIN_ROOM - 1);
+    loop {
+        let mut room = max_bytes;
+        while room / STEP > too_small {
+            room /= STEP;
         }
-    })
+        let mut plain = bounded::buffer(room)?;
+        match context.decompress(&mut plain, body) {
+            Ok(_) => return Ok(plain),
+            Err(code) if !zstd_safe::is_error_kind(code, ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall) => {
+                let error = zstd_safe::get_error_name(code);
+                return Err(format!("invalid zstd: {error}; is the content encoding right?").into());
+            }
+            Err(_) if room == max_bytes => return Err(bounded::too_large(max_bytes)),
+            Err(_) => too_small = room,
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 
 use lz4_flex::frame::FrameDecoder;
 
-use crate::codec::compression::{LZ4_MAGIC, bounded};
+use crate::codec::compression::{LZ4_MAGIC, stream};
 use crate::error::BoxError;
 
 /// Stops after `max_bytes`, because a frame need not state its length. The decoder also has about 12 MiB of buffers at most.
@@ -12,14 +12,15 @@ pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxEr
     if !body.starts_with(LZ4_MAGIC) {
         return Err("the body is not an lz4 frame; is its content encoding right?".into());
     }
-    bounded::expand(body.len(), max_bytes, |plain, room| {
+    stream::decompress(body.len(), max_bytes, |output| {
         let mut unread = Unread(body);
-        let fits = bounded::read(FrameDecoder::new(&mut unread), plain, room)
+        let fits = output
+            .read(FrameDecoder::new(&mut unread))
             .map_err(|error| format!("invalid lz4 frame: {error}"))?;
         if fits && !unread.0.is_empty() {
             return Err(format!("the body has {} bytes after its lz4 frame", unread.0.len()).into());
         }
-        Ok(fits)
+        Ok(())
     })
 }
 
