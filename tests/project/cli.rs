@@ -1,6 +1,8 @@
 #[path = "../../src/bin/windlass/args.rs"]
 #[allow(dead_code)] // `main` uses the rest
 mod args;
+#[path = "../../src/bin/windlass/bodies.rs"]
+mod bodies;
 #[path = "../../src/bin/windlass/commands.rs"]
 mod commands;
 #[path = "../../src/bin/windlass/letters.rs"]
