@@ -376,7 +376,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// - `max_per_key`, `timeout`, a part of `rate_limit` or a delay of the retry policy is 0.
     /// - `max_per_key` is set twice, or together with `ordered_by`.
     /// - `retry_in_place` is set without keys.
-    /// - The handler is a router without routes, or with two for one kind.
+    /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
     pub fn start(self) -> Result<ConsumerHandle> {
         self.settings.start()
     }

@@ -6,6 +6,7 @@ mod panic;
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use escaped::{Escaped, OneLine};
 pub(crate) use panic::{Caught, catch, catch_async, catch_started, panic_text};
@@ -131,6 +132,7 @@ struct Repr {
     kind: ErrorKind,
     transient: bool,
     lacks_permission: bool,
+    outage_delay: Option<Duration>,
     operation: &'static str,
     message: Option<String>,
     context: Vec<(&'static str, String)>,
@@ -144,6 +146,7 @@ impl Error {
             kind,
             transient: kind.is_transient(),
             lacks_permission: false,
+            outage_delay: None,
             operation,
             message: None,
             context: Vec::new(),
@@ -188,6 +191,17 @@ impl Error {
     pub(crate) fn for_missing_permission(mut self) -> Self {
         self.0.lacks_permission = true;
         self
+    }
+
+    /// Marks the error of a codec whose service is down. Its message is postponed by `delay`, because it is not to blame.
+    #[cfg(any(feature = "confluent-avro", feature = "confluent-json", feature = "confluent-protobuf"))]
+    pub(crate) fn for_outage(mut self, delay: Duration) -> Self {
+        self.0.outage_delay = Some(delay);
+        self
+    }
+
+    pub(crate) fn outage_delay(&self) -> Option<Duration> {
+        self.0.outage_delay
     }
 
     /// Returns true if the broker will never accept this message, for example because it is too large.

@@ -38,7 +38,10 @@
 //! | [`Router::by`] | the result of your function |
 //!
 //! **An unknown kind** may be meant for the next version of your service. So its messages are postponed, and keep their
-//! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`.
+//! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`. After an
+//! hour without one, the kind is new again. Like a failed message, a postponed one keeps its place in the order of its key
+//! only with [`retry_in_place`](crate::QueueConsumer::retry_in_place).
+//!
 //! [`fallback`](Router::fallback) handles them instead, and [`ignore_unknown`](Router::ignore_unknown) deletes them.
 //! SQS and NATS count each delivery, so the newer process sees up to three further attempts there.
 //!
@@ -99,7 +102,7 @@ impl<O> Router<(), O> {
         Self::finding(kinds::of_route)
     }
 
-    /// Creates a router that takes the kind from a header of any type.
+    /// Creates a router that takes the kind from a header of any type. Its name may differ in case.
     pub fn by_header(name: impl Into<String>) -> Self {
         let name = name.into();
         Self::finding(move |message| kinds::of_header(message, &name))
@@ -151,7 +154,8 @@ impl<S, O> Router<S, O> {
         Router { state, routes, calls, is_for_cloud_events, unknown, ignore }
     }
 
-    /// Adds the handler for a kind with a JSON payload. A consumer refuses to start if a kind has two.
+    /// Adds the handler for a kind with a JSON payload. A consumer refuses to start if a kind has two, or is a pattern
+    /// such as `order.*`. To give several keys one kind, use [`by`](Self::by).
     ///
     /// `handler` is any [`Handler`], or an async function of the state, the payload and the context.
     pub fn route<T, M>(self, kind: impl Into<String>, handler: impl IntoHandler<S, T, O, M>) -> Self

@@ -184,7 +184,14 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
         let Settlement::Nack(nack) = &in_flight.decision.settlement else {
             continue;
         };
-        let nack = match delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. })) {
+        let of_codec = match &in_flight.decision {
+            Decision { outcome: Outcome::Failed(error), is_open: true, record: None, .. } => {
+                error.outage_delay()
+            }
+            _ => None,
+        };
+        let of_outage = delay.filter(|_| matches!(result, CallResult::Failure { position: Some(_), .. }));
+        let nack = match of_outage.or(of_codec) {
             Some(delay) => {
                 if control.routes.is_some() {
                     state.notes.update(&in_flight.message, |notes| notes.has_had_turn = true);

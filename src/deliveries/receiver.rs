@@ -75,6 +75,7 @@ impl Receiver {
     fn reject(&mut self, delivery: StreamDelivery, error: HandlerError) {
         let (source, policy, message) = (&self.tracker.source, RetryPolicy::default(), delivery.message());
         let (capabilities, is_transient) = (source.capabilities(), error.is_transient());
+        let of_codec = error.outage_delay();
         let Settlement::Nack(nack) = default_on_result::<()>(&Err(error)) else { return };
         let position = policy.allows_extra_calls(message).then_some(RetryPosition::on(capabilities));
         let evidence = u32::from(message.attempt() == 1 || !capabilities.exact_attempts);
@@ -86,7 +87,7 @@ impl Receiver {
                 "the codec has failed 20 times in a row, so the stream postpones messages until it succeeds"
             );
         }
-        let nack = match delay.flatten() {
+        let nack = match delay.flatten().or(of_codec) {
             Some(delay) => postponed(delay, nack.cause()),
             None => policy.apply(nack, message),
         };

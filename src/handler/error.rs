@@ -267,6 +267,11 @@ impl HandlerError {
         }
     }
 
+    /// Returns a delay if the error comes from a codec that knows that its service is down.
+    pub(crate) fn outage_delay(&self) -> Option<Duration> {
+        self.failure()?.downcast_ref::<Error>()?.outage_delay()
+    }
+
     /// Returns true if the cause may be temporary, such as a database that is down.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(

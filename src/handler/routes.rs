@@ -62,6 +62,12 @@ impl Routes {
         if self.numbers.insert(Arc::clone(&kind), self.handlers.len()).is_some() {
             self.mistake = Some(format!("the router has two routes for the kind {kind:?}; remove one"));
         }
+        // It would match nothing, and `ignore_unknown` would delete the messages that it was meant for.
+        if kind.split('.').any(|word| matches!(word, "*" | "#" | ">")) {
+            self.mistake = Some(format!(
+                "the kind {kind:?} is a pattern, but routes match exactly; give these messages one kind with `Router::by`"
+            ));
+        }
         self.kinds.push(kind);
         self.handlers.push(Some(handler.into()));
     }

@@ -42,7 +42,12 @@ pub(super) fn of_route(message: &Message) -> Kind<'_> {
 }
 
 pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Kind<'a> {
-    header(message, name).ok_or_else(|| format!("the message has no header `{name}` with its kind").into())
+    // Clients of NATS and gateways from HTTP change the case.
+    let in_other_case =
+        || header(message, message.headers().names().find(|other| other.eq_ignore_ascii_case(name))?);
+    header(message, name)
+        .or_else(in_other_case)
+        .ok_or_else(|| format!("the message has no header `{name}` with its kind").into())
 }
 
 pub(super) fn of_field<'a>(message: &'a Message, path: &str) -> Kind<'a> {

@@ -1,6 +1,7 @@
 //! Remembers when each unknown kind was first seen, so that its messages wait for a newer process for a limited time.
 
 use std::collections::HashMap;
+use std::mem::replace;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,10 @@ const LOG: &str = "windlass::router";
 
 /// The time for which the messages of an unknown kind are postponed.
 const PATIENCE: Duration = Duration::from_secs(600);
+
+/// The time without a message after which a kind is new again. Otherwise, a stray message or a rollback would take the
+/// protection from the next deploy.
+const MEMORY: Duration = Duration::from_secs(3_600);
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -24,28 +29,34 @@ pub(super) struct UnknownKinds(Mutex<Seen>);
 
 #[derive(Default)]
 struct Seen {
-    first_at: HashMap<Box<str>, Instant>,
+    /// The times of the first and of the last message of each kind.
+    times: HashMap<Box<str>, (Instant, Instant)>,
     /// The time at which a full memory was last searched for old kinds.
     swept_at: Option<Instant>,
+    logged: usize,
 }
 
 impl Seen {
-    /// Returns the time since the kind was first seen, and true if that is now and is worth a line in the log.
+    /// Returns the time since the kind was first seen, and true if it is new and is worth a line in the log.
     fn note(&mut self, kind: &str, now: Instant) -> (Duration, bool) {
-        if let Some(first_at) = self.first_at.get(kind) {
-            return (now.saturating_duration_since(*first_at), false);
+        let since = |time: Instant| now.saturating_duration_since(time);
+        if let Some((first, last)) = self.times.get_mut(kind) {
+            if since(replace(last, now)) >= MEMORY {
+                *first = now;
+            }
+            return (since(*first), false);
         }
-        let is_since = |time: Instant, duration| now.saturating_duration_since(time) >= duration;
-        if self.first_at.len() == MAX_KINDS && self.swept_at.is_none_or(|at| is_since(at, MINUTE)) {
-            // The postponed messages of these kinds have had the time to return, and to be dead-lettered.
-            self.first_at.retain(|_, first_at| !is_since(*first_at, 2 * PATIENCE));
+        if self.times.len() == MAX_KINDS && self.swept_at.is_none_or(|at| since(at) >= MINUTE) {
+            // No postponed message stays away for this long.
+            self.times.retain(|_, (_, last)| since(*last) < PATIENCE);
             self.swept_at = Some(now);
         }
-        if self.first_at.len() == MAX_KINDS {
+        if self.times.len() == MAX_KINDS {
             return (PATIENCE, false);
         }
-        self.first_at.insert(kind.into(), now);
-        (Duration::ZERO, self.first_at.len() <= MAX_LOGGED)
+        self.times.insert(kind.into(), (now, now));
+        self.logged = self.logged.saturating_add(1);
+        (Duration::ZERO, self.logged <= MAX_LOGGED)
     }
 }
 
@@ -95,7 +106,7 @@ fn the_memory_is_bounded_and_makes_room_for_later_kinds() {
 
     let (mut seen, now) = (Seen::default(), SystemClock.now());
     let logged = (0..2 * MAX_KINDS).filter(|number| seen.note(&number.to_string(), now).1).count();
-    assert_eq!((logged, seen.first_at.len()), (MAX_LOGGED, MAX_KINDS));
+    assert_eq!((logged, seen.times.len()), (MAX_LOGGED, MAX_KINDS));
     assert_eq!(seen.note("new", now + MINUTE).0, PATIENCE);
     assert_eq!(seen.note("7", now + MINUTE).0, MINUTE);
     assert_eq!(seen.note("new", now + 2 * PATIENCE).0, Duration::ZERO);

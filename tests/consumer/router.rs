@@ -124,6 +124,7 @@ async fn the_kind_comes_from_the_chosen_place_unless_windlass_has_set_one() {
         (Router::by_header("event"), keyed("any").with_header("event", "number")),
         (Router::by_header("event"), seven().with_header("event", Bytes::from("number"))),
         (Router::by_header("event"), seven().with_header("event", "any").with_kind("number")),
+        (Router::by_header("event"), seven().with_header("Event", "number")),
         (Router::by_field("type"), seven().with_kind("number")),
         (Router::by_cloud_events(), seven().with_kind("number")),
         (
@@ -199,6 +200,12 @@ async fn an_unknown_kind_waits_ten_minutes_from_its_first_message_and_is_no_outa
     shop.after(0).await;
     assert_eq!(shop.dead().len(), 101);
     assert_eq!(logs.count("a kind has no route"), 2, "{}", logs.text());
+
+    // A stray message must not take the protection from a later deploy.
+    shop.after(3_600).await;
+    shop.publish("refund", "1");
+    shop.after(599).await;
+    assert_eq!((shop.dead().len(), shop.queue.stats().delayed), (102, Some(1)));
 }
 
 #[tokio::test]
@@ -278,11 +285,14 @@ async fn a_panic_in_the_function_for_kinds_affects_only_its_message() {
 }
 
 #[tokio::test]
-async fn a_consumer_refuses_a_router_without_routes_or_with_two_for_a_kind() {
+async fn a_consumer_refuses_a_router_without_routes_or_with_a_wrong_one() {
     let shop = Shop::new();
     let twice = shop.routes(Router::new()).route("any", number);
     let empty = Router::new().with_state(Calls::default()).ignore_unknown();
-    for (router, expected) in [(twice, r#"two routes for the kind "any""#), (empty, "no routes")] {
+    let pattern = shop.routes(Router::new()).route("order.*", number).ignore_unknown();
+    for (router, expected) in
+        [(pattern, "is a pattern"), (twice, r#"two routes for the kind "any""#), (empty, "no routes")]
+    {
         let error = QueueConsumer::new(shop.queue.source(), router).start().unwrap_err();
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(expected), "{error}");
     }

@@ -56,6 +56,41 @@ async fn no_record_is_lost_or_dead_lettered_while_the_registry_is_down() {
     assert_eq!(*counts.lock().unwrap(), Vec::from_iter(0..200));
 }
 
+/// The rule for outages is not enough, because there may be few such records, or many with a known schema between them.
+#[tokio::test]
+async fn a_record_with_a_new_schema_waits_for_the_registry_and_keeps_its_attempt() {
+    for is_stream in [false, true] {
+        let (server, clock) = (Server::start().await, ControlledClock::new());
+        let queue = MemoryBroker::with_clock(clock.clone()).queue("orders");
+        let codec =
+            ConfluentAvro::new(&server.registry().clock(clock.clone()).timeout(Duration::MAX)).unwrap();
+        server.state().reply = Some((503, serde_json::Value::Null));
+        queue.publish(record("avro"));
+        let source = queue.source();
+        let first = tokio::spawn(async move {
+            if is_stream {
+                let (_, delivery) =
+                    source.payloads_with_codec::<Item>(codec).try_next().await.unwrap().unwrap();
+                return delivery.message().attempt();
+            }
+            let (attempts, mut attempt) = tokio::sync::mpsc::unbounded_channel();
+            let ship = move |_: Item, context: Context| ready(attempts.send(context.attempt()));
+            let _consumer = QueueConsumer::with_codec(source, codec, ship).start().unwrap();
+            attempt.recv().await.unwrap()
+        });
+        let pass_time_until = async |is_done: &dyn Fn() -> bool| {
+            while !is_done() {
+                assert_eq!(queue.dead_letters().len(), 0);
+                clock.advance(Duration::from_secs(1)).await;
+            }
+        };
+        bounded("30 requests", pass_time_until(&|| server.requests() >= 30)).await;
+        server.state().reply = None;
+        bounded("the record", pass_time_until(&|| first.is_finished())).await;
+        assert_eq!(first.await.unwrap(), 1);
+    }
+}
+
 #[tokio::test]
 async fn bad_bytes_are_dead_lettered_at_once_and_unknown_ids_hold_up_nothing() {
     let (server, queue) =

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
-use windlass::ErrorKind::{Disconnected, NotFound, Other, Refused, Timeout, Unauthorized};
+use windlass::ErrorKind::{Disconnected, NotFound, Other, Timeout, Unauthorized};
 use windlass::Message;
 use windlass::clock::ControlledClock;
 use windlass::codec::{Codec, ConfluentAvro, SchemaRegistry};
@@ -52,10 +52,10 @@ async fn each_failure_has_its_kind_and_is_remembered_for_a_second() {
         (failure(40301, "no"), Unauthorized, "access to the subject"),
         (failure(40403, "no"), NotFound, "check that the producer uses this registry"),
         ((404, Value::Null), NotFound, "check that the URL"),
-        (failure(429, "no"), Refused, "429 Too Many Requests"),
-        (failure(50001, "store\nfailed"), Refused, r#"500 Internal Server Error ("store\nfailed")"#),
-        ((503, Value::Null), Refused, "503"),
-        ((307, Value::Null), Refused, "redirects"),
+        (failure(429, "no"), Other, "429 Too Many Requests"),
+        (failure(50001, "store\nfailed"), Other, r#"500 Internal Server Error ("store\nfailed")"#),
+        ((503, Value::Null), Other, "503"),
+        ((307, Value::Null), Other, "redirects"),
         ((200, json!("<html>")), Other, "the reply has no schema"),
         ((200, json!("x".repeat(17 << 20))), Other, "the reply is larger"),
     ] {

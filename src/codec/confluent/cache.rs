@@ -8,10 +8,12 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use tokio::sync::Semaphore;
 
-use super::client::Client;
+use super::client::{Client, is_outage};
 use super::schema::{Schema, SchemaId};
 use crate::clock::after;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+const LOG: &str = "windlass::codec";
 
 const MAX_SCHEMAS: usize = 1_000;
 const MAX_FAILURES: usize = 1_000;
@@ -41,12 +43,15 @@ struct State<S> {
     lookups: HashMap<SchemaId, WeakShared<Lookup<S>>>,
     /// The error of the latest lookup and the end of its pause, if that lookup has timed out.
     timeout: Option<(Error, Instant)>,
+    /// The time of the first lookup of an outage.
+    down_since: Option<Instant>,
 }
 
 impl<S: Schema> Cache<S> {
     pub(super) fn new(client: Client) -> Arc<Self> {
         let (schemas, failures, lookups) = Default::default();
-        let state = Mutex::new(State { schemas, uses: 0, failures, lookups, timeout: None });
+        let state =
+            Mutex::new(State { schemas, uses: 0, failures, lookups, timeout: None, down_since: None });
         Arc::new(Self { client, requests: Semaphore::new(MAX_REQUESTS), state })
     }
 
@@ -109,7 +114,9 @@ impl<S: Schema> Cache<S> {
             self.client.fetch(id).await.map(Arc::new)
         };
         let result = self.client.in_time(request).await;
-        self.lock().record(id, &result, self.client.clock.now());
+        let (mut state, now) = (self.lock(), self.client.clock.now());
+        let result = state.follow_outage(result, now);
+        state.record(id, &result, now);
         result
     }
 
@@ -119,6 +126,28 @@ impl<S: Schema> Cache<S> {
 }
 
 impl<S> State<S> {
+    /// Logs the start and the end of an outage. Adds a delay to its errors, which grows from 1 s to 64 s.
+    fn follow_outage(&mut self, result: Result<Arc<S>>, now: Instant) -> Result<Arc<S>> {
+        match result {
+            Err(error) if is_outage(&error) => {
+                if self.down_since.is_none() {
+                    tracing::warn!(
+                        target: LOG, error = %Escaped(Chain(&error)),
+                        "the schema registry is unavailable, so records with a new schema are postponed"
+                    );
+                }
+                let lasted = now.saturating_duration_since(*self.down_since.get_or_insert(now));
+                Err(error.for_outage(Duration::from_secs(lasted.as_secs().min(64).next_power_of_two())))
+            }
+            result => {
+                if self.down_since.take().is_some() {
+                    tracing::info!(target: LOG, "the schema registry is available again");
+                }
+                result
+            }
+        }
+    }
+
     fn record(&mut self, id: SchemaId, result: &Result<Arc<S>>, now: Instant) {
         self.lookups.remove(&id);
         self.failures.retain(|_, (_, end)| now < *end);

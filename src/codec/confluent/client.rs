@@ -282,16 +282,26 @@ impl Client {
                 (ErrorKind::Invalid, "change the schema so that it is compatible with earlier versions")
             }
             (422, Some(42201)) => (ErrorKind::Invalid, "correct the schema"),
-            (429, _) => (ErrorKind::Refused, "try again later, or raise the quota of the registry"),
+            (429, _) => (ErrorKind::Other, "try again later, or raise the quota of the registry"),
             (300..=399, _) => {
-                (ErrorKind::Refused, "redirects are not followed, so use their target as the URL")
+                (ErrorKind::Other, "redirects are not followed, so use their target as the URL")
             }
-            _ => (ErrorKind::Refused, "check the state and the log of the registry"),
+            _ => (ErrorKind::Other, "check the state and the log of the registry"),
         };
         let reason = refusal
             .filter(|refusal| !self.secrets.iter().any(|secret| refusal.message.contains(secret)))
             .map(|refusal| format!(" ({:?})", refusal.message.chars().take(MAX_REASON).collect::<String>()));
         self.error(kind, format!("the registry replied {status}{}; {fix}", reason.unwrap_or_default()))
+    }
+}
+
+/// Returns true if a lookup has failed because of the registry, and not because of the schema.
+pub(super) fn is_outage(error: &Error) -> bool {
+    match error.kind() {
+        ErrorKind::Invalid => false,
+        // A proxy replies like this while nothing runs behind it.
+        ErrorKind::NotFound => error.message().is_some_and(|text| text.ends_with(NO_REGISTRY)),
+        _ => true,
     }
 }
 

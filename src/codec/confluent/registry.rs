@@ -24,22 +24,18 @@ use crate::clock::{Clock, SystemClock};
 /// # When the registry fails
 ///
 /// A codec and its clones request each schema once, and keep the 1,000 that they used last. Records with those schemas
-/// never wait for the registry. Any other record is [retried](crate::codec#errors) if its schema cannot be fetched:
+/// never wait for the registry. If the schema of another record cannot be fetched:
 ///
-/// | the registry | [`ErrorKind`](crate::ErrorKind) |
+/// | the registry | the record |
 /// |---|---|
-/// | is unreachable, or has a certificate that is not trusted | `Disconnected` |
-/// | does not reply within the [`timeout`](Self::timeout) | `Timeout` |
-/// | replies with 401 or 403 | `Unauthorized` |
-/// | replies with 404, as a replica can for a new schema | `NotFound` |
-/// | replies with another error, such as 429 or 503 | `Refused` |
+/// | is unreachable, too slow or overloaded, or refuses the login | is postponed until the registry works, and keeps its attempt |
+/// | does not have the schema, which a replica can get late | is [retried](crate::codec#errors), and then dead-lettered |
+///
+/// Both count like failures of the handler toward an [outage](crate::guide::failures#outages) or a circuit breaker.
 ///
 /// A failure is remembered for a second. After a timeout, only one record at a time waits for the registry, so that
 /// the other workers stay free. [`Codec::decode`](crate::codec::Codec::decode) cannot wait: it returns `NotFound` until
 /// `decode_async` has fetched the schema.
-///
-/// These failures count like those of a handler. So a long outage can dead-letter a few records, unless the consumer has a
-/// [`circuit_breaker`](crate::QueueConsumer::circuit_breaker).
 ///
 /// The rules of data contracts, such as the encryption of fields, are not applied.
 #[derive(Clone)]
