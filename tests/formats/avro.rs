@@ -1,13 +1,18 @@
 //! Avro and serde.
 
+mod conversions;
+mod unions;
+
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 use proptest::prelude::*;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use windlass::Message;
 use windlass::codec::{Codec, ConfluentAvro};
+use windlass::error::BoxError;
 
 use crate::server::Server;
 use crate::{Item, assert_invalid, assert_tombstone, decode, framed, gzipped, lamp, record, tombstone};
@@ -101,6 +106,39 @@ fn all_types() -> AllTypes {
 async fn publisher(server: &Server, schema: Value) -> ConfluentAvro {
     server.avro().with_schema("own", &schema.to_string()).await.unwrap()
 }
+
+/// Returns the body for a payload, without the schema id.
+async fn write<T: Serialize + DeserializeOwned>(schema: &Value, payload: T) -> Result<Vec<u8>, BoxError> {
+    let codec = publisher(&Server::start().await, schema.clone()).await;
+    Ok(codec.encode(&payload)?.body()[5..].to_vec())
+}
+
+async fn read<T: Serialize + DeserializeOwned>(schema: &Value, body: &[u8]) -> Result<T, BoxError> {
+    let server = Server::start().await;
+    decode(&server.avro(), &framed(server.add("own", schema), body)).await
+}
+
+async fn assert_round_trip<T>(schema: &Value, payload: T, body: &[u8])
+where
+    T: Serialize + DeserializeOwned + PartialEq + Debug,
+{
+    assert_eq!(read::<T>(schema, body).await.unwrap(), payload, "{schema}");
+    assert_eq!(write(schema, payload).await.unwrap(), body, "{schema}");
+}
+
+/// Returns the schema of a record.
+fn record_of(name: &str, fields: &[(&str, Value)]) -> Value {
+    let fields: Vec<_> = fields.iter().map(|(name, of)| json!({ "name": name, "type": of })).collect();
+    json!({ "type": "record", "name": name, "fields": fields })
+}
+
+/// Derives the traits of a payload for each type.
+macro_rules! payloads {
+    ($($item:item)+) => {
+        $(#[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)] $item)+
+    };
+}
+use payloads;
 
 #[tokio::test]
 async fn all_types_are_read_and_written_as_python_does() {
@@ -332,4 +370,12 @@ async fn a_damaged_record_is_read_or_invalid() {
             prop_assert!(error.to_string().starts_with("invalid Avro for schema 3"));
         }
     });
+}
+
+#[tokio::test]
+async fn empty_records_cannot_multiply_without_a_limit() {
+    let schema = (1..=20).fold(record_of("R0", &[]), |inner, level| {
+        record_of(&format!("R{level}"), &[("a", inner), ("b", json!(format!("R{}", level - 1)))])
+    });
+    assert_invalid(read::<Digits>(&schema, b"").await, "empty items");
 }

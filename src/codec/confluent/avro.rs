@@ -1,9 +1,15 @@
 //! The codec for Avro with a schema in the registry.
 
+mod float;
+mod input;
 mod logical;
 mod mismatch;
 mod reader;
+mod serializer;
+mod text;
 mod types;
+mod union;
+mod value;
 mod writer;
 
 use std::fmt;
@@ -12,10 +18,10 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::de::value::UnitDeserializer;
-use serde_value::Value;
 
 use self::mismatch::Mismatch;
 use self::types::Types;
+use self::value::Value;
 use super::cache::Cache;
 use super::client::Client;
 use super::frame::{self, Frame};
@@ -60,24 +66,38 @@ use crate::message::Message;
 /// |---|---|
 /// | `record` | a struct with any name, and its fields in any order |
 /// | `int`, `long`, `float`, `double` | any number that can hold the value |
-/// | `bytes`, `fixed` | `Vec<u8>`, `Bytes`, `[u8; N]` |
+/// | `bytes`, `fixed` | `Vec<u8>`, `Bytes`, `[u8; N]`, or a `Uuid` as 16 bytes |
+/// | `map` | a map whose keys are strings, integers or booleans |
 /// | `enum` | an enum with the symbols as variants, or a `String` |
 /// | a union with `null` | `Option` |
-/// | a union of several types | an enum with variants that are named after them, such as `Card(Card)` and `Long(i64)`, or an untagged enum |
+/// | a union of several types | an enum with variants that are named after them, such as `Card(Card)`, `Long(i64)` and `Null` |
 /// | `decimal`, up to 38 digits | a type that serde stores as text, such as `String` or `rust_decimal::Decimal`, or `f64` |
 /// | `uuid` | `Uuid`, `String` |
 /// | `date`, `time-*`, `timestamp-*`, `local-timestamp-*` | the number, or a type that serde stores as ISO 8601, as in chrono and jiff |
 ///
 /// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep.
 ///
+/// A fraction is rounded to the precision of a float or a decimal, and a time is rounded down to its unit. Any other value
+/// that a type cannot hold is an error. Inside `flatten` and untagged enums, use numbers for all dates and times, or for none.
+///
+/// # Unions
+///
+/// The name of a variant or a struct chooses the branch to write. Without such a name, the value must fit one branch better
+/// than all others, or it is an error.
+///
+/// An untagged enum reads the first variant whose fields fit, because serde does not show it the name of the branch. So if
+/// two records have the same fields, use an enum without `#[serde(untagged)]`.
+///
 /// # When the schema changes
 ///
 /// A record is read with the schema that wrote it, and your type takes the place of the reader's schema. Fields that your
 /// type lacks are skipped. A field that older records lack needs an `Option` or `#[serde(default)]`. Use `#[serde(alias)]`
-/// for a renamed field, and `#[serde(other)]` for new symbols of an enum.
+/// for a renamed field, and `#[serde(other)]` for new symbols of an enum. Without it, a new symbol is read as the `default`
+/// of the enum in the schema, if there is one.
 ///
 /// In a published record, fields that your type lacks get their defaults from the schema. A field that the schema lacks is
-/// an error, because its value would be lost.
+/// an error, because its value would be lost. A field that `skip_serializing_if` leaves out is `null`. If the field cannot be
+/// `null`, that is an error, unless its default is an empty array or map.
 #[derive(Clone)]
 pub struct ConfluentAvro {
     cache: Arc<Cache<Types>>,
@@ -117,7 +137,7 @@ impl ConfluentAvro {
     }
 
     fn write(&self, payload: &Value) -> Result<Message, BoxError> {
-        if matches!(payload, Value::Option(None) | Value::Unit) {
+        if matches!(payload, Value::Null) {
             return Ok(tombstone());
         }
         let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
@@ -126,11 +146,17 @@ impl ConfluentAvro {
             .map_err(|mismatch| format!("the payload does not fit schema {id}: {mismatch}"))?;
         Ok(Message::new(body))
     }
+
+    /// Reads a body without a registry.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn read_with<T: DeserializeOwned>(schema: &str, body: &[u8]) -> Result<T, BoxError> {
+        Ok(reader::read(&<Types as super::schema::Schema>::parse(schema, &[])?, body)?)
+    }
 }
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentAvro {
     fn encode(&self, payload: &T) -> Result<Message, BoxError> {
-        self.write(&serde_value::to_value(payload)?)
+        self.write(&serializer::to_value(payload)?)
     }
 
     fn decode(&self, message: &Message) -> Result<T, BoxError> {

@@ -1,5 +1,7 @@
 //! Converts between the logical types of Avro and the texts in which serde stores decimals, dates and times.
 
+use std::fmt;
+
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
@@ -14,6 +16,9 @@ pub(super) enum Logical {
     Timestamp { nanos: i128 },
     LocalTimestamp { nanos: i128 },
 }
+
+/// The units of time, with their lengths in nanoseconds.
+pub(super) const UNITS: [(&str, i128); 3] = [("millis", 1_000_000), ("micros", 1_000), ("nanos", 1)];
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const SECOND: i128 = 1_000_000_000;
@@ -40,7 +45,13 @@ impl Logical {
 
     /// Returns the number for a date or a time in ISO 8601, rounded down to the unit.
     pub(super) fn parse_time(self, text: &str) -> Option<i64> {
+        // jiff ignores the parts of a text that its type lacks, such as the time after a date.
+        let has_time = text.contains(':');
+        let has_offset = text.split_once(':').is_some_and(|(_, rest)| rest.contains(['+', '-', '[']));
         let (at, unit) = match self {
+            Self::Date if has_time => return None,
+            Self::Time { .. } if text.contains(['+', '-']) => return None,
+            Self::LocalTimestamp { .. } if !has_time || has_offset => return None,
             Self::Date => (text.parse::<Date>().ok()?.to_datetime(Time::MIN), DAY),
             Self::Time { nanos } => (EPOCH.date().to_datetime(text.parse().ok()?), nanos),
             // A `Timestamp` ends before 9999-12-31, which many databases use for "never".
@@ -52,6 +63,20 @@ impl Logical {
             Self::Decimal { .. } | Self::Uuid => return None,
         };
         at.duration_since(EPOCH).as_nanos().div_euclid(unit).try_into().ok()
+    }
+}
+
+impl fmt::Display for Logical {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (family, nanos) = match *self {
+            Self::Decimal { precision, scale } => return write!(f, "decimal({precision}, {scale})"),
+            Self::Uuid => return f.write_str("uuid"),
+            Self::Date => return f.write_str("date"),
+            Self::Time { nanos } => ("time", nanos),
+            Self::Timestamp { nanos } => ("timestamp", nanos),
+            Self::LocalTimestamp { nanos } => ("local-timestamp", nanos),
+        };
+        write!(f, "{family}-{}", UNITS.iter().find(|unit| unit.1 == nanos).map_or("", |unit| unit.0))
     }
 }
 

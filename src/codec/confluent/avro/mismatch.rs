@@ -2,16 +2,22 @@
 
 use std::fmt;
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Mismatch {
     text: String,
     /// The fields around the value, innermost first.
     path: Vec<String>,
+    /// True if the value fits several branches of a union. An outer union must then not try another branch.
+    pub(super) is_ambiguous: bool,
 }
 
 impl Mismatch {
     pub(super) fn new(text: impl fmt::Display) -> Self {
-        Self { text: text.to_string(), path: Vec::new() }
+        Self { text: text.to_string(), path: Vec::new(), is_ambiguous: false }
+    }
+
+    pub(super) fn ambiguous(text: impl fmt::Display) -> Self {
+        Self { is_ambiguous: true, ..Self::new(text) }
     }
 
     pub(super) fn in_field(mut self, name: &str) -> Self {
@@ -37,6 +43,12 @@ impl fmt::Display for Mismatch {
 impl std::error::Error for Mismatch {}
 
 impl serde::de::Error for Mismatch {
+    fn custom<T: fmt::Display>(text: T) -> Self {
+        Self::new(text)
+    }
+}
+
+impl serde::ser::Error for Mismatch {
     fn custom<T: fmt::Display>(text: T) -> Self {
         Self::new(text)
     }

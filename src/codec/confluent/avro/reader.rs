@@ -9,29 +9,41 @@ use serde::de::{
 };
 use uuid::Uuid;
 
+use super::float;
+use super::input::{Input, Variants, count_empty};
 use super::logical::{Logical, format_decimal};
 use super::mismatch::Mismatch;
+use super::text::{Byte, Key};
 use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
-use crate::codec::confluent::varint;
-
-/// The limit for items without bytes, such as `null`, in the arrays of one body. Its size limits all other items.
-const MAX_EMPTY_ITEMS: usize = 65_536;
 
 type Result<T> = std::result::Result<T, Mismatch>;
 
+/// Reads a body. serde hides two things that only a failure reveals, so the body may be read again:
+///
+/// - Inside `flatten` or an untagged enum, a time is buffered before its Rust type is known. A number is tried first.
+/// - An enum does not show whether it has `#[serde(other)]`. If it refuses a symbol, it gets the default of the schema.
 pub(super) fn read<T: DeserializeOwned>(types: &Types, bytes: &[u8]) -> Result<T> {
-    let mut input = Input { types, bytes, empty_items: 0 };
-    let value = T::deserialize(input.value(types.root(), 0)?)?;
-    match input.bytes.len() {
-        0 => Ok(value),
-        extra => Err(Mismatch::new(format_args!("{extra} bytes follow the value"))),
+    let (mut closed_enums, mut with_numbers) = (Vec::new(), None);
+    loop {
+        let known = closed_enums.len();
+        let mut input = Input::new(types, bytes, &mut closed_enums, with_numbers.is_some());
+        let mismatch = match (T::deserialize(input.value(types.root(), 0)?), input.bytes.len()) {
+            (Ok(value), 0) => return Ok(value),
+            (Ok(_), extra) => return Err(Mismatch::new(format_args!("{extra} bytes follow the value"))),
+            (Err(mismatch), _) => mismatch,
+        };
+        match &with_numbers {
+            _ if input.closed_enums.len() > known => {}
+            None if input.has_untyped_times => with_numbers = Some(mismatch),
+            Some(first) if *first != mismatch => {
+                return Err(Mismatch::new(format_args!(
+                    "{first} (with times as numbers), or {mismatch} (with times as text); \
+                     inside `flatten` and untagged enums, use numbers for all dates and times, or for none"
+                )));
+            }
+            _ => return Err(mismatch),
+        }
     }
-}
-
-struct Input<'a> {
-    types: &'a Types,
-    bytes: &'a [u8],
-    empty_items: usize,
 }
 
 impl<'a> Input<'a> {
@@ -41,44 +53,11 @@ impl<'a> Input<'a> {
             return Err(Mismatch::new(format_args!("the value is nested more than {MAX_DEPTH} levels deep")));
         }
         let types = self.types;
-        let Kind::Union(branches) = &of.kind else {
-            return Ok(Reader { input: self, of, depth, has_alternatives: false });
+        let (of, branches) = match &of.kind {
+            Kind::Union(branches) => (&types[*self.choice(branches, "union")?], &branches[..]),
+            _ => (of, &[][..]),
         };
-        let of = &types[*self.choice(branches, "union")?];
-        let has_alternatives =
-            branches.iter().filter(|branch| !matches!(types[**branch].kind, Kind::Null)).count() > 1;
-        Ok(Reader { input: self, of, depth, has_alternatives })
-    }
-
-    fn long(&mut self) -> Result<i64> {
-        varint::read(&mut self.bytes).ok_or_else(|| Mismatch::new("a number is incomplete or too long"))
-    }
-
-    fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
-        let index = self.long()?;
-        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
-        choice.ok_or_else(|| Mismatch::new(format_args!("the {what} has no index {index}")))
-    }
-
-    fn take(&mut self, length: usize) -> Result<&'a [u8]> {
-        let left = self.bytes.len();
-        let taken = self.bytes.split_off(..length);
-        taken.ok_or_else(|| {
-            Mismatch::new(format_args!("a value has {length} bytes, but only {left} are left"))
-        })
-    }
-
-    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        self.take(N)?.try_into().map_err(Mismatch::new)
-    }
-
-    fn sized(&mut self) -> Result<&'a [u8]> {
-        let length = self.long()?.try_into().map_err(|_| Mismatch::new("a length is out of range"))?;
-        self.take(length)
-    }
-
-    fn text(&mut self) -> Result<&'a str> {
-        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8"))
+        Ok(Reader { input: self, of, depth, branches, is_optional: false })
     }
 }
 
@@ -87,8 +66,10 @@ struct Reader<'i, 'a> {
     input: &'i mut Input<'a>,
     of: &'a Type,
     depth: usize,
-    /// True for the branch of a union that has several types besides `null`.
-    has_alternatives: bool,
+    /// The branches of the union around the value, until a variant has been chosen for it.
+    branches: &'a [usize],
+    /// True inside an `Option`, which stands for the branch `null`.
+    is_optional: bool,
 }
 
 impl<'a> Reader<'_, 'a> {
@@ -110,16 +91,84 @@ impl<'a> Reader<'_, 'a> {
         format_decimal(self.bytes()?, scale).ok_or_else(|| Mismatch::new("a decimal has more than 38 digits"))
     }
 
-    fn number<'de, V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        let Some(Logical::Decimal { scale, .. }) = self.of.logical else {
-            return self.deserialize_any(visitor);
-        };
-        let text = self.decimal(scale)?;
-        match text.parse() {
-            Ok(integer) => visitor.visit_i64(integer),
-            Err(_) => visitor.visit_f64(text.parse().map_err(Mismatch::new)?),
+    /// Takes a number. Returns `None` if the value is something else.
+    fn take_number(&mut self) -> Result<Option<Number>> {
+        Ok(Some(match (&self.of.kind, self.of.logical) {
+            (_, Some(Logical::Decimal { scale, .. })) => {
+                let text = self.decimal(scale)?;
+                match text.parse() {
+                    Ok(integer) => Number::Integer(integer),
+                    Err(_) => Number::Float(text.parse().map_err(Mismatch::new)?),
+                }
+            }
+            (Kind::Int | Kind::Long, _) => Number::Integer(self.input.long()?.into()),
+            (Kind::Double, _) => Number::Float(f64::from_le_bytes(self.input.array()?)),
+            _ => return Ok(None),
+        }))
+    }
+
+    fn integer<'de, V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        match self.take_number()? {
+            Some(Number::Integer(number)) => match (number.try_into(), number.try_into()) {
+                (Ok(signed), _) => visitor.visit_i64(signed),
+                (_, Ok(unsigned)) => visitor.visit_u64(unsigned),
+                _ => visitor.visit_i128(number),
+            },
+            Some(Number::Float(number)) => visitor.visit_f64(number),
+            None => self.deserialize_any(visitor),
         }
     }
+
+    /// Returns true if an enum with these variants stands for the types of a union, and false if it lists symbols.
+    fn is_branch(&self, variants: Variants) -> bool {
+        let Some(variant) = self.of.variant(variants) else { return false };
+        let branches = self.branches.iter().map(|branch| &self.input.types[*branch]);
+        let counts = |of: &&Type| {
+            !matches!(of.kind, Kind::Null) || !self.is_optional && of.variant(variants).is_some()
+        };
+        let has_alternatives = branches.filter(counts).nth(1).is_some();
+        let Kind::Enum { symbols, .. } = &self.of.kind else { return has_alternatives };
+        let is_symbol = |variant: &str| symbols.iter().any(|symbol| symbol == variant);
+        !is_symbol(variant) && (has_alternatives || !variants.iter().any(|variant| is_symbol(variant)))
+    }
+
+    fn symbol<'de, V: Visitor<'de>>(
+        self,
+        symbols: &'a [String],
+        default: Option<&str>,
+        variants: Variants,
+        visitor: V,
+    ) -> Result<V::Value> {
+        let symbol = self.input.choice(symbols, "enum")?.as_str();
+        let visit = |symbol| visitor.visit_enum(StrDeserializer::new(symbol));
+        match default.filter(|default| !variants.contains(&symbol) && variants.contains(default)) {
+            Some(default) if self.input.closed_enums.contains(&variants) => visit(default),
+            Some(_) => visit(symbol).inspect_err(|_| self.input.closed_enums.push(variants)),
+            None => visit(symbol),
+        }
+    }
+
+    /// Refuses a struct that is named after another record of the union, because their fields can be the same.
+    fn check_struct(&self, name: &str) -> Result<()> {
+        let mut branches = self.branches.iter().map(|branch| &self.input.types[*branch]);
+        let is_named = |of: &Type| matches!(of.kind, Kind::Record(_)) && of.likeness(name).is_some();
+        if matches!(self.of.kind, Kind::Null) || is_named(self.of) || !branches.any(is_named) {
+            return Ok(());
+        }
+        Err(Mismatch::new(format_args!(
+            "the value is a `{}`, not a `{name}`; read it into an enum with a variant for each branch",
+            self.of.name
+        )))
+    }
+}
+
+enum Number {
+    Integer(i128),
+    Float(f64),
+}
+
+fn inexact(float: &str) -> Mismatch {
+    Mismatch::new(format_args!("the number does not fit an `{float}`; use a wider type, or an integer"))
 }
 
 fn visit_byte_sequence<'de, V: Visitor<'de>>(bytes: &[u8], visitor: V) -> Result<V::Value> {
@@ -149,13 +198,21 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
                 [byte @ (0 | 1)] => byte == 1,
                 _ => return Err(Mismatch::new("a boolean is neither 0 nor 1")),
             }),
-            (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.input.long()?),
+            (Kind::Int | Kind::Long, logical) => {
+                let number = self.input.long()?;
+                self.input.has_untyped_times |= logical.is_some();
+                match logical.filter(|_| self.input.are_times_text).and_then(|time| time.format_time(number))
+                {
+                    Some(text) => visitor.visit_string(text),
+                    None => visitor.visit_i64(number),
+                }
+            }
             (Kind::Float, _) => visitor.visit_f32(f32::from_le_bytes(self.input.array()?)),
             (Kind::Double, _) => visitor.visit_f64(f64::from_le_bytes(self.input.array()?)),
             // Every type for bytes takes a sequence, and `serde_json::Value` takes nothing else.
             (Kind::Bytes | Kind::Fixed(_), _) => visit_byte_sequence(self.bytes()?, visitor),
             (Kind::String, _) => visitor.visit_str(self.input.text()?),
-            (Kind::Enum(symbols), _) => visitor.visit_str(self.input.choice(symbols, "enum")?),
+            (Kind::Enum { symbols, .. }, _) => visitor.visit_str(self.input.choice(symbols, "enum")?),
             (Kind::Array(of) | Kind::Map(of), _) => {
                 let mut items = Items { input: self.input, of: &types[*of], depth, left: Some(0) };
                 let is_map = matches!(self.of.kind, Kind::Map(_));
@@ -181,9 +238,14 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         match (&self.of.kind, self.of.logical) {
             (Kind::Int | Kind::Long, Some(logical)) => {
                 let text = logical.format_time(self.input.long()?);
-                visitor.visit_string(
-                    text.ok_or_else(|| Mismatch::new("a time is out of range; read it as an `i64`"))?,
-                )
+                let text =
+                    text.ok_or_else(|| Mismatch::new("a time is out of range; read it as an `i64`"))?;
+                visitor.visit_str(&text).map_err(|cause: Mismatch| {
+                    Mismatch::new(format_args!(
+                        "the `{logical}` {text:?} does not fit the Rust type ({cause}); \
+                         use a type for exactly this form, or an `i64`"
+                    ))
+                })
             }
             (Kind::Bytes | Kind::Fixed(_), None) => visitor.visit_bytes(self.bytes()?),
             _ => self.deserialize_any(visitor),
@@ -195,8 +257,62 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        let is_binary = matches!(self.of.kind, Kind::Bytes | Kind::Fixed(_));
-        if is_binary { visit_byte_sequence(self.bytes()?, visitor) } else { self.deserialize_any(visitor) }
+        match (&self.of.kind, self.of.logical) {
+            (Kind::Bytes | Kind::Fixed(_), _) => visit_byte_sequence(self.bytes()?, visitor),
+            (Kind::String, None) => {
+                SeqDeserializer::new(self.bytes()?.iter().copied().map(Byte)).deserialize_any(visitor)
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if matches!(self.of.kind, Kind::Int | Kind::Long) {
+            self.integer(visitor)
+        } else {
+            self.deserialize_bytes(visitor)
+        }
+    }
+
+    fn deserialize_f32<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let number = match self.take_number()? {
+            Some(Number::Integer(number)) => {
+                float::holds(f32::MANTISSA_DIGITS, number).then_some(number as f32)
+            }
+            Some(Number::Float(number)) => float::narrow(number),
+            None => return self.deserialize_any(visitor),
+        };
+        visitor.visit_f32(number.ok_or_else(|| inexact("f32"))?)
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let number = match self.take_number()? {
+            Some(Number::Integer(number)) => {
+                float::holds(f64::MANTISSA_DIGITS, number).then_some(number as f64)
+            }
+            Some(Number::Float(number)) => Some(number),
+            None => return self.deserialize_any(visitor),
+        };
+        visitor.visit_f64(number.ok_or_else(|| inexact("f64"))?)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.check_struct(name)?;
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
+        self.check_struct(name)?;
+        if !matches!(self.of.kind, Kind::Record(_)) {
+            return self.deserialize_any(visitor);
+        }
+        self.deserialize_any(IgnoredAny)?;
+        visitor.visit_unit()
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
@@ -204,11 +320,21 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if matches!(self.of.kind, Kind::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
+        if matches!(self.of.kind, Kind::Null) {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(Self { is_optional: true, ..self })
+        }
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value> {
-        visitor.visit_newtype_struct(self)
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
+        // In `Deleted(Created)`, the outer name counts.
+        let branches = if self.of.likeness(name).is_some() && matches!(self.of.kind, Kind::Record(_)) {
+            &[]
+        } else {
+            self.branches
+        };
+        visitor.visit_newtype_struct(Self { branches, ..self })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -217,27 +343,27 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        let of = self.of;
-        let variant = variants.iter().copied().find(|variant| of.is_called(variant));
-        let is_branch = self.has_alternatives && variant.is_some();
+        let (of, variant) = (self.of, self.of.variant(variants));
         match &of.kind {
-            Kind::Enum(symbols) if !is_branch => {
-                visitor.visit_enum(StrDeserializer::new(self.input.choice(symbols, "enum")?))
+            Kind::Enum { symbols, default } if !self.is_branch(variants) => {
+                self.symbol(symbols, default.as_deref(), variants, visitor)
             }
-            Kind::String if !is_branch => visitor.visit_enum(StrDeserializer::new(self.input.text()?)),
-            Kind::Null => visitor.visit_unit(),
+            Kind::String if !self.is_branch(variants) => {
+                visitor.visit_enum(StrDeserializer::new(self.input.text()?))
+            }
+            Kind::Null if variant.is_none() => visitor.visit_unit(),
             _ => {
-                let reader = Reader { has_alternatives: false, ..self };
+                let reader = Reader { branches: &[], ..self };
                 visitor.visit_enum(Branch { variant: variant.unwrap_or(of.short_name()), reader })
             }
         }
     }
 
     forward!(deserialize_str: deserialize_string);
-    forward!(deserialize_bytes: deserialize_byte_buf deserialize_ignored_any);
-    forward!(number: deserialize_f32 deserialize_f64 deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
-    forward!(number: deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128);
-    serde::forward_to_deserialize_any!(bool char unit unit_struct tuple_struct map struct identifier);
+    forward!(deserialize_bytes: deserialize_byte_buf);
+    forward!(integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
+    forward!(integer: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128);
+    serde::forward_to_deserialize_any!(bool char unit tuple_struct map identifier);
 }
 
 /// The items of an array or a map. They come in blocks, each with its count. There is no size hint, as a count can lie.
@@ -274,9 +400,8 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
         }
         let before = self.input.bytes.len();
         let item = seed.deserialize(self.input.value(self.of, self.depth)?)?;
-        self.input.empty_items += usize::from(self.input.bytes.len() == before);
-        if self.input.empty_items > MAX_EMPTY_ITEMS {
-            return Err(Mismatch::new(format_args!("there are more than {MAX_EMPTY_ITEMS} empty items")));
+        if self.input.bytes.len() == before {
+            count_empty(&mut self.input.empty_items)?;
         }
         Ok(Some(item))
     }
@@ -286,12 +411,7 @@ impl<'de> MapAccess<'de> for Items<'_, '_> {
     type Error = Mismatch;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {
-        static KEY: Type = Type { name: String::new(), kind: Kind::String, logical: None };
-        if self.advance()? {
-            seed.deserialize(self.input.value(&KEY, self.depth)?).map(Some)
-        } else {
-            Ok(None)
-        }
+        if self.advance()? { seed.deserialize(Key(self.input.text()?)).map(Some) } else { Ok(None) }
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
@@ -318,10 +438,14 @@ impl<'de> MapAccess<'de> for Fields<'_, '_> {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
         let field = self.left.next().ok_or_else(|| Mismatch::new("the record has no further field"))?;
-        let types = self.input.types;
+        let (types, before) = (self.input.types, self.input.bytes.len());
         let value =
             self.input.value(&types[field.of], self.depth).and_then(|reader| seed.deserialize(reader));
-        value.map_err(|mismatch| mismatch.in_field(&field.name))
+        let value = value.map_err(|mismatch| mismatch.in_field(&field.name))?;
+        if self.input.bytes.len() == before {
+            count_empty(&mut self.input.empty_fields)?;
+        }
+        Ok(value)
     }
 }
 
@@ -344,6 +468,13 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
     type Error = Mismatch;
 
     fn unit_variant(self) -> Result<()> {
+        // The variant `String` of an enum of symbols must not take every text.
+        if matches!(self.reader.of.kind, Kind::String | Kind::Enum { .. }) {
+            return Err(Mismatch::new(format_args!(
+                "the variant `{}` is named after its branch, but has no field for the value; add one",
+                self.variant
+            )));
+        }
         self.reader.deserialize_ignored_any(IgnoredAny).map(drop)
     }
 

@@ -5,11 +5,16 @@ use std::ops::Index;
 
 use serde_json::Value;
 
-use super::logical::Logical;
+use super::logical::{Logical, UNITS};
+use super::serializer::to_value;
+use super::value;
 use crate::codec::confluent::schema::Schema;
 
 /// The deepest nesting of values. A recursive type could otherwise overflow the stack.
 pub(super) const MAX_DEPTH: usize = 100;
+
+/// The limit for a full name, in bytes. Each type has a copy of its namespace.
+const MAX_NAME: usize = 1_024;
 
 /// The types of a schema. They refer to each other by their positions, so they can be recursive.
 pub(super) struct Types {
@@ -34,7 +39,10 @@ pub(super) enum Kind {
     Bytes,
     String,
     Fixed(usize),
-    Enum(Vec<String>),
+    Enum {
+        symbols: Vec<String>,
+        default: Option<String>,
+    },
     Array(usize),
     Map(usize),
     /// No branch is a union itself.
@@ -45,7 +53,15 @@ pub(super) enum Kind {
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) of: usize,
-    pub(super) default: Option<serde_value::Value>,
+    pub(super) default: Option<value::Value>,
+}
+
+/// The ways in which a name in Rust can match that of a type, best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Likeness {
+    FullName,
+    ShortName,
+    OtherCase,
 }
 
 impl Type {
@@ -53,10 +69,33 @@ impl Type {
         self.name.rsplit('.').next().unwrap_or_default()
     }
 
-    /// Returns true if this variant of a Rust enum stands for the type in a union.
-    pub(super) fn is_called(&self, variant: &str) -> bool {
-        !matches!(self.kind, Kind::Null)
-            && (variant == self.name || variant.eq_ignore_ascii_case(self.short_name()))
+    /// Returns `None` unless a struct or a variant with this name stands for the type.
+    pub(super) fn likeness(&self, name: &str) -> Option<Likeness> {
+        if name == self.short_name() {
+            Some(Likeness::ShortName)
+        } else if name == self.name {
+            Some(Likeness::FullName)
+        } else {
+            name.eq_ignore_ascii_case(self.short_name()).then_some(Likeness::OtherCase)
+        }
+    }
+
+    /// Returns the variant of a Rust enum that stands for the type.
+    pub(super) fn variant(&self, variants: &[&'static str]) -> Option<&'static str> {
+        variants
+            .iter()
+            .filter_map(|variant| Some((self.likeness(variant)?, *variant)))
+            .min()
+            .map(|best| best.1)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        match (&self.kind, self.logical) {
+            (_, Some(logical)) => format!("`{logical}`"),
+            (Kind::Enum { symbols, .. }, _) => format!("`{}` ({})", self.name, symbols.join(", ")),
+            (Kind::Fixed(size), _) => format!("`{}` ({size} bytes)", self.name),
+            _ => format!("`{}`", self.name),
+        }
     }
 }
 
@@ -147,11 +186,15 @@ impl Parser {
     fn parse_named(&mut self, keyword: &str, json: &Value, namespace: &str) -> Result<usize, String> {
         let name = json["name"].as_str().ok_or_else(|| format!("a type `{keyword}` lacks `name`"))?;
         let name = full_name(name, json["namespace"].as_str().unwrap_or(namespace));
+        if name.len() > MAX_NAME {
+            return Err(format!("a name has more than {MAX_NAME} bytes"));
+        }
         let lacks = |attribute: &str| format!("`{name}` lacks valid `{attribute}`");
         let kind = match keyword {
-            "enum" => {
-                Kind::Enum(serde_json::from_value(json["symbols"].clone()).map_err(|_| lacks("symbols"))?)
-            }
+            "enum" => Kind::Enum {
+                symbols: serde_json::from_value(json["symbols"].clone()).map_err(|_| lacks("symbols"))?,
+                default: json["default"].as_str().map(str::to_owned),
+            },
             "fixed" => Kind::Fixed(serde_json::from_value(json["size"].clone()).map_err(|_| lacks("size"))?),
             _ => Kind::Record(Vec::new()),
         };
@@ -161,7 +204,7 @@ impl Parser {
         if matches!(self.table[position].kind, Kind::Record(_)) {
             let namespace = name.rsplit_once('.').unwrap_or_default().0;
             let fields = json["fields"].as_array().ok_or_else(|| lacks("fields"))?.iter().map(|field| {
-                let default = field.get("default").map(serde_value::to_value).transpose();
+                let default = field.get("default").map(to_value).transpose();
                 Ok(Field {
                     name: field["name"].as_str().ok_or_else(|| lacks("fields"))?.to_owned(),
                     of: self.parse(&field["type"], namespace)?,
@@ -193,8 +236,7 @@ fn logical(kind: &Kind, json: &Value) -> Option<Logical> {
     let small = |number: &Value| u8::try_from(number.as_u64()?).ok().map(usize::from);
     let name = json["logicalType"].as_str()?;
     let (family, unit) = name.rsplit_once('-').unwrap_or((name, ""));
-    let nanos =
-        [("millis", 1_000_000), ("micros", 1_000), ("nanos", 1)].into_iter().find(|known| known.0 == unit);
+    let nanos = UNITS.into_iter().find(|known| known.0 == unit);
     Some(match (family, kind, nanos) {
         ("decimal", Kind::Bytes | Kind::Fixed(_), _) => Logical::Decimal {
             precision: json["precision"].as_u64()?.try_into().ok()?,

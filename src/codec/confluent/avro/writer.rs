@@ -3,12 +3,14 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use serde_value::Value;
 use uuid::Uuid;
 
 use super::logical::{Logical, parse_decimal};
 use super::mismatch::Mismatch;
 use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
+use super::union::Candidate;
+use super::value::{Origin, Value};
+use super::{float, union};
 use crate::codec::confluent::varint;
 
 type Result<T = ()> = std::result::Result<T, Mismatch>;
@@ -30,20 +32,32 @@ impl Writer<'_> {
         if self.depth > MAX_DEPTH {
             return Err(Mismatch::new(format_args!("the value is nested more than {MAX_DEPTH} levels deep")));
         }
-        let (value, inner) = (unwrapped(value), Self { depth: self.depth + 1, ..self });
-        match (&of.kind, value) {
+        let inner = Self { depth: self.depth + 1, ..self };
+        match (&of.kind, value.content()) {
             (Kind::Union(branches), _) => self.union(branches, value, out),
-            (Kind::Record(fields), Value::Map(entries)) => inner.record(fields, entries, out),
-            (Kind::Array(of), Value::Seq(items)) => {
-                write_block(items.iter(), out, |item, out| inner.value(&self.types[*of], item, out))
+            (_, Value::Variant(name, content)) if of.likeness(name).is_some() => self.value(of, content, out),
+            (Kind::Record(_) | Kind::Null, Value::UnitVariant { name, .. })
+                if of.likeness(name).is_some() =>
+            {
+                self.value(of, &Value::Empty, out)
             }
-            (Kind::Map(of), Value::Map(entries)) => write_block(entries.iter(), out, |(key, value), out| {
-                let key = text(key).ok_or_else(|| Mismatch::new("the key of a map is no string"))?;
-                write_sized(key.as_bytes(), out);
-                inner.value(&self.types[*of], value, out).map_err(|mismatch| mismatch.in_field(&key))
-            }),
-            _ => self.scalar(of, value, out).ok_or_else(|| {
-                Mismatch::new(format_args!("{} does not fit the type {}", describe(value), expectation(of)))
+            (Kind::Record(fields), Value::Empty) => {
+                inner.record(fields, &BTreeMap::new(), Origin::Struct, out)
+            }
+            (Kind::Record(fields), Value::Map(entries, origin)) => {
+                inner.record(fields, entries, *origin, out)
+            }
+            (Kind::Array(of), Value::Seq(items)) => {
+                write_block(items.iter().collect(), out, |item, out| inner.value(&self.types[*of], item, out))
+            }
+            (Kind::Map(of), Value::Map(entries, _)) => {
+                write_block(present(entries).collect(), out, |(key, value), out| {
+                    write_sized(key.as_bytes(), out);
+                    inner.value(&self.types[*of], value, out).map_err(|mismatch| mismatch.in_field(key))
+                })
+            }
+            (_, value) => self.scalar(of, value, out).ok_or_else(|| {
+                Mismatch::new(format_args!("{} does not fit the type {}", value.describe(), of.describe()))
             }),
         }
     }
@@ -51,24 +65,30 @@ impl Writer<'_> {
     /// Returns `None` if the value does not fit.
     fn scalar(self, of: &Type, value: &Value, out: &mut Vec<u8>) -> Option<()> {
         match (&of.kind, value) {
-            (Kind::Null, Value::Unit | Value::Option(None)) => {}
+            (Kind::Null, Value::Null | Value::Empty) => {}
             (Kind::Boolean, Value::Bool(value)) => out.push(u8::from(*value)),
             (Kind::Int | Kind::Long, _) => {
-                let number = integer(value).or_else(|| of.logical?.parse_time(&text(value)?))?;
+                let number = match value {
+                    Value::Text(text) => of.logical?.parse_time(text)?,
+                    _ => value.integer()?.try_into().ok()?,
+                };
                 if matches!(of.kind, Kind::Int) {
                     i32::try_from(number).ok()?;
                 }
                 varint::write(number, out);
             }
-            (Kind::Float, _) => out.extend((float(value)? as f32).to_le_bytes()),
-            (Kind::Double, _) => out.extend(float(value)?.to_le_bytes()),
+            (Kind::Float, _) => {
+                out.extend(float::narrow(self.float(value, f32::MANTISSA_DIGITS)?)?.to_le_bytes())
+            }
+            (Kind::Double, _) => out.extend(self.float(value, f64::MANTISSA_DIGITS)?.to_le_bytes()),
             (Kind::String, _) => {
                 let text =
                     text(value).filter(|text| of.logical.is_none() || Uuid::try_parse(text).is_ok())?;
                 write_sized(text.as_bytes(), out);
             }
-            (Kind::Enum(symbols), Value::String(text)) => {
-                varint::write_size(symbols.iter().position(|symbol| symbol == text)?, out);
+            (Kind::Enum { symbols, .. }, Value::Text(_) | Value::UnitVariant { .. }) => {
+                let text = text(value)?;
+                varint::write_size(symbols.iter().position(|symbol| *symbol == text)?, out);
             }
             (Kind::Bytes, _) if self.depth == 0 && self.types.is_raw() => {
                 out.extend(self.bytes(of, None, value)?)
@@ -82,80 +102,160 @@ impl Writer<'_> {
         Some(())
     }
 
+    /// Returns the number for a float with this many binary digits.
+    fn float(self, value: &Value, digits: u32) -> Option<f64> {
+        match value {
+            Value::F32(number) => Some((*number).into()),
+            Value::F64(number) => Some(*number),
+            // JSON has no numbers for NaN and infinity.
+            Value::Text(text) if self.is_default => text.parse().ok(),
+            _ => value
+                .integer()
+                .filter(|number| self.is_default || float::holds(digits, *number))
+                .map(|number| number as f64),
+        }
+    }
+
     fn bytes(self, of: &Type, size: Option<usize>, value: &Value) -> Option<Vec<u8>> {
         match (value, of.logical) {
             (Value::Bytes(bytes), _) => Some(bytes.clone()),
-            (Value::Seq(items), _) => items.iter().map(|item| integer(item)?.try_into().ok()).collect(),
-            (Value::String(text), _) if self.is_default => {
+            (Value::Seq(items), _) => items.iter().map(|item| item.integer()?.try_into().ok()).collect(),
+            (Value::Text(text), _) if self.is_default => {
                 text.chars().map(|letter| letter.try_into().ok()).collect()
             }
             (_, Some(Logical::Decimal { precision, scale })) => {
                 let digits = match value {
-                    Value::String(text) => text.clone(),
-                    Value::F32(_) | Value::F64(_) => format!("{:.scale$}", float(value)?),
-                    _ => integer(value)?.to_string(),
+                    Value::Text(text) => text.clone(),
+                    Value::F32(number) => format!("{number:.scale$}"),
+                    Value::F64(number) => format!("{number:.scale$}"),
+                    _ => value.integer()?.to_string(),
                 };
                 parse_decimal(&digits, precision, scale, size)
             }
-            (Value::String(text), Some(Logical::Uuid)) => {
-                Some(Uuid::try_parse(text).ok()?.into_bytes().into())
-            }
-            (Value::String(text), _) => Some(text.clone().into_bytes()),
+            (Value::Uuid(uuid), _) => Some(uuid.into_bytes().into()),
+            (Value::Text(text), Some(Logical::Uuid)) => Some(Uuid::try_parse(text).ok()?.into_bytes().into()),
+            (Value::Text(text), _) => Some(text.clone().into_bytes()),
             _ => None,
         }
     }
 
-    fn record(self, fields: &[Field], entries: &BTreeMap<Value, Value>, out: &mut Vec<u8>) -> Result {
-        let mut left: BTreeMap<_, _> = entries.iter().map(|(key, value)| (text(key), value)).collect();
-        for field in fields {
-            let of = &self.types[field.of];
-            let written = match (left.remove(&Some(Cow::Borrowed(&*field.name))), &field.default) {
-                (Some(value), _) => self.value(of, value, out),
-                (None, Some(default)) => Self { is_default: true, ..self }.value(of, default, out),
-                // serde can leave out a `None`.
-                (None, None) => self.value(of, &Value::Unit, out).map_err(|_| {
-                    Mismatch::new("the payload lacks this field; add it, or give it a default in the schema")
-                }),
-            };
-            written.map_err(|mismatch| mismatch.in_field(&field.name))?;
+    fn record(
+        self,
+        fields: &[Field],
+        entries: &BTreeMap<String, Value>,
+        origin: Origin,
+        out: &mut Vec<u8>,
+    ) -> Result {
+        // This check comes first, so that a union passes over a wrong record without writing its fields.
+        let is_known = |key: &String| fields.iter().any(|field| field.name == *key);
+        let known = fields.iter().filter(|field| entries.contains_key(&field.name)).count();
+        if known < entries.len()
+            && let Some((extra, _)) = present(entries).find(|(key, _)| !is_known(key))
+        {
+            let text = "the schema lacks this field; add it there, or use `#[serde(skip_serializing)]`";
+            return Err(Mismatch::new(text).in_field(extra));
         }
-        let Some((extra, _)) = left.pop_first() else { return Ok(()) };
-        let mismatch =
-            Mismatch::new("the schema lacks this field; add it there, or use `#[serde(skip_serializing)]`");
-        Err(mismatch.in_field(&extra.unwrap_or_default()))
+        fields.iter().try_for_each(|field| {
+            self.field(field, entries.get(&field.name), origin, out)
+                .map_err(|mismatch| mismatch.in_field(&field.name))
+        })
     }
 
-    /// Writes the first branch that fits. Tries the one that a variant names, then those of the value's own kind, and
-    /// then those that need a conversion. So an `i64` is a `long` in `["double", "long"]`.
-    fn union(self, branches: &[usize], value: &Value, out: &mut Vec<u8>) -> Result {
-        let types = branches.iter().map(|branch| &self.types[*branch]);
-        let branches = types.clone().enumerate();
-        let variant = match value {
-            Value::Map(entries) if entries.len() == 1 && !self.is_default => entries.first_key_value(),
-            _ => None,
+    /// Writes a field. The default is only for a field that the Rust type lacks, because a skipped field has a value.
+    fn field(self, field: &Field, value: Option<&Value>, origin: Origin, out: &mut Vec<u8>) -> Result {
+        let of = &self.types[field.of];
+        let is_null = |of: &Type| matches!(of.kind, Kind::Null);
+        let is_nullable = || match &of.kind {
+            Kind::Union(branches) => branches.iter().any(|branch| is_null(&self.types[*branch])),
+            _ => is_null(of),
         };
-        let named = branches.clone().filter_map(|branch| {
-            let (name, content) = variant?;
-            branch.1.is_called(&text(name)?).then_some((branch, content))
-        });
-        let is_preferred = |of: &Type| self.is_default || is_same_kind(of, value);
-        let preferred = branches.clone().filter(|(_, of)| is_preferred(of));
-        let converted = branches.clone().filter(|(_, of)| !is_preferred(of));
-
-        let (start, mut closest) = (out.len(), None::<Mismatch>);
-        for ((index, of), value) in named.chain(preferred.chain(converted).map(|branch| (branch, value))) {
-            varint::write_size(index, out);
-            let Err(mismatch) = self.value(of, value, out) else { return Ok(()) };
-            out.truncate(start);
-            if mismatch.depth() > closest.as_ref().map_or(0, Mismatch::depth) {
-                closest = Some(mismatch);
+        let is_empty = |default: &Value| match (&of.kind, default) {
+            (Kind::Array(_), Value::Seq(items)) => items.is_empty(),
+            (Kind::Map(_), Value::Map(entries, _)) => entries.is_empty(),
+            _ => false,
+        };
+        let text = match (value, &field.default) {
+            (Some(Value::Skipped), _) | (None, None | Some(Value::Null)) if is_nullable() => {
+                return self.value(of, &Value::Null, out);
             }
-        }
-        Err(closest.unwrap_or_else(|| {
-            let types: Vec<_> = types.map(expectation).collect();
-            Mismatch::new(format_args!("{} fits none of the types {}", describe(value), types.join(", ")))
-        }))
+            (Some(Value::Skipped), Some(default)) if is_empty(default) => {
+                return self.value(of, default, out);
+            }
+            (Some(Value::Skipped), _) => {
+                "the field is skipped, but cannot be `null`; remove `skip_serializing_if`"
+            }
+            (Some(value), _) => return self.value(of, value, out),
+            (None, Some(_)) if origin == Origin::Flattened && is_nullable() => {
+                "a struct with `flatten` lacks this field, which can mean `null` or the default; \
+                 add it, without `skip_serializing_if`"
+            }
+            (None, Some(default)) => return Self { is_default: true, ..self }.value(of, default, out),
+            (None, None) => "the payload lacks this field; add it, or give it a default in the schema",
+        };
+        Err(Mismatch::new(text))
     }
+
+    /// Writes the branch of the best rank that fits. For a default, that is the first branch that fits.
+    fn union(self, branches: &[usize], value: &Value, out: &mut Vec<u8>) -> Result {
+        let branches: Vec<_> = branches.iter().map(|branch| &self.types[*branch]).collect();
+        let mut candidates = union::candidates(&branches, value);
+        if self.is_default {
+            candidates.retain(|candidate| std::ptr::eq(candidate.value, value));
+            candidates.sort_by_key(|candidate| candidate.index);
+        }
+        let (mut chosen, mut closest) = (None::<&Candidate<'_>>, None::<Mismatch>);
+        for candidate in &candidates {
+            if chosen.is_some_and(|chosen| self.is_default || chosen.rank != candidate.rank) {
+                break;
+            }
+            let start = out.len();
+            varint::write_size(candidate.index, out);
+            match (self.value(candidate.of, candidate.value, out), chosen) {
+                (Ok(()), None) => {
+                    chosen = Some(candidate);
+                    continue;
+                }
+                // A number means the same as an `int` and as a `long`.
+                (Ok(()), Some(chosen)) if is_plain_number(chosen.of) && is_plain_number(candidate.of) => {}
+                (Ok(()), Some(chosen)) => return Err(ambiguity(value, chosen.of, candidate.of)),
+                (Err(mismatch), _) if mismatch.is_ambiguous => return Err(mismatch),
+                (Err(mismatch), _) if mismatch.depth() > closest.as_ref().map_or(0, Mismatch::depth) => {
+                    closest = Some(mismatch);
+                }
+                (Err(_), _) => {}
+            }
+            out.truncate(start);
+        }
+        chosen.map(drop).ok_or_else(|| {
+            closest.unwrap_or_else(|| {
+                let types: Vec<_> = branches.iter().map(|of| of.describe()).collect();
+                Mismatch::new(format_args!(
+                    "{} fits none of the types {}",
+                    value.describe(),
+                    types.join(", ")
+                ))
+            })
+        })
+    }
+}
+
+fn is_plain_number(of: &Type) -> bool {
+    matches!(of.kind, Kind::Int | Kind::Long | Kind::Float | Kind::Double) && of.logical.is_none()
+}
+
+fn ambiguity(value: &Value, first: &Type, second: &Type) -> Mismatch {
+    Mismatch::ambiguous(format_args!(
+        "{} fits both {} and {}; put it in a variant that is named after its branch, \
+         such as one with `#[serde(rename = \"{}\")]`",
+        value.describe(),
+        first.describe(),
+        second.describe(),
+        second.name
+    ))
+}
+
+fn present(entries: &BTreeMap<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
+    entries.iter().filter(|(_, value)| !matches!(value, Value::Skipped))
 }
 
 fn write_sized(bytes: &[u8], out: &mut Vec<u8>) {
@@ -163,12 +263,8 @@ fn write_sized(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend(bytes);
 }
 
-fn write_block<T>(
-    items: impl ExactSizeIterator<Item = T>,
-    out: &mut Vec<u8>,
-    write: impl Fn(T, &mut Vec<u8>) -> Result,
-) -> Result {
-    if items.len() > 0 {
+fn write_block<T>(items: Vec<T>, out: &mut Vec<u8>, write: impl Fn(T, &mut Vec<u8>) -> Result) -> Result {
+    if !items.is_empty() {
         varint::write_size(items.len(), out);
     }
     for item in items {
@@ -178,73 +274,17 @@ fn write_block<T>(
     Ok(())
 }
 
-fn unwrapped(mut value: &Value) -> &Value {
-    while let Value::Option(Some(inner)) | Value::Newtype(inner) = value {
-        value = inner;
-    }
-    value
-}
-
-fn is_same_kind(of: &Type, value: &Value) -> bool {
-    match (&of.kind, value) {
-        (Kind::Int | Kind::Long, _) => integer(value).is_some(),
-        (Kind::Float, Value::F32(_))
-        | (Kind::Double, Value::F64(_))
-        | (Kind::String | Kind::Enum(_), Value::String(_))
-        | (Kind::Array(_), Value::Seq(_)) => true,
-        _ => false,
-    }
-}
-
-fn integer(value: &Value) -> Option<i64> {
-    match *value {
-        Value::I8(number) => Some(number.into()),
-        Value::I16(number) => Some(number.into()),
-        Value::I32(number) => Some(number.into()),
-        Value::I64(number) => Some(number),
-        Value::U8(number) => Some(number.into()),
-        Value::U16(number) => Some(number.into()),
-        Value::U32(number) => Some(number.into()),
-        Value::U64(number) => number.try_into().ok(),
-        _ => None,
-    }
-}
-
-fn float(value: &Value) -> Option<f64> {
-    match *value {
-        Value::F32(number) => Some(number.into()),
-        Value::F64(number) => Some(number),
-        _ => integer(value).map(|number| number as f64),
-    }
-}
-
 fn text(value: &Value) -> Option<Cow<'_, str>> {
-    match unwrapped(value) {
-        Value::String(text) => Some(text.into()),
-        Value::Char(letter) => Some(letter.to_string().into()),
-        _ => None,
-    }
-}
-
-/// Names the kind of a value. Its content stays out of errors, because it may be private.
-fn describe(value: &Value) -> &'static str {
     match value {
-        Value::Unit | Value::Option(None) => "`None`",
-        Value::Bool(_) => "the boolean",
-        Value::String(_) | Value::Char(_) => "the text",
-        Value::Bytes(_) | Value::Seq(_) => "the sequence",
-        Value::Map(_) => "the struct or map",
-        _ => "the number",
-    }
-}
-
-fn expectation(of: &Type) -> String {
-    match (&of.kind, of.logical) {
-        (_, Some(Logical::Decimal { precision, scale })) => format!("`decimal({precision}, {scale})`"),
-        (_, Some(Logical::Uuid)) => "`uuid`".into(),
-        (_, Some(_)) => format!("`{}` (a date or a time)", of.name),
-        (Kind::Enum(symbols), _) => format!("`{}` ({})", of.name, symbols.join(", ")),
-        (Kind::Fixed(size), _) => format!("`{}` ({size} bytes)", of.name),
-        _ => format!("`{}`", of.name),
+        Value::Text(text) => Some(text.into()),
+        Value::UnitVariant { name, .. } => Some((*name).into()),
+        Value::Uuid(uuid) => Some(uuid.to_string().into()),
+        Value::Bytes(bytes) => str::from_utf8(bytes).ok().map(Cow::from),
+        Value::Seq(items) => {
+            let bytes =
+                items.iter().map(|item| if let Value::Byte(byte) = item { Some(*byte) } else { None });
+            String::from_utf8(bytes.collect::<Option<_>>()?).ok().map(Cow::from)
+        }
+        _ => None,
     }
 }

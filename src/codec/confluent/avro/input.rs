@@ -1,0 +1,85 @@
+//! The rest of a body that is being read, with its numbers, lengths and limits.
+
+use super::mismatch::Mismatch;
+use super::types::Types;
+use crate::codec::confluent::varint;
+
+/// The limit for items without bytes, such as `null`, in the arrays of one body. Its size limits all other items.
+const MAX_EMPTY_ITEMS: usize = 65_536;
+
+/// The further fields without bytes that a body may have for each of its bytes.
+const EMPTY_FIELDS_PER_BYTE: usize = 8;
+
+type Result<T> = std::result::Result<T, Mismatch>;
+pub(super) type Variants = &'static [&'static str];
+
+pub(super) struct Input<'a> {
+    pub(super) types: &'a Types,
+    pub(super) bytes: &'a [u8],
+    /// The numbers of items and of fields without bytes that may still follow.
+    pub(super) empty_items: usize,
+    pub(super) empty_fields: usize,
+    /// The Rust enums that have refused an unknown symbol.
+    pub(super) closed_enums: &'a mut Vec<Variants>,
+    /// True if a type that takes any value gets a date or a time as text.
+    pub(super) are_times_text: bool,
+    /// True once such a type has got a date or a time.
+    pub(super) has_untyped_times: bool,
+}
+
+pub(super) fn count_empty(left: &mut usize) -> Result<()> {
+    let too_many = || Mismatch::new(format_args!("there are more than {MAX_EMPTY_ITEMS} empty items"));
+    *left = left.checked_sub(1).ok_or_else(too_many)?;
+    Ok(())
+}
+
+impl<'a> Input<'a> {
+    pub(super) fn new(
+        types: &'a Types,
+        bytes: &'a [u8],
+        closed_enums: &'a mut Vec<Variants>,
+        are_times_text: bool,
+    ) -> Self {
+        let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
+        Self {
+            types,
+            bytes,
+            empty_items: MAX_EMPTY_ITEMS,
+            empty_fields,
+            closed_enums,
+            are_times_text,
+            has_untyped_times: false,
+        }
+    }
+
+    pub(super) fn long(&mut self) -> Result<i64> {
+        varint::read(&mut self.bytes).ok_or_else(|| Mismatch::new("a number is incomplete or too long"))
+    }
+
+    pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
+        let index = self.long()?;
+        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
+        choice.ok_or_else(|| Mismatch::new(format_args!("the {what} has no index {index}")))
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
+        let left = self.bytes.len();
+        let taken = self.bytes.split_off(..length);
+        taken.ok_or_else(|| {
+            Mismatch::new(format_args!("a value has {length} bytes, but only {left} are left"))
+        })
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        self.take(N)?.try_into().map_err(Mismatch::new)
+    }
+
+    pub(super) fn sized(&mut self) -> Result<&'a [u8]> {
+        let length = self.long()?.try_into().map_err(|_| Mismatch::new("a length is out of range"))?;
+        self.take(length)
+    }
+
+    pub(super) fn text(&mut self) -> Result<&'a str> {
+        str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8"))
+    }
+}

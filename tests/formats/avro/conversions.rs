@@ -1,0 +1,141 @@
+//! Values whose Rust type differs from their Avro type, and defaults.
+
+use std::collections::BTreeMap;
+
+use chrono::{DateTime, NaiveDateTime, Utc};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{assert_round_trip, payloads, read, record_of, write};
+use crate::assert_invalid;
+
+payloads! {
+    struct One<T> { v: T }
+    struct Flat<T> { #[serde(flatten)] inner: T }
+}
+
+fn with_default(of: Value, default: Value) -> Value {
+    json!({ "type": "record", "name": "R", "fields": [{ "name": "v", "type": of, "default": default }] })
+}
+
+fn logical(of: &str, name: &str) -> Value {
+    json!({ "type": of, "logicalType": name })
+}
+
+#[tokio::test]
+async fn a_skipped_field_never_becomes_another_value() {
+    payloads! {
+        struct Note { #[serde(skip_serializing_if = "Option::is_none")] v: Option<String> }
+        struct Tags { #[serde(skip_serializing_if = "Vec::is_empty")] v: Vec<String> }
+    }
+    let nullable = with_default(json!(["string", "null"]), json!("x"));
+    assert_round_trip(&nullable, Note { v: None }, &[2]).await;
+    assert_invalid(write(&nullable, Flat { inner: Note { v: None } }).await, "skip_serializing_if");
+    let required = with_default(json!("string"), json!("x"));
+    assert_invalid(write(&required, Note { v: None }).await, "skip_serializing_if");
+    assert_round_trip(&record_of("R", &[]), Note { v: None }, &[]).await;
+
+    let tags = |default| with_default(json!({ "type": "array", "items": "string" }), default);
+    assert_round_trip(&tags(json!([])), Tags { v: Vec::new() }, &[0]).await;
+    assert_invalid(write(&tags(json!(["new"])), Tags { v: Vec::new() }).await, "skip_serializing_if");
+}
+
+#[tokio::test]
+async fn a_number_that_a_float_cannot_hold_is_not_written() {
+    for number in [json!(1e300), json!(1e-300), json!(20_000_001)] {
+        assert_invalid(write(&json!("float"), number).await, "does not fit the type `float`");
+    }
+    assert_invalid(write(&json!("double"), i64::MAX).await, "does not fit the type `double`");
+    assert_eq!(write(&json!("float"), 0.1).await.unwrap(), 0.1_f32.to_le_bytes());
+    assert_eq!(write(&json!(["float", "double"]), 20_000_001).await.unwrap()[0], 2);
+}
+
+#[tokio::test]
+async fn a_number_that_a_float_cannot_hold_is_not_read() {
+    assert_invalid(read::<f32>(&json!("double"), &1e300_f64.to_le_bytes()).await, "does not fit an `f32`");
+    assert_eq!(read::<f32>(&json!("double"), &0.1_f64.to_le_bytes()).await.unwrap(), 0.1);
+    let long = json!("long");
+    assert_invalid(read::<f32>(&long, &write(&long, 20_000_001).await.unwrap()).await, "an `f32`");
+    assert_invalid(read::<f64>(&long, &write(&long, i64::MAX).await.unwrap()).await, "an `f64`");
+}
+
+#[tokio::test]
+async fn a_uuid_has_16_bytes_and_its_text_has_36() {
+    let id = Uuid::from_u128(7);
+    assert_round_trip(&json!({ "type": "fixed", "name": "Id", "size": 16 }), id, id.as_bytes()).await;
+    assert_round_trip(&json!("bytes"), id, id.as_bytes()).await;
+    assert_round_trip(&json!("bytes"), id.to_string(), id.to_string().as_bytes()).await;
+    assert_round_trip(&json!(["bytes", "string"]), id, format!("\x02\x48{id}").as_bytes()).await;
+}
+
+#[tokio::test]
+async fn times_are_read_inside_flatten_and_untagged_enums() {
+    payloads! {
+        #[serde(untagged)]
+        enum Untagged { Only(One<DateTime<Utc>>) }
+        struct Mixed { v: DateTime<Utc>, w: i64 }
+    }
+    let (millis, at) = (logical("long", "timestamp-millis"), DateTime::from_timestamp_millis(1).unwrap());
+    let schema = record_of("R", &[("v", millis.clone())]);
+    assert_round_trip(&schema, Flat { inner: One { v: at } }, &[2]).await;
+    assert_round_trip(&schema, Flat { inner: One { v: 1 } }, &[2]).await;
+    assert_round_trip(&schema, Untagged::Only(One { v: at }), &[2]).await;
+    let schema = record_of("R", &[("v", millis.clone()), ("w", millis)]);
+    assert_invalid(read::<Flat<Mixed>>(&schema, &[2, 2]).await, "inside `flatten`");
+}
+
+#[tokio::test]
+async fn a_time_of_another_kind_is_named_with_its_text() {
+    let date = read::<DateTime<Utc>>(&logical("int", "date"), &[0]).await;
+    assert_invalid(date, r#"the `date` "1970-01-01""#);
+    let timestamp = read::<NaiveDateTime>(&logical("long", "timestamp-micros"), &[0]).await;
+    assert_invalid(timestamp, r#"the `timestamp-micros` "1970-01-01T00:00:00Z""#);
+}
+
+#[tokio::test]
+async fn no_part_of_a_time_is_dropped() {
+    for (schema, text) in [
+        (logical("int", "date"), "2024-02-29T01:02:03"),
+        (logical("int", "time-millis"), "2024-02-29T01:02:03"),
+        (logical("long", "local-timestamp-millis"), "2024-02-29T01:02:03-05:30"),
+    ] {
+        assert_invalid(write(&schema, text.to_owned()).await, "does not fit");
+    }
+}
+
+#[tokio::test]
+async fn the_keys_of_a_map_can_be_integers_or_booleans() {
+    let schema = json!({ "type": "map", "values": "int" });
+    assert_round_trip(&schema, BTreeMap::from([(-1, 1)]), b"\x02\x04-1\x02\0").await;
+    assert_round_trip(&schema, BTreeMap::from([(true, 1)]), b"\x02\x08true\x02\0").await;
+    assert_invalid(read::<BTreeMap<u8, u8>>(&schema, b"\x02\x0401\x02\0").await, "expected u8");
+}
+
+#[tokio::test]
+async fn a_string_can_be_bytes_but_no_other_numbers() {
+    assert_round_trip(&json!("string"), b"a".to_vec(), b"\x02a").await;
+    assert_invalid(write(&json!("string"), vec![0xff_u8]).await, "does not fit");
+    assert_invalid(write(&json!("string"), vec![97_i64]).await, "does not fit");
+    assert_invalid(read::<Vec<i64>>(&json!("string"), b"\x02a").await, "invalid type");
+}
+
+#[tokio::test]
+async fn a_default_can_be_nan_or_infinite() {
+    for (text, number) in [("NaN", f64::NAN), ("-Infinity", f64::NEG_INFINITY)] {
+        let body = write(&with_default(json!("double"), json!(text)), json!({})).await;
+        assert_eq!(body.unwrap(), number.to_le_bytes());
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_symbol_is_the_default_unless_a_variant_takes_others() {
+    payloads! {
+        enum Closed { A, B }
+        enum Open { A, #[serde(other)] Other }
+    }
+    let symbols = json!({ "type": "enum", "name": "E", "symbols": ["A", "B", "C"], "default": "A" });
+    let schema = json!({ "type": "array", "items": symbols });
+    assert_eq!(read::<Vec<Closed>>(&schema, &[4, 2, 4, 0]).await.unwrap(), [Closed::B, Closed::A]);
+    assert_eq!(read::<Open>(&symbols, &[4]).await.unwrap(), Open::Other);
+    assert_invalid(write(&symbols, Open::Other).await, "does not fit");
+}
