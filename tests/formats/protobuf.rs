@@ -104,3 +104,30 @@ async fn a_tombstone_needs_the_wrapper() {
         assert_eq!(Codec::<Option<Item>>::decode(&codec, &codec.encode(&payload).unwrap()).unwrap(), payload);
     }
 }
+
+#[tokio::test]
+async fn indexes_that_clients_use_for_different_messages_are_refused() {
+    let schema = "message Outer { map<string, int32> m = 1; message I1 {} message I2 {} }";
+    let server = Server::start().await;
+    let id = server.state().add("own", serde_json::json!({ "schemaType": "PROTOBUF", "schema": schema }));
+    let (first, second) = (codec(&server, "Outer.I1"), codec(&server, "Outer.I2"));
+    // Java writes 0 and 1 for the two messages, and Python writes 1 and 2.
+    let [zero, one, two] = [0, 2, 4].map(|index| framed(id, &[4, 0, index]));
+    decode::<Item>(&first, &zero).await.unwrap();
+    decode::<Item>(&second, &two).await.unwrap();
+    assert_invalid(decode::<Item>(&second, &zero).await, "is the `Outer.I1`");
+    assert_invalid(decode::<Item>(&first, &two).await, "is the `Outer.I2`");
+    for codec in [&first, &second] {
+        assert_invalid(decode::<Item>(codec, &one).await, "can mean `Outer.I1` or `Outer.I2`");
+    }
+    first.with_latest_schema("own").await.unwrap();
+    assert_invalid(second.with_latest_schema("own").await, "at the top level");
+}
+
+#[tokio::test]
+async fn a_schema_in_base64_is_named_as_such() {
+    let server = Server::start().await;
+    let schema = serde_json::json!({ "schemaType": "PROTOBUF", "schema": "CgdhLnByb3RvIgMKAUE=" });
+    let message = framed(server.state().add("own", schema), b"\0");
+    assert_invalid(decode::<Item>(&codec(&server, "A"), &message).await, "a descriptor in base64");
+}

@@ -23,6 +23,9 @@ use crate::message::Message;
 /// A codec is for one message type of the schema, which may be nested. A record of another type is invalid, because prost
 /// could read it into the wrong fields. To read Kafka tombstones, wrap the codec in [`Optional`](crate::codec::Optional).
 ///
+/// Confluent's clients number nested messages differently if the outer message has a map, so the codec neither reads nor
+/// writes a number that can mean two of them.
+///
 /// ```no_run
 /// # #[derive(prost::Message)]
 /// # struct Order {}
@@ -61,7 +64,7 @@ impl ConfluentProtobuf {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the subject does not exist, `Invalid` if its schema lacks the message type, or a
+    /// `NotFound` if the subject does not exist, `Invalid` if its schema lacks the message type or its number is ambiguous, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_latest_schema(&self, subject: &str) -> Result<Self> {
         self.publishing(&self.cache.client.latest(subject).await?)
@@ -72,7 +75,7 @@ impl ConfluentProtobuf {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the schema is invalid, is incompatible or lacks the message type, or a
+    /// `Invalid` if the schema is invalid or incompatible, if it lacks the message type or its number is ambiguous, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
         self.publishing(&self.cache.client.register(subject, schema).await?)
@@ -82,6 +85,9 @@ impl ConfluentProtobuf {
         let indexes = schema.indexes_of(&self.name).ok_or_else(|| {
             let text = format!("schema {id} has no message `{}`; use one of {}", self.name, schema.names());
             self.cache.client.error(ErrorKind::Invalid, text)
+        })?;
+        meaning(schema, indexes).map_err(|reason| {
+            self.cache.client.error(ErrorKind::Invalid, format!("in schema {id}, {reason}"))
         })?;
         let mut prefix = frame::start(*id);
         write_indexes(indexes, &mut prefix);
@@ -94,14 +100,33 @@ impl ConfluentProtobuf {
         outline: &Outline,
     ) -> Result<T, BoxError> {
         let Record { frame, indexes, start } = record;
-        if outline.may_mean(indexes, &self.name) {
-            return parse(&frame.payload()[*start..]);
-        }
-        let found = outline
-            .name_at(indexes)
-            .map_or_else(|| format!("unknown message {indexes:?}"), |name| format!("`{name}`"));
         let (id, name) = (frame.id, &self.name);
+        let found = match meaning(outline, indexes).map_err(|reason| format!("in schema {id}, {reason}"))? {
+            Some(found) if found == &**name => return parse(&frame.payload()[*start..]),
+            Some(found) => format!("`{found}`"),
+            None => format!("unknown message {indexes:?}"),
+        };
         Err(format!("the record is the {found} of schema {id}, expected `{name}`; check the name in `ConfluentProtobuf::new`").into())
+    }
+
+    /// Returns the indexes of a message, and the messages that a reader can take them for. Needs no registry.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn locate(schema: &str, name: &str) -> Result<(Vec<usize>, Vec<String>), String> {
+        let outline = <Outline as super::schema::Schema>::parse(schema, &[])?;
+        let indexes = outline.indexes_of(name).ok_or_else(|| outline.names())?;
+        Ok((indexes.to_vec(), outline.names_at(indexes).map(str::to_owned).collect()))
+    }
+}
+
+/// Returns the name of the message with these indexes. Fails if clients use them for different messages.
+fn meaning<'a>(outline: &'a Outline, indexes: &[usize]) -> Result<Option<&'a str>, String> {
+    let mut names = outline.names_at(indexes);
+    match (names.next(), names.next()) {
+        (Some(first), Some(second)) => Err(format!(
+            "the message indexes {indexes:?} can mean `{first}` or `{second}`, because only some clients count a map \
+             as a nested message; declare the message at the top level"
+        )),
+        (name, _) => Ok(name),
     }
 }
 

@@ -1,9 +1,14 @@
 //! Finds the names and the positions of the messages in a `.proto` file. The registry has checked the rest.
 
+use std::iter;
+
 use crate::codec::confluent::schema::Schema;
 
 /// The deepest nesting of messages.
 pub(super) const MAX_DEPTH: usize = 64;
+
+/// The limit for a name and for the package, in bytes. Each message has a copy of the names around it.
+const MAX_NAME: usize = 1_024;
 
 pub(super) struct Outline(Vec<Declared>);
 
@@ -24,26 +29,22 @@ impl Outline {
         self.0.iter().find(|message| message.name == name).map(|message| &*message.indexes)
     }
 
-    pub(super) fn name_at(&self, indexes: &[usize]) -> Option<&str> {
-        self.0.iter().find(|message| message.indexes == indexes).map(|message| &*message.name)
+    /// Returns the names of the messages for which a producer may have written these indexes.
+    ///
+    /// The client for Java counts the messages in the registered text. Clients that count in a descriptor, such as the one
+    /// for Python, include the messages that protoc adds. The registry reorders the text, so their positions are unknown.
+    /// With one map in the outer message, the message at `[0, 1]` may thus be written as `[0, 2]`.
+    pub(super) fn names_at(&self, indexes: &[usize]) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|message| self.may_be_at(message, indexes)).map(|message| &*message.name)
     }
 
-    /// Returns true if a producer may have written these indexes for the message with this name.
-    ///
-    /// Clients that count in a descriptor, such as the one for Python, include the messages that protoc adds. The registry
-    /// reorders the text, so their positions are unknown. With one map in the outer message, `[0, 1]` may thus be `[0, 2]`.
-    pub(super) fn may_mean(&self, indexes: &[usize], name: &str) -> bool {
-        let mut current =
-            self.0.iter().find(|message| message.name == name && message.indexes.len() == indexes.len());
-        for (level, index) in indexes.iter().enumerate().rev() {
-            let Some(message) = current else { return false };
-            current = message.parent.map(|parent| &self.0[parent]);
-            let first = message.indexes[level];
-            if !(first..=first + current.map_or(0, |parent| parent.generated)).contains(index) {
-                return false;
-            }
-        }
-        true
+    fn may_be_at(&self, message: &Declared, indexes: &[usize]) -> bool {
+        let outer = |message: &Declared| message.parent.map(|parent| &self.0[parent]);
+        let levels = iter::successors(Some(message), |message| outer(message));
+        message.indexes.len() == indexes.len()
+            && levels.zip(message.indexes.iter().zip(indexes).rev()).all(|(message, (first, index))| {
+                (*first..=first + outer(message).map_or(0, |outer| outer.generated)).contains(index)
+            })
     }
 
     pub(super) fn names(&self) -> String {
@@ -56,6 +57,12 @@ impl Schema for Outline {
     const NEEDS_REFERENCES: bool = false;
 
     fn parse(text: &str, _: &[(String, String)]) -> Result<Self, String> {
+        if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
+        {
+            return Err(
+                "the server has returned a descriptor in base64, not the text of a `.proto` file".into()
+            );
+        }
         let tokens = tokens(text);
         let (mut messages, mut package, mut outermost) = (Vec::<Declared>::new(), None, 0);
         // The open braces, each with the message that it is in.
@@ -75,6 +82,9 @@ impl Schema for Outline {
                     if indexes.len() > MAX_DEPTH {
                         return Err(format!("its messages are nested more than {MAX_DEPTH} levels deep"));
                     }
+                    if name.len() > MAX_NAME {
+                        return Err(format!("a name has more than {MAX_NAME} bytes"));
+                    }
                     open.push(Some(messages.len()));
                     messages.push(Declared { name, indexes, parent, nested: 0, generated: 0 });
                 }
@@ -89,6 +99,9 @@ impl Schema for Outline {
             return Err("it declares no message".into());
         }
         if let Some(package) = package {
+            if package.len() > MAX_NAME {
+                return Err(format!("its package has more than {MAX_NAME} bytes"));
+            }
             messages.iter_mut().for_each(|message| message.name = format!("{package}.{}", message.name));
         }
         Ok(Self(messages))
