@@ -2,6 +2,8 @@
 //!
 //! Each driver has its checks in a file `fuzz.rs`. A check only parses. It opens no connection, and reads no file.
 
+#[cfg(feature = "confluent-avro")]
+mod avro;
 #[cfg(feature = "json")]
 mod json_lines;
 #[cfg(feature = "lz4")]
@@ -15,6 +17,8 @@ mod lz4;
     feature = "sqs"
 ))]
 mod properties;
+#[cfg(feature = "confluent-protobuf")]
+mod protobuf;
 #[cfg(test)]
 mod tests;
 
@@ -51,6 +55,8 @@ parsers! {
     amqp_frames: crate::drivers::rabbitmq::fuzz::FRAMES,
     #[cfg(feature = "rabbitmq")]
     amqp_headers: crate::drivers::rabbitmq::fuzz::HEADERS,
+    #[cfg(feature = "confluent-avro")]
+    avro_record: super::avro::RECORD,
     #[cfg(feature = "bullmq")]
     bullmq_job: crate::drivers::bullmq::fuzz::JOB,
     #[cfg(feature = "json")]
@@ -65,6 +71,8 @@ parsers! {
     nats_headers: crate::drivers::nats::fuzz::HEADERS,
     #[cfg(feature = "nats")]
     nats_wire: crate::drivers::nats::fuzz::WIRE,
+    #[cfg(feature = "confluent-protobuf")]
+    protobuf_outline: super::protobuf::OUTLINE,
     #[cfg(feature = "redis")]
     redis_entries: crate::drivers::redis::fuzz::ENTRIES,
     #[cfg(feature = "sqs")]
