@@ -61,7 +61,7 @@
 //! | `lz4`, `lz4-block`, `lz4-frame` | a block after its length, or one frame | `lz4` |
 //!
 //! A message is invalid if the feature is off, if the body does not match its label, or if it expands to more than 64 MiB.
-//! A header `Content-Encoding` also names the compression, but is ignored on a body that is not compressed.
+//! A header `Content-Encoding`, or `compression` as in Python's kombu, also names the compression. It is ignored on a plain body.
 //!
 //! [`Raw`], your own codecs and [`Message::body`] get the bytes as they were sent. Wrap a codec in [`Decompress`] to give
 //! it the plain bytes, or to change the limit. To compress what you publish, use a

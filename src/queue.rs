@@ -72,7 +72,7 @@ impl<T, C> Queue<T, C> {
         self
     }
 
-    /// Sets the largest body, after compression. Default: 16 MiB. Larger messages are not sent, and dead-lettered when
+    /// Sets the largest body, as the codec writes it. Default: 16 MiB. Larger messages are not sent, and dead-lettered when
     /// they arrive.
     #[must_use]
     pub const fn max_body_bytes(mut self, bytes: usize) -> Self {

@@ -20,8 +20,8 @@ pub(crate) const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// The content encoding of a body that a codec has decompressed.
 pub(super) const IDENTITY: &str = "identity";
 
-/// The headers in which other clients name the compression, if their broker has no property for it.
-const HEADERS: [&str; 3] = ["content-encoding", "content_encoding", "contentEncoding"];
+/// The headers in which other clients name the compression. Python's kombu uses the last one, with a media type.
+const HEADERS: [&str; 4] = ["content-encoding", "content_encoding", "contentEncoding", "compression"];
 
 pub(super) const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
@@ -40,9 +40,8 @@ enum Format {
 impl Format {
     /// Returns the formats that a content encoding names. It can be a list, as in HTTP. Spring AMQP writes `gzip:UTF-8`.
     fn all_in(label: &str) -> impl Iterator<Item = Self> {
-        const NAMES: [(&str, Format); 9] = [
+        const NAMES: [(&str, Format); 8] = [
             ("gzip", Format::Gzip),
-            ("x-gzip", Format::Gzip),
             ("deflate", Format::Deflate),
             ("zlib", Format::Deflate),
             ("zstd", Format::Zstd),
@@ -52,7 +51,12 @@ impl Format {
             ("lz4-frame", Format::Lz4("lz4-frame")),
         ];
         label.split([',', ':', ';']).filter_map(|word| {
-            NAMES.iter().find(|(name, _)| word.trim().eq_ignore_ascii_case(name)).map(|(_, format)| *format)
+            let word = ["application/", "x-"].iter().fold(word.trim(), |word, prefix| {
+                word.split_at_checked(prefix.len())
+                    .filter(|(start, _)| start.eq_ignore_ascii_case(prefix))
+                    .map_or(word, |(_, rest)| rest)
+            });
+            NAMES.iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, format)| *format)
         })
     }
 
@@ -196,6 +200,9 @@ pub(crate) fn hint(message: &Message, body: &[u8]) -> Option<String> {
         } else {
             format!("the decompressed body looks compressed as `{name}`; compress it only once")
         });
+    }
+    if matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{' | b'[' | b'"', 0, ..]) {
+        return Some("the body looks like UTF-16; let the producer send UTF-8".to_owned());
     }
     let label = message.content_encoding().or_else(|| encoding_header(message))?.trim();
     let is_unknown = !label.is_empty() && label != IDENTITY && Format::all_in(label).next().is_none();

@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// |---|---|---|
 /// | `url` | `<PREFIX>_URL` | |
 /// | `host`, `port`, `database`, `user`, `password` | `<PREFIX>_HOST` and so on | |
-/// | `password_file`, `startup_timeout_ms`, `publish_timeout_ms`, `lease_ms`, `compression` | `<PREFIX>_PASSWORD_FILE` and so on | the same name |
+/// | `password_file`, `startup_timeout_ms`, `publish_timeout_ms`, `lease_ms`, `payload_compression` | `<PREFIX>_PASSWORD_FILE` and so on | the same name |
 /// | `tls` | `<PREFIX>_TLS=true` | `tls=true` |
 /// | `tls.ca_file` and the other fields of [`Tls`] | `<PREFIX>_TLS_CA_FILE` and so on | `tls_ca_file` and so on |
 ///
@@ -68,7 +68,7 @@ pub struct Settings {
     pub lease_ms: Option<u64>,
     /// The algorithm that compresses new payloads above 1 KiB. Upgrade all consumers before you set it. BullMQ refuses
     /// it. Default: `none`.
-    pub compression: Option<Compression>,
+    pub payload_compression: Option<Compression>,
 }
 
 impl Settings {
@@ -78,7 +78,7 @@ impl Settings {
         "startup_timeout_ms",
         "publish_timeout_ms",
         "lease_ms",
-        "compression",
+        "payload_compression",
         "tls",
         "tls_ca_file",
         "tls_certificate_file",
@@ -150,9 +150,9 @@ impl Settings {
             "startup_timeout_ms" => self.startup_timeout_ms = time()?,
             "publish_timeout_ms" => self.publish_timeout_ms = time()?,
             "lease_ms" => self.lease_ms = time()?,
-            "compression" => {
+            "payload_compression" => {
                 let unknown = || invalid("must be `gzip`, `deflate`, `zstd`, `lz4` or `none`");
-                self.compression = Some(Compression::parse(value).ok_or_else(unknown)?);
+                self.payload_compression = Some(Compression::parse(value).ok_or_else(unknown)?);
             }
             "tls" => match value {
                 "true" => drop(self.tls.get_or_insert_default()),
@@ -232,9 +232,12 @@ mod tests {
 
     #[test]
     fn a_variable_names_the_compression() {
-        assert_eq!(read(&[("MQ_COMPRESSION", "Zstd")]).unwrap().compression, Some(super::Compression::Zstd));
-        let error = read(&[("MQ_COMPRESSION", "true")]).unwrap_err().to_string();
-        assert!(error.contains("MQ_COMPRESSION") && error.contains("`gzip`"), "{error}");
+        assert_eq!(
+            read(&[("MQ_PAYLOAD_COMPRESSION", "Zstd")]).unwrap().payload_compression,
+            Some(super::Compression::Zstd)
+        );
+        let error = read(&[("MQ_PAYLOAD_COMPRESSION", "true")]).unwrap_err().to_string();
+        assert!(error.contains("MQ_PAYLOAD_COMPRESSION") && error.contains("`gzip`"), "{error}");
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! The setting `compression`, and errors for features that are off.
+//! The setting `payload_compression`, and errors for features that are off.
 
 use windlass::ErrorKind;
 
 #[tokio::test]
 async fn an_unknown_algorithm_is_refused() {
-    let error = windlass::open("memory:?compression=brotli").await.unwrap_err();
+    let error = windlass::open("memory:?payload_compression=brotli").await.unwrap_err();
     assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("`zstd`"), "{error}");
 }
 
@@ -19,7 +19,7 @@ async fn an_algorithm_works_or_names_its_feature() {
         use windlass::codec::{Codec, Decompress, Raw};
 
         let fix = format!("turn on the feature `{feature}`");
-        let refusal = windlass::open(&format!("memory:?compression={name}")).await.err();
+        let refusal = windlass::open(&format!("memory:?payload_compression={name}")).await.err();
         assert_eq!(refusal.map(|error| error.to_string().contains(&fix)), (!is_on).then_some(true), "{name}");
         let error = Decompress::new(Raw).decode(&windlass::Message::new("?").with_content_encoding(name));
         assert_eq!(error.unwrap_err().to_string().contains(&fix), !is_on, "{name}");
@@ -50,7 +50,7 @@ mod with_zstd {
     }
 
     async fn open() -> Broker {
-        let broker = windlass::open("memory:?compression=zstd").await.unwrap();
+        let broker = windlass::open("memory:?payload_compression=zstd").await.unwrap();
         broker.create_queue("orders").await.unwrap();
         broker
     }
@@ -122,7 +122,7 @@ mod with_zstd {
         let (orders, parcels, plain) = (memory.queue("orders"), memory.queue("parcels"), memory.broker());
         let shared = plain.clone();
         windlass::register_scheme("packing", move |_| std::future::ready(Ok(shared.clone()))).unwrap();
-        let broker = windlass::open("packing:?compression=zstd").await.unwrap();
+        let broker = windlass::open("packing:?payload_compression=zstd").await.unwrap();
         plain.publish("orders", text()).await.unwrap();
 
         let source = broker.source("orders").await.unwrap();
@@ -147,10 +147,10 @@ mod with_zstd {
         for (url, field, expected) in [
             ("memory:", None, None),
             ("memory:", Some(Compression::Zstd), Some("zstd")),
-            ("memory:?compression=zstd", Some(Compression::None), None),
+            ("memory:?payload_compression=zstd", Some(Compression::None), None),
         ] {
             let mut settings = Settings::new(url);
-            settings.compression = field;
+            settings.payload_compression = field;
             let broker = Connector::new(settings).connect().await.unwrap();
             broker.create_queue("orders").await.unwrap();
             broker.publish("orders", text()).await.unwrap();

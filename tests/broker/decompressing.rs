@@ -87,6 +87,18 @@ fn a_header_names_the_compression_unless_the_body_is_plain() {
 }
 
 #[test]
+fn the_labels_of_kombu_and_with_a_prefix_are_read_and_utf_16_is_named() {
+    for (label, body) in [("application/x-gzip", zlib(LAMP)), ("application/zstd", zstd(LAMP))] {
+        assert_eq!(
+            decode(&with_header("compression", label, body).with_content_encoding("utf-8")).unwrap(),
+            "lamp"
+        );
+    }
+    assert_eq!(decode(&labelled("x-lz4", lz4_frame(LAMP))).unwrap(), "lamp");
+    assert_refused(&Message::from(b"\xfe\xff\0[\0]"), "UTF-16");
+}
+
+#[test]
 fn compressed_bytes_can_be_in_base64() {
     for (label, body) in
         [("gzip", gzip(LAMP)), ("deflate", zlib(LAMP)), ("zstd", zstd(LAMP)), ("lz4", lz4_frame(LAMP))]

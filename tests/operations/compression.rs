@@ -14,7 +14,7 @@ use crate::web::Web;
 on_each_broker!(the_setting_makes_a_round_trip);
 
 fn with_compression(url: &str, name: &str) -> String {
-    format!("{url}{}compression={name}", if url.contains('?') { '&' } else { '?' })
+    format!("{url}{}payload_compression={name}", if url.contains('?') { '&' } else { '?' })
 }
 
 async fn the_setting_makes_a_round_trip(site: Site) {

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use windlass::dead_letters::DeadLetters;
 use windlass::rabbitmq::{Config, Properties, RabbitMq};
 use windlass::source::DeadLetter;
-use windlass::{Context, HandlerError, QueueConsumer};
+use windlass::{Context, HandlerError, Message, QueueConsumer, Router};
 
 use crate::support::rabbit::pika;
 use crate::support::until;
@@ -75,7 +75,7 @@ async fn python_reads_what_the_setting_has_compressed() {
     let (node, _) = broker_with("pika-out").await;
     let body = "lamp ".repeat(1_000);
     for name in ["gzip", "deflate", "zstd"] {
-        let config = Config::from_uri(&format!("{}?compression={name}", node.uri())).unwrap();
+        let config = Config::from_uri(&format!("{}?payload_compression={name}", node.uri())).unwrap();
         RabbitMq::new(config).connect().await.unwrap().publish("pika-out", body.clone()).await.unwrap();
     }
     let code = r#"
@@ -84,4 +84,24 @@ async fn python_reads_what_the_setting_has_compressed() {
             print(properties.content_encoding, module.decompress(body).decode())
     "#;
     assert_eq!(pika(&node.uri(), code).await, format!("gzip {body}\ndeflate {body}\nzstd {body}\n"));
+}
+
+#[tokio::test]
+async fn a_router_takes_the_type_or_else_the_routing_key_and_python_sees_a_kind_as_the_type() {
+    let (node, broker) = broker_with("pika-kinds").await;
+    broker.bind("pika-kinds", "pika-events", "#").await.unwrap();
+    broker.publish("pika-kinds", Message::new("1").with_kind("order.shipped")).await.unwrap();
+    let code = r#"
+        print(channel.basic_get("pika-kinds", auto_ack=True)[1].type)
+        publish("any.key", gzip.compress(b'"lamp"'), "pika-events", type="order.created", content_encoding="gzip")
+        publish("order.paid", b"250", "pika-events", content_encoding="ISO-8859-1")
+    "#;
+    assert_eq!(pika(&node.uri(), code).await, "order.shipped\n");
+
+    let created = async |item: String, _: Context| if item == "lamp" { Ok(()) } else { Err("wrong item") };
+    let paid = async |_: u64, context: Context| if context.attempt() > 1 { Ok(()) } else { Err("again") };
+    let router = Router::new().route("order.created", created).route("order.paid", paid);
+    let consumer = QueueConsumer::new(broker.source("pika-kinds").await.unwrap(), router).start().unwrap();
+    until("both are acked", async || consumer.stats().acked == 2).await;
+    assert_eq!(consumer.stop().await.stats.retried, 1);
 }

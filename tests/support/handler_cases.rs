@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
-use windlass::consumer::{Journal, RetryPolicy};
+use windlass::consumer::{ConsumerEvent, Journal, RetryPolicy};
 use windlass::dead_letters::DeadLetters;
 use windlass::source::{Delivery, Nack};
 use windlass::{
@@ -34,6 +34,7 @@ macro_rules! handler_tests {
                 a_message_for_later_returns_as_the_same_attempt: $broker,
                 a_busy_tenant_does_not_hold_up_the_others: $broker,
                 a_dead_letter_keeps_its_kind_until_a_redrive: $broker,
+                a_failing_route_and_an_unknown_kind_hold_up_no_other: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
             $($exceptions)*
@@ -176,6 +177,31 @@ pub(crate) async fn a_dead_letter_keeps_its_kind_until_a_redrive(broker: &Broker
     let found =
         Vec::from_iter(both().await.groups.into_iter().map(|group| (group.cause.unwrap(), group.kinds)));
     assert_eq!(found, [("again".into(), vec![]), ("terminal".into(), vec![(kinds[0].to_owned(), 1)])]);
+}
+
+/// More messages wait than a consumer of NATS may have pending by default.
+#[cfg(feature = "json")]
+pub(crate) async fn a_failing_route_and_an_unknown_kind_hold_up_no_other(broker: &Broker) {
+    let queue = "handlers-routes";
+    broker.create_queue(queue).await.unwrap();
+    for (kind, count) in [("mail", 1_200), ("refund", 100), ("bill", 20)] {
+        let messages = (0..count).map(|_| Message::new("1").with_kind(kind));
+        broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+    }
+    let mail = async |_: u32, _: Context| Err::<(), _>(HandlerError::failed("down"));
+    let bill = async |_: u32, _: Context| Ok::<_, HandlerError>(());
+    let (router, journal) = (windlass::Router::new().route("mail", mail).route("bill", bill), Journal::new());
+    let consumer = QueueConsumer::new(broker.source(queue).await.unwrap(), router).max_concurrent(4);
+    let policy = RetryPolicy::delays([SECOND * 600]);
+    let consumer = consumer.retry_policy(policy).on_event(journal.recorder()).start().unwrap();
+    until("the healthy route is done", async || consumer.stats().acked == 20).await;
+    let stats = bounded("the consumer stops", consumer.stop()).await.stats;
+    assert_eq!((stats.dead_lettered, stats.not_settled), (0, 0));
+    let events = journal.events();
+    let is_uncalled = |event: &ConsumerEvent| {
+        event.call.is_none() && event.settlement.to_string().contains("suspected_outage")
+    };
+    assert!(events.iter().any(is_uncalled), "no message was postponed without a call");
 }
 
 pub(crate) async fn a_loop_keeps_the_leases_of_its_deliveries(broker: &Broker) {

@@ -62,7 +62,7 @@ impl Endpoint {
             startup_timeout: time(settings.startup_timeout_ms, of_url.startup_timeout_ms),
             publish_timeout: time(settings.publish_timeout_ms, of_url.publish_timeout_ms),
             lease: time(settings.lease_ms, of_url.lease_ms),
-            compression: settings.compression.or(of_url.compression).unwrap_or_default(),
+            compression: settings.payload_compression.or(of_url.payload_compression).unwrap_or_default(),
             password_file,
             credentials: None,
             on_event: None,

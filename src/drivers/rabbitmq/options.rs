@@ -51,7 +51,7 @@ impl RabbitMq {
     }
 
     /// Calls a function for the settings of each connection, so that rotated passwords are used. The call may take up to
-    /// 10 s. The parameters `startup_timeout_ms` and `compression` have no effect here.
+    /// 10 s. The parameters `startup_timeout_ms` and `payload_compression` have no effect here.
     pub fn with_config<F: Future<Output = Result<Config>> + Send + 'static>(
         config: impl Fn() -> F + Send + Sync + 'static,
     ) -> Self {
