@@ -17,8 +17,8 @@ use windlass::{Context, HandlerError, Message, QueueConsumer, Router};
 use self::free_queue::FreeQueue;
 
 const CASES: [&str; 3] = ["handler", "header", "field"];
-const MESSAGES: usize = 200_000;
-const TURNS: usize = 15;
+const MESSAGES: usize = 500_000;
+const TURNS: usize = 21;
 
 #[derive(serde::Deserialize)]
 struct Order {

@@ -56,8 +56,6 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-
 pub use crate::handler::routes::Undecoded;
 pub use route::IntoHandler;
 
@@ -215,29 +213,22 @@ impl<S, O> Router<S, O> {
         self
     }
 
-    /// Returns the call of the route, or else the result for a message that has none.
-    fn dispatch(
-        &self,
-        context: Context,
-    ) -> Result<BoxFuture<'_, Result<O, HandlerError>>, Result<O, HandlerError>> {
-        let (route, kind) = match context.route().and_then(|found| self.routes.recall(found)) {
-            Some(route) => (route, Ok(Cow::Borrowed(""))),
-            None => self.routes.find(context.message()),
-        };
+    /// Returns the call for a message whose route no consumer has found, or else its result.
+    fn find_call(&self, context: &Context) -> Result<&dyn Call<O>, Result<O, HandlerError>> {
+        let (route, kind) = self.routes.find(context.message());
         let is_ignored = route == Routes::OTHER && self.ignore.is_some() && kind.is_ok();
-        if let Some(call) = self.calls[route].as_ref().filter(|_| !is_ignored) {
-            drop(kind);
-            return Ok(call.call(context));
+        if let Some(call) = self.calls[route].as_deref().filter(|_| !is_ignored) {
+            return Ok(call);
         }
         context.set_handled(false);
         let kind = kind.map_err(|missing| Err(HandlerError::invalid_input(missing)))?;
         let kind = shorten(&kind);
         Err(match self.ignore {
             Some(output) => {
-                self.unknown.ignore(kind, &context);
+                self.unknown.ignore(kind, context);
                 Ok(output())
             }
-            None => Err(self.unknown.refuse(kind, &context)),
+            None => Err(self.unknown.refuse(kind, context)),
         })
     }
 }
@@ -252,12 +243,19 @@ impl<O> Default for Router<(), O> {
 impl<S: Send + Sync + 'static, O: Send + 'static> Handler<Undecoded> for Router<S, O> {
     type Output = O;
 
-    async fn handle(&self, _: Undecoded, context: Context) -> Result<O, HandlerError> {
-        let call = match self.dispatch(context) {
-            Ok(call) => call,
-            Err(result) => return result,
-        };
-        call.await
+    // No `async fn`, because each layer of futures would copy the context.
+    fn handle(&self, _: Undecoded, context: Context) -> impl Future<Output = Result<O, HandlerError>> + Send {
+        let found = context.route().and_then(|found| self.calls[self.routes.recall(found)?].as_deref());
+        match found {
+            Some(call) => call.call(context),
+            None => Box::pin(async move {
+                let call = match self.find_call(&context) {
+                    Ok(call) => call,
+                    Err(result) => return result,
+                };
+                call.call(context).await
+            }),
+        }
     }
 
     fn routes(&self) -> Option<Arc<Routes>> {

@@ -41,13 +41,13 @@ impl Caller {
             return;
         };
         let token = (self.control.rules.batch_size > 1).then(|| first.token(&origin.shutdown));
-        let contexts =
-            batch.iter_mut().filter_map(|in_flight| self.begin(in_flight, origin, token)).collect();
+        let mut contexts = Batch::with_capacity(batch.len());
+        batch.iter_mut().for_each(|in_flight| self.begin(in_flight, origin, token, &mut contexts));
         let spans =
             batch.iter().filter(|in_flight| in_flight.is_called()).map(|in_flight| &in_flight.decision.span);
         let (span, mut results) = (span::of_call(&self.control, spans), Batch::new());
         select(
-            pin!(self.call(contexts, &first, &mut results).instrument(span)),
+            pin!(self.call(&mut contexts, &first, &mut results).instrument(span)),
             pin!(self.control.interrupt.cancelled()),
         )
         .await;
@@ -58,23 +58,22 @@ impl Caller {
         }
     }
 
-    /// Returns the context of a message, if it may reach the handler. All messages of a batch share `token`.
+    /// Adds the context of a message, if it may reach the handler. All messages of a batch share `token`.
     fn begin(
         &self,
         InFlight { message, decision, place, .. }: &mut InFlight,
         origin: &Arc<Origin>,
         token: Option<&CancellationToken>,
-    ) -> Option<Context> {
-        let record = decision.record.clone()?;
+        contexts: &mut Batch<Context>,
+    ) {
+        let Some(record) = decision.record.clone() else { return };
         (decision.outcome, decision.span) = (Outcome::Interrupted, span::of_message(&self.control, message));
         let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));
-        Some(
-            Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned()).with_route(route),
-        )
+        contexts.push(Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned(), route));
     }
 
     /// Decodes and calls within the circuit breaker and the time limit. Adds a result for each context.
-    async fn call(&self, contexts: Batch<Context>, first: &Record, results: &mut Batch<Ended>) {
+    async fn call(&self, contexts: &mut Batch<Context>, first: &Record, results: &mut Batch<Ended>) {
         let (Control { clock, shutdown, .. }, count) = (&*self.control, contexts.len());
         let admitted = match self.circuit_breaker.as_ref().map(|breaker| breaker.admit(&**clock)).transpose()
         {
@@ -82,8 +81,9 @@ impl Caller {
             Err(open) => return spread(Err(open), count, results),
         };
         let mut failures = Vec::new();
-        let call = || self.handler.call(contexts, &mut failures).map(Ok);
-        let result = guarded(call, self.timeout, &**clock, || first.token(shutdown).cancel()).await;
+        let call = self.handler.call(contexts, &mut failures);
+        let result =
+            guarded(|| call.map(Ok), self.timeout, &**clock, || first.token(shutdown).cancel()).await;
         spread(result, count - failures.len(), results);
         for (place, error) in failures {
             results.insert(place, Ended { result: Err(error), is_handled: false });

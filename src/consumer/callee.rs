@@ -27,10 +27,14 @@ pub(super) enum Results {
 
 /// A handler of single messages or of batches, with its codec.
 pub(super) trait Callee: Send + Sync {
-    /// Decodes the messages, and calls the handler with their payloads.
+    /// Decodes at least one message, and calls the handler with the payloads.
     ///
-    /// The others go into `failures` before the handler starts, so that neither its panic nor its timeout affects them.
-    fn call<'a>(&'a self, contexts: Batch<Context>, failures: &'a mut Failures) -> BoxFuture<'a, Results>;
+    /// The messages without one go into `failures` before the handler starts, so that neither its panic nor its timeout affects them.
+    fn call<'a>(
+        &'a self,
+        contexts: &'a mut Batch<Context>,
+        failures: &'a mut Failures,
+    ) -> BoxFuture<'a, Results>;
 }
 
 pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decoder<T>);
@@ -38,20 +42,18 @@ pub(super) struct OneByOne<H, T>(pub(super) H, pub(super) Decoder<T>);
 impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
     fn call<'a>(
         &'a self,
-        mut contexts: Batch<Context>,
+        contexts: &'a mut Batch<Context>,
         failures: &'a mut Failures,
     ) -> BoxFuture<'a, Results> {
-        let context = contexts.pop();
         Box::pin(async move {
-            let Some(context) = context else { return Results::None };
-            let payload = match self.1.decode(context.message()).await {
+            let payload = match self.1.decode(contexts[0].message()).await {
                 Ok(payload) => payload,
                 Err(error) => {
                     failures.push((0, error));
                     return Results::None;
                 }
             };
-            Results::One(match self.0.handle_owned(payload, context).await {
+            Results::One(match self.0.handle_owned(payload, contexts.swap_remove(0)).await {
                 Ok(output) => Ok(Box::new(output)),
                 Err(error) => Err(error),
             })
@@ -62,12 +64,16 @@ impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
 pub(super) struct Together<H, T>(pub(super) H, pub(super) Decoder<T>);
 
 impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
-    fn call<'a>(&'a self, contexts: Batch<Context>, failures: &'a mut Failures) -> BoxFuture<'a, Results> {
+    fn call<'a>(
+        &'a self,
+        contexts: &'a mut Batch<Context>,
+        failures: &'a mut Failures,
+    ) -> BoxFuture<'a, Results> {
         Box::pin(async move {
             let decoded = each(0..contexts.len(), |place| self.1.decode(contexts[place].message())).await;
             let (mut payloads, mut valid) =
                 (Vec::with_capacity(decoded.len()), Vec::with_capacity(decoded.len()));
-            for (place, (payload, context)) in decoded.into_iter().zip(contexts).enumerate() {
+            for (place, (payload, context)) in decoded.into_iter().zip(contexts.drain(..)).enumerate() {
                 match payload {
                     Ok(payload) => {
                         payloads.push(payload);

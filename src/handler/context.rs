@@ -52,7 +52,7 @@ impl Context {
             shutdown: token.clone(),
             has_exact_attempts: true,
         };
-        Self::for_queue(message, Arc::new(origin), Record::new(transport, Duration::ZERO), Some(token))
+        Self::for_queue(message, Arc::new(origin), Record::new(transport, Duration::ZERO), Some(token), None)
     }
 
     /// Sets the [correlation id](Self::correlation_id). Default for a request: a random id.
@@ -74,12 +74,9 @@ impl Context {
         origin: Arc<Origin>,
         record: Arc<Record>,
         cancellation: Option<CancellationToken>,
+        route: Option<Found>,
     ) -> Self {
-        Self { message, origin, record, cancellation, route: None }
-    }
-
-    pub(crate) fn with_route(self, route: Option<Found>) -> Self {
-        Self { route, ..self }
+        Self { message, origin, record, cancellation, route }
     }
 
     #[cfg(feature = "json")]

@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::num::NonZeroUsize;
+use std::ptr::NonNull;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
@@ -43,12 +45,10 @@ pub struct Routes {
 }
 
 /// The route that a consumer has found, so that the router need not search again.
+///
+/// It is the address of the route's kind. That also identifies the router, because a route can lead to another one.
 #[derive(Clone, Copy)]
-pub(crate) struct Found {
-    /// The address of the routes. A route can lead to another router, whose numbers differ.
-    routes: usize,
-    route: usize,
-}
+pub(crate) struct Found(NonZeroUsize);
 
 impl Routes {
     pub(crate) const OTHER: usize = 0;
@@ -95,6 +95,7 @@ impl Routes {
     }
 
     /// Returns the route of a message, with its kind or the reason why it has none.
+    #[inline]
     pub(crate) fn find<'a>(&self, message: &'a Message) -> (usize, Result<Cow<'a, str>, BoxError>) {
         let kind = message.kind().map_or_else(|| (self.find_kind)(message), |kind| Ok(kind.into()));
         let route = kind.as_ref().ok().and_then(|kind| self.numbers.get(&**kind));
@@ -111,12 +112,13 @@ impl Routes {
     }
 
     pub(crate) fn found(&self, route: usize) -> Option<Found> {
-        (route != Self::OTHER).then(|| Found { routes: (&raw const *self).addr(), route })
+        self.kind(route).map(|kind| Found(NonNull::from(kind).addr()))
     }
 
     /// Returns the route, if it is one of these.
-    pub(crate) fn recall(&self, found: Found) -> Option<usize> {
-        (found.routes == (&raw const *self).addr()).then_some(found.route)
+    pub(crate) fn recall(&self, Found(address): Found) -> Option<usize> {
+        let place = address.get().checked_sub(self.kinds.as_ptr().addr())? / size_of::<Arc<str>>();
+        (place < self.kinds.len()).then_some(place + 1)
     }
 }
 

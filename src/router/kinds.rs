@@ -7,16 +7,20 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::codec::json_of;
 use crate::error::BoxError;
-use crate::message::Message;
 use crate::message::field::{fields, text};
+use crate::message::{HeaderValue, Message};
 
 type Kind<'a> = Result<Cow<'a, str>, BoxError>;
 
 /// The headers with the type of a CloudEvent in binary mode: on Kafka, on NATS, and both spellings of AMQP.
 const CLOUD_EVENT_TYPES: [&str; 4] = ["ce_type", "ce-type", "cloudEvents_type", "cloudEvents:type"];
 
+#[inline]
 fn header<'a>(message: &'a Message, name: &str) -> Option<Cow<'a, str>> {
-    message.headers().get(name)?.to_text().filter(|kind| !kind.is_empty())
+    match message.headers().get(name)? {
+        HeaderValue::Text(kind) => (!kind.is_empty()).then_some(kind.into()),
+        other => other.to_text().filter(|kind| !kind.is_empty()),
+    }
 }
 
 fn routing_key(message: &Message) -> Option<Cow<'_, str>> {
@@ -41,6 +45,7 @@ pub(super) fn of_route(message: &Message) -> Kind<'_> {
         .ok_or_else(|| "the message has no routing key; publish it to an exchange, or `with_kind`".into())
 }
 
+#[inline]
 pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Kind<'a> {
     // Clients of NATS and gateways from HTTP change the case.
     let in_other_case =
@@ -82,7 +87,7 @@ pub(super) fn of_cloud_event(message: &Message) -> Kind<'_> {
 }
 
 /// Returns a message whose body is the data of a CloudEvent in JSON. `None` if the body is the data already.
-pub(super) fn data_of_cloud_event(message: &Message) -> Result<Option<Message>, BoxError> {
+pub(super) fn data_of_cloud_event(message: &Message) -> Result<Option<Box<Message>>, BoxError> {
     if binary_type(message).is_some() && !is_structured(message) {
         return Ok(None);
     }
@@ -102,7 +107,6 @@ pub(super) fn data_of_cloud_event(message: &Message) -> Result<Option<Message>, 
         }
         (None, None) => b"null".to_vec(),
     };
-    Ok(Some(
-        message.clone().with_body(body).with_content_type(content_type).with_content_encoding("identity"),
-    ))
+    let data = message.clone().with_body(body).with_content_type(content_type);
+    Ok(Some(Box::new(data.with_content_encoding("identity"))))
 }

@@ -64,10 +64,11 @@ impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Route<T, H> {
     fn call(&self, context: Context) -> BoxFuture<'_, Result<H::Output, HandlerError>> {
         Box::pin(async move {
             context.set_handled(false);
-            let data =
-                if self.is_for_cloud_events { data_of_cloud_event(context.message()) } else { Ok(None) };
-            let data = data.map_err(HandlerError::invalid_input)?;
-            let payload = self.decoder.decode(data.as_ref().unwrap_or(context.message())).await?;
+            let data = match self.is_for_cloud_events {
+                true => data_of_cloud_event(context.message()).map_err(HandlerError::invalid_input)?,
+                false => None,
+            };
+            let payload = self.decoder.decode(data.as_deref().unwrap_or(context.message())).await?;
             context.set_handled(true);
             self.handler.handle_owned(payload, context).await
         })

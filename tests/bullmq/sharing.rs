@@ -175,7 +175,8 @@ async fn the_name_of_a_job_is_its_kind(mut shop: Shop) {
         job.set_result(&(std::any::type_name::<T>(), data)).map_err(HandlerError::terminal)
     }
     shop.node.run("for (const [name, data] of [['refund', 1], ['count', 7], ['flag', true]]) await kept.queue.add(name, data)").await;
-    shop.broker.publish("orders", Message::new("8").with_kind("count")).await.unwrap();
+    let kept = JobOptions::default().with_keep_completed(10);
+    shop.broker.publish("orders", Message::new("8").with_kind("count").with_metadata(kept)).await.unwrap();
     let router = Router::new().route("count", echo::<u32>).route("flag", echo::<bool>);
     let consumer = QueueConsumer::new(shop.source().await, router).start().unwrap();
     let seen = "await until(async () => await kept.queue.getCompletedCount() === 3 && await kept.queue.getDelayedCount());

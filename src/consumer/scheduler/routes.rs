@@ -111,6 +111,9 @@ impl RouteOutages {
             CallResult::Success => {
                 self.failures = 0;
                 route.outage.succeed();
+                if self.suspected.is_empty() {
+                    return None;
+                }
             }
             CallResult::Failure { position, evidence } => {
                 // If all routes fail, a rare one must not spend its own 20 messages on finding that out.
