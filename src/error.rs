@@ -194,7 +194,7 @@ impl Error {
     }
 
     /// Marks the error of a codec whose service is down. Its message is postponed by `delay`, because it is not to blame.
-    #[cfg(any(feature = "confluent-avro", feature = "confluent-json", feature = "confluent-protobuf"))]
+    #[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
     pub(crate) fn for_outage(mut self, delay: Duration) -> Self {
         self.0.outage_delay = Some(delay);
         self

@@ -294,8 +294,9 @@ impl Scheduler {
             self.gate.trial_reason(),
             self.next_start(now).map(|_| StallReason::RateLimit),
             self.backlog.holds_any().then_some(StallReason::SuspectedOutage),
-            (self.backlog.ready() == 0 && (is_full || self.backlog.behind_keys() > 0))
-                .then_some(StallReason::KeysBusy),
+            (self.backlog.ready() == 0
+                && (is_full || self.backlog.behind_keys() > 0 || self.backlog.has_any_key()))
+            .then_some(StallReason::KeysBusy),
             matches!(self.release, Release::Running { .. }).then_some(StallReason::Source),
         ];
         obstacles.into_iter().flatten().next()

@@ -7,6 +7,7 @@ mod listing;
 mod rustdoc;
 #[cfg(all(feature = "admin", feature = "cli"))]
 mod send;
+mod widened;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{env, fs};
@@ -30,7 +31,7 @@ fn the_released_api_is_still_there() {
         fs::write(RELEASED, print(&current(&BTreeSet::new()))).unwrap();
         return;
     }
-    let released = parse(&fs::read_to_string(RELEASED).unwrap());
+    let released = parse(&widened::widen(&fs::read_to_string(RELEASED).unwrap()));
     let paths = released.values().flatten().filter_map(|line| line.strip_prefix("use ")).collect();
     let current = current(&paths);
     let broken = difference(&released, &current);

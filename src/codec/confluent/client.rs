@@ -296,6 +296,7 @@ impl Client {
 }
 
 /// Returns true if a lookup has failed because of the registry, and not because of the schema.
+#[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
 pub(super) fn is_outage(error: &Error) -> bool {
     match error.kind() {
         ErrorKind::Invalid => false,
