@@ -37,7 +37,7 @@ impl DeadLetter {
     pub(crate) const DETAIL: &str = DETAIL;
 
     /// The header with the kind of the message, which a record can lack, too.
-    #[cfg(feature = "sqs")]
+    #[cfg(any(feature = "amqp10", feature = "sqs"))]
     pub(crate) const KIND: &str = KIND;
 
     /// Returns the record on `message`. `None` if it is no dead letter.

@@ -124,7 +124,7 @@ fn a_tombstone_needs_no_compression() {
 async fn an_undecodable_record_is_dead_lettered_with_its_bytes() {
     let broker = Kafka::shared().await.queue("undecodable", 1).await;
     let invalid = [
-        (Raw::new(b"\x00\x00\x00\x00\x07\xff").key("avro"), "invalid JSON"),
+        (Raw::new(b"\x00\x00\x00\x00\x07\xff").key("avro"), "Schema Registry"),
         (Raw::new(""), "empty"),
         (Raw::tombstone("a"), "`Option`"),
         (Raw::new(b"\x1f\x8b").header("content-encoding", "gzip"), "`gzip`"),

@@ -28,7 +28,9 @@ pub(super) fn retry(token: &Token, message: &Message, delay: Duration) -> Modifi
 
 /// Returns the outcome that moves the message to the dead-letter queue, with the cause.
 pub(super) fn dead_letter(token: &Token, message: &Message) -> Modified {
-    let outdated = DeadLetter::HEADERS.into_iter().chain([ATTEMPT]).map(|name| (name, HeaderValue::from("")));
+    // The kind of a message does not change, so an earlier record of it still holds.
+    let outdated = DeadLetter::HEADERS.into_iter().filter(|name| *name != DeadLetter::KIND).chain([ATTEMPT]);
+    let outdated = outdated.map(|name| (name, HeaderValue::from("")));
     // The dead-letter queue continues the broker's count.
     let returned = i64::from(token.returned.unwrap_or(0));
     modified(true, annotations(message, outdated.chain([(UNSETTLED, (-returned).into())])))
