@@ -127,7 +127,7 @@ async fn an_undecodable_record_is_dead_lettered_with_its_bytes() {
         (Raw::new(b"\x00\x00\x00\x00\x07\xff").key("avro"), "Schema Registry"),
         (Raw::new(""), "empty"),
         (Raw::tombstone("a"), "`Option`"),
-        (Raw::new(b"\x1f\x8b").header("content-encoding", "gzip"), "`gzip`"),
+        (Raw::new(b"\x1f\x8b").header("content-encoding", "gzip"), "gzip"),
     ];
     java::send("undecodable", &invalid.clone().map(|(record, _)| record)).await;
     let labelled = Raw::new("7").header("content-type", "text/plain").header("content-encoding", "UTF-8");

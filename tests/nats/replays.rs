@@ -50,7 +50,9 @@ async fn acks_that_the_server_ignores_do_not_hold_up_a_replay() {
         }
         // An ack that waited for its confirmation would return `Timeout`.
         for delivery in old.split_off(15) {
-            assert_eq!(source.ack(delivery.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
+            let error = source.ack(delivery.receipt).await.unwrap_err();
+            let consumer = plain.consumer("ORDERS", "billing").await;
+            assert_eq!(error.kind(), ErrorKind::Stale, "reset: {is_reset}, {error}, {consumer}");
         }
         for number in 0..20 {
             assert_eq!(ack_when_ready(&source).await.body(), &number.to_string());

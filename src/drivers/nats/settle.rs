@@ -326,7 +326,11 @@ impl Settler<'_> {
             if !ours.is_empty()
                 && let Ok(found) = puller.durable.read_briefly(self.session, "settle").await
             {
-                let last = found.map_or(0, |found| found.delivered.stream_seq);
+                let last = found.map_or(0, |found| match (found.num_ack_pending, found.num_pending) {
+                    // After a reset, the server can still report its earlier position as delivered.
+                    (0, 1..) => found.ack_floor.stream_seq,
+                    _ => found.delivered.stream_seq,
+                });
                 let is_unknown = |token: &Delivered| last < token.sequence() || token.is_forgotten();
                 forgotten.extend(ours.into_iter().filter(|place| is_unknown(commands[*place].token)));
             }
