@@ -38,12 +38,12 @@
 //! | [`Router::by`] | the result of your function |
 //!
 //! **An unknown kind** may be meant for the next version of your service. So its messages are postponed, and keep their
-//! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`. After an
-//! hour without one, the kind is new again. Like a failed message, a postponed one keeps its place in the order of its key
-//! only with [`retry_in_place`](crate::QueueConsumer::retry_in_place).
+//! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`. Use
+//! [`fallback`](Router::fallback) to handle such messages instead, or [`ignore_unknown`](Router::ignore_unknown) to delete them.
 //!
-//! [`fallback`](Router::fallback) handles them instead, and [`ignore_unknown`](Router::ignore_unknown) deletes them.
-//! SQS and NATS count each delivery, so the newer process sees up to three further attempts there.
+//! - The ten minutes start again if no message of the kind has arrived for an hour.
+//! - Later messages of the same key overtake a postponed one, unless you set [`retry_in_place`](crate::QueueConsumer::retry_in_place).
+//! - SQS and NATS count each delivery as an attempt, so a postponed message can lose up to three retries.
 //!
 //! **An [outage](crate::guide::failures#outages)** of one route holds back only that route. Events, metrics and dead
 //! letters show the kind.

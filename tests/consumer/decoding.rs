@@ -221,6 +221,29 @@ async fn a_message_whose_key_is_unknown_is_neither_overtaken_nor_overtakes() {
 }
 
 #[tokio::test]
+async fn a_key_from_the_payload_limits_calls_and_batches() {
+    let remote = Remote::new();
+    (1..=3).for_each(|number| remote.queue.publish(record(7, number).with_header("slow", true)));
+    let _consumer = remote.consumer().max_per_payload_key(2, |(key, _)| *key).start().unwrap();
+    assert_eq!((remote.after(10).await.len(), remote.after(10).await.len()), (2, 3));
+
+    for (max, first_batch) in [(1, &[1, 4][..]), (2, &[1, 2, 4])] {
+        let remote = Remote::new();
+        [(7, 1), (7, 2), (7, 3), (8, 4)]
+            .into_iter()
+            .for_each(|(key, number)| remote.queue.publish(record(key, number)));
+        let batches = BatchConsumer::new(remote.queue.source(), WithState::new(remote.clone(), handle_all));
+        let batches = batches.rate_limit(1, SECOND * 60);
+        let batches = match max {
+            1 => batches.ordered_by_payload(|(key, _)| *key),
+            _ => batches.max_per_payload_key(max, |(key, _)| *key),
+        };
+        let _consumer = batches.start().unwrap();
+        assert_eq!(remote.after(1).await, first_batch);
+    }
+}
+
+#[tokio::test]
 async fn a_shutdown_does_not_wait_for_a_key() {
     let remote = Remote::new();
     remote.queue.publish(record(7, 1).with_header("wait", 3_600));

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use windlass::clock::ControlledClock;
 use windlass::codec::Raw;
 use windlass::consumer::{Journal, Outcome, Status};
-use windlass::handler::{CircuitBreaker, CircuitState, Handler, WithPolicies, WithState};
+use windlass::handler::{CircuitBreaker, CircuitState, Forward, Handler, WithPolicies, WithState};
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::message::Route;
 use windlass::router::Undecoded;
@@ -120,6 +120,7 @@ async fn the_kind_comes_from_the_chosen_place_unless_windlass_has_set_one() {
     let cases = [
         (Router::new(), keyed("number")),
         (Router::new(), keyed("any").with_header("windlass-job-name", "number")),
+        (Router::new(), seven().with_header("detail-type", "number")),
         (Router::by_routing_key(), keyed("number").with_header("windlass-job-name", "any")),
         (Router::by_header("event"), keyed("any").with_header("event", "number")),
         (Router::by_header("event"), seven().with_header("event", Bytes::from("number"))),
@@ -275,6 +276,34 @@ async fn a_router_works_inside_of_another_one_and_without_a_consumer() {
     let _consumer = QueueConsumer::new(shop.queue.source(), Arc::new(outer)).start().unwrap();
     inner().handle(Undecoded, Context::new(message, CancellationToken::new())).await.unwrap();
     assert_eq!(shop.after(0).await, ["number 7, attempt 1"; 2]);
+}
+
+#[tokio::test]
+async fn a_consumer_knows_the_routes_behind_the_wrappers_of_windlass_and_works_behind_others() {
+    let (shop, journal) = (Shop::new(), Journal::new());
+    let later = shop.memory.queue("later");
+    let remind = async |_: u32, _: Context| {
+        io::Result::Ok(Forward::new().publish_after("later", "1", Duration::from_secs(5)))
+    };
+    let wrapped = Forward::with(shop.memory.broker(), Router::new().route("remind", remind));
+    let consumer = QueueConsumer::new(shop.queue.source(), Arc::new(WithPolicies::new(wrapped)));
+    let consumer = consumer.on_event(journal.recorder()).start().unwrap();
+    shop.publish("remind", "1");
+    shop.after(4).await;
+    assert_eq!((journal.events()[0].kind.as_deref(), later.stats().delayed), (Some("remind"), Some(1)));
+    consumer.stop().await;
+
+    async fn own(
+        router: Arc<Router<Calls>>,
+        payload: Undecoded,
+        context: Context,
+    ) -> Result<(), HandlerError> {
+        router.handle(payload, context).await
+    }
+    let router = Arc::new(shop.routes(Router::new()).route_with_codec("bytes", Raw, bytes));
+    let _consumer = QueueConsumer::new(shop.queue.source(), WithState::new(router, own)).start().unwrap();
+    shop.publish("bytes", "no JSON");
+    assert_eq!(shop.after(0).await, ["no JSON"]);
 }
 
 #[tokio::test]
