@@ -181,7 +181,9 @@ impl Connector {
         connect: impl FnOnce(Endpoint) -> F,
     ) -> Result<Broker> {
         let Self { settings, credentials, on_event, prepare, find_catalog } = self;
+        let feature = schemes::feature(&split_scheme(&settings.url).0);
         let endpoint = Endpoint { credentials, on_event, ..Endpoint::new(settings, dialect)? };
+        endpoint.retention.check_broker(feature)?;
         let (clarity, catalog) = (endpoint.url.clarity, find_catalog.and_then(|find| find(&endpoint)));
         let deploy = match prepare {
             Some(prepare) => prepare(endpoint.clone()).await.map_err(|error| clarity.conceal(error))?,

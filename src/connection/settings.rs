@@ -15,6 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// | `url` | `<PREFIX>_URL` | |
 /// | `host`, `port`, `database`, `user`, `password` | `<PREFIX>_HOST` and so on | |
 /// | `password_file`, `startup_timeout_ms`, `publish_timeout_ms`, `lease_ms`, `payload_compression` | `<PREFIX>_PASSWORD_FILE` and so on | the same name |
+/// | `dead_letter_max_age_days`, `dead_letter_max_messages` | `<PREFIX>_DEAD_LETTER_MAX_MESSAGES` and so on | the same name |
 /// | `tls` | `<PREFIX>_TLS=true` | `tls=true` |
 /// | `tls.ca_file` and the other fields of [`Tls`] | `<PREFIX>_TLS_CA_FILE` and so on | `tls_ca_file` and so on |
 ///
@@ -69,16 +70,24 @@ pub struct Settings {
     /// The algorithm that compresses new payloads above 1 KiB. Upgrade all consumers before you set it. BullMQ refuses
     /// it. Default: `none`.
     pub payload_compression: Option<Compression>,
+    /// The time for which a dead letter is kept, from 1 to 3650 days. Only for PostgreSQL, SQLite and Redis. Default: no
+    /// limit.
+    pub dead_letter_max_age_days: Option<u32>,
+    /// The number of messages that each dead-letter queue keeps, at least 1. The oldest are deleted first. Only for
+    /// PostgreSQL, SQLite and Redis. Default: no limit.
+    pub dead_letter_max_messages: Option<u32>,
 }
 
 impl Settings {
     /// The settings that each URL can have as parameters.
-    pub(crate) const PARAMETERS: [&str; 11] = [
+    pub(crate) const PARAMETERS: [&str; 13] = [
         "password_file",
         "startup_timeout_ms",
         "publish_timeout_ms",
         "lease_ms",
         "payload_compression",
+        "dead_letter_max_age_days",
+        "dead_letter_max_messages",
         "tls",
         "tls_ca_file",
         "tls_certificate_file",
@@ -136,6 +145,8 @@ impl Settings {
     pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
         let invalid = |text| Error::new(ErrorKind::Invalid, "read settings").with_message(text);
         let time = || value.trim().parse().map(Some).map_err(|_| invalid("must be a whole number"));
+        let count =
+            || value.trim().parse().map(Some).map_err(|_| invalid("must be a number up to 4294967295"));
         let (text, file) = (Some(value.to_owned()), Some(PathBuf::from(value)));
         match name {
             "url" => value.clone_into(&mut self.url),
@@ -154,6 +165,8 @@ impl Settings {
                 let unknown = || invalid("must be `gzip`, `deflate`, `zstd`, `lz4` or `none`");
                 self.payload_compression = Some(Compression::parse(value).ok_or_else(unknown)?);
             }
+            "dead_letter_max_age_days" => self.dead_letter_max_age_days = count()?,
+            "dead_letter_max_messages" => self.dead_letter_max_messages = count()?,
             "tls" => match value {
                 "true" => drop(self.tls.get_or_insert_default()),
                 "false" => self.tls = None,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
+use super::retention::Retention;
 use super::url::{Dialect, Host, Url, invalid};
 use crate::clock::{SystemClock, within};
 use crate::connection::{Compression, ConnectionEvent, Credentials, Settings, Tls};
@@ -32,6 +33,7 @@ pub(crate) struct Endpoint {
     pub(crate) publish_timeout: Option<Duration>,
     pub(crate) lease: Option<Duration>,
     pub(crate) compression: Compression,
+    pub(crate) retention: Retention,
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) credentials: Option<GetCredentials>,
     pub(crate) on_event: Option<OnEvent>,
@@ -63,6 +65,10 @@ impl Endpoint {
             publish_timeout: time(settings.publish_timeout_ms, of_url.publish_timeout_ms),
             lease: time(settings.lease_ms, of_url.lease_ms),
             compression: settings.payload_compression.or(of_url.payload_compression).unwrap_or_default(),
+            retention: Retention::new(
+                settings.dead_letter_max_age_days.or(of_url.dead_letter_max_age_days),
+                settings.dead_letter_max_messages.or(of_url.dead_letter_max_messages),
+            )?,
             password_file,
             credentials: None,
             on_event: None,

@@ -105,6 +105,7 @@ impl Config {
     /// `Invalid`, with the part that is wrong, and without the password.
     pub fn from_uri(uri: &str) -> Result<Self> {
         let mut endpoint = Endpoint::new(Settings::new(uri), DIALECT)?;
+        endpoint.retention.check_broker(Some("rabbitmq"))?;
         let config =
             Self::from_endpoint(&mut endpoint).map_err(|error| endpoint.url.clarity.conceal(error))?;
         let of_file = endpoint.password_file.as_deref().map(read_password).transpose()?;
