@@ -13,6 +13,7 @@ pub(crate) mod batcher;
 pub(crate) mod dialer;
 pub(crate) mod driver;
 pub(crate) mod endpoint;
+pub(crate) mod exclusive;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
