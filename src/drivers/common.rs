@@ -14,6 +14,7 @@ pub(crate) mod dialer;
 pub(crate) mod driver;
 pub(crate) mod endpoint;
 pub(crate) mod exclusive;
+pub(crate) mod facts;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]

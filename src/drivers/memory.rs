@@ -1,6 +1,7 @@
 #![doc = include_str!("../guide/brokers/memory.md")]
 
 mod backend;
+mod checks;
 mod driver;
 mod exchange;
 mod history;
@@ -25,23 +26,39 @@ use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, until};
-use crate::drivers::common::backend::BuiltinBackend;
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend};
 use crate::drivers::common::driver::AsDriver;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::url::invalid;
 use crate::engine::{Driver, Engine};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
 use crate::source::MessageSource;
 
 /// Opens `memory:`.
-pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     if !endpoint.url.hosts.is_empty() || !endpoint.url.path.is_empty() {
         return Err(invalid("each memory broker is new, and has no name or host; write `memory:`"));
     }
+    let like = endpoint.url.take("like");
     endpoint.url.refuse_unknown("Settings")?;
-    Ok(MemoryBroker::new().broker())
+    let Some(like) = like else { return Ok(MemoryBroker::new().broker()) };
+    let facts = find_facts(&like)?;
+    endpoint.retention.check_broker(Some(facts.feature))?;
+    let facts = BrokerFacts { lease: facts.lease.map(|usual| endpoint.lease.unwrap_or(usual)), ..facts };
+    Ok(MemoryBroker::create(Arc::new(SystemClock), facts).broker())
+}
+
+/// Returns the facts for the name, the scheme or the URL of a broker. The error lacks the text, which can have a password.
+fn find_facts(broker: &str) -> Result<BrokerFacts> {
+    let name = broker.split_once(':').map_or(broker, |(scheme, _)| scheme);
+    BrokerFacts::named(&name.trim().to_ascii_lowercase()).ok_or_else(|| {
+        invalid(
+            "`like` names an unknown broker; use `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, \
+             `bullmq` or `sqs`",
+        )
+    })
 }
 
 /// Queues in this process. Clones share them.
@@ -50,6 +67,8 @@ pub struct MemoryBroker(Arc<Shared>);
 
 struct Shared {
     clock: Arc<dyn Clock>,
+    /// The facts of the imitated broker, or those of the memory broker itself.
+    facts: BrokerFacts,
     store: Mutex<Store>,
     changed: Notify,
     /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
@@ -71,13 +90,49 @@ impl MemoryBroker {
 
     /// Creates a broker whose delays and leases follow `clock`.
     pub fn with_clock(clock: impl Clock) -> Self {
-        let (store, changed) = (Mutex::default(), Notify::new());
-        Self(Arc::new(Shared { clock: Arc::new(clock), store, changed, is_watched: AtomicBool::new(false) }))
+        Self::create(Arc::new(clock), BrokerFacts::MEMORY)
+    }
+
+    fn create(clock: Arc<dyn Clock>, facts: BrokerFacts) -> Self {
+        let (store, changed) = (Mutex::new(Store::new(&facts)), Notify::new());
+        Self(Arc::new(Shared { clock, facts, store, changed, is_watched: AtomicBool::new(false) }))
+    }
+
+    /// Makes a new broker [imitate another one](self#imitate-a-broker): it refuses the same requests, and counts attempts
+    /// in the same way.
+    ///
+    /// `broker` is `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq` or `sqs`. A scheme or a whole
+    /// URL works, too, and only its scheme is read. The feature of that broker can be off.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use windlass::ErrorKind;
+    /// use windlass::memory::MemoryBroker;
+    ///
+    /// let broker = MemoryBroker::new().like("postgres")?.broker();
+    /// broker.create_queue("billing").await?;
+    /// let error = broker.bind("billing", "events", "order.*").await.unwrap_err();
+    /// assert_eq!(error.kind(), ErrorKind::Unsupported);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the name is unknown, or if this broker already has queues, connections or clones.
+    pub fn like(self, broker: &str) -> Result<Self> {
+        if Arc::strong_count(&self.0) > 1 || !self.0.lock().names().is_empty() {
+            let text = "this memory broker is already in use; call `like` right after `new` or `with_clock`";
+            return Err(Error::new(ErrorKind::Invalid, "open").with_message(text));
+        }
+        Ok(Self::create(Arc::clone(&self.0.clock), find_facts(broker)?))
     }
 
     /// Returns a connection, for code that works with any broker.
     pub fn broker(&self) -> Broker {
-        Connection { memory: self.clone() }.into_broker()
+        Connection { memory: self.clone() }
+            .into_broker_with(BrokerFacts { system: BrokerFacts::MEMORY.system, ..self.0.facts })
     }
 
     /// Returns a queue. Creates it and its dead-letter queue if necessary.
@@ -131,7 +186,8 @@ impl MemoryQueue {
         self.change(|queue| queue.publish(message.into().as_sent(), now));
     }
 
-    /// Sets the time after which unsettled messages are delivered again. By default, only a lost connection does that.
+    /// Sets the time after which unsettled messages are delivered again. By default, only a lost connection does that,
+    /// unless the [imitated broker](MemoryBroker::like) has leases.
     ///
     /// Applies to sources that are opened later, not to open ones.
     pub fn set_lease(&self, lease: Duration) {

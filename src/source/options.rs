@@ -8,8 +8,8 @@ use crate::queue::{check_name, dead_letter_queue, is_dead_letter_queue};
 
 /// The options of a source, for [`Broker::source_with`](crate::Broker::source_with).
 ///
-/// A broker refuses options that it does not have. The memory broker ignores them instead, so that tests can run the
-/// code of production.
+/// A broker refuses options that it does not have. The memory broker ignores them instead, unless it
+/// [imitates another broker](crate::memory::MemoryBroker::like).
 ///
 /// ```
 /// use windlass::source::{Body, SourceOptions};
@@ -109,7 +109,6 @@ impl SourceOptions {
         self
     }
 
-    #[cfg(feature = "kafka")]
     pub(crate) fn dead_letter_broker(&self) -> Option<&Broker> {
         self.dead_letter_broker.as_ref().map(|other| &other.0.0)
     }

@@ -12,6 +12,10 @@ broker_tests! {
     skip a_message_is_published_after_its_delay: "only retries can be delayed over AMQP 1.0";
 }
 
+crate::support::imitation_cases::imitation_tests!("amqp10", async {
+    windlass::open(&url(&Node::shared().await.uri())).await.unwrap()
+});
+
 #[tokio::test]
 async fn a_slow_queue_is_not_taken_for_an_empty_one() {
     let node = Node::shared().await;

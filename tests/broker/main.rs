@@ -13,6 +13,7 @@ mod dead_letters;
 #[cfg(all(feature = "json", feature = "gzip", feature = "lz4", feature = "zstd"))]
 mod decompressing;
 mod history;
+mod imitation;
 #[cfg(feature = "json")]
 mod json_lines;
 mod options;

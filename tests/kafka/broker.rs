@@ -26,6 +26,8 @@ broker_tests! {
     skip a_slow_consumer_leaves_messages_to_others: "a partition has one owner";
 }
 
+crate::support::imitation_cases::imitation_tests!("kafka", connect());
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_is_retried_dead_lettered_and_redriven_with_both_protocols() {
     for protocol in ["classic", "consumer"] {

@@ -20,6 +20,8 @@ broker_tests! {
     skip a_message_is_published_after_its_delay: "needs NATS 2.12; `delays` tests it";
 }
 
+crate::support::imitation_cases::imitation_tests!("nats", connect());
+
 #[tokio::test]
 async fn each_name_has_a_queue_of_its_own() {
     let (broker, long) = (connect().await, "x".repeat(237));

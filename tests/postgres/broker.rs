@@ -18,6 +18,10 @@ broker_tests! {
     skip each_subscriber_gets_a_broadcast: "no topics";
 }
 
+crate::support::imitation_cases::imitation_tests!("postgres", async {
+    windlass::open(&url(shared_server().await)).await.unwrap()
+});
+
 #[tokio::test]
 async fn a_silent_host_and_a_standby_are_skipped() {
     // The system drops packets for a listener whose queue is full.

@@ -10,6 +10,8 @@ broker_tests! {
     skip a_fetch_stops_at_the_limit_in_bytes: "the broker pushes messages, and limits only their number";
 }
 
+crate::support::imitation_cases::imitation_tests!("rabbitmq", async { broker_with("any").await.1 });
+
 #[tokio::test]
 async fn a_slow_queue_is_not_taken_for_an_empty_one() {
     let (node, broker) = broker_with("any").await;

@@ -18,6 +18,8 @@ broker_tests! {
     skip each_subscriber_gets_a_broadcast: "no topics";
 }
 
+crate::support::imitation_cases::imitation_tests!("redis", connect());
+
 #[tokio::test]
 async fn a_missing_queue_is_not_created() {
     let server = start(&[]).await;

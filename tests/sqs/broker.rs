@@ -11,6 +11,8 @@ broker_tests! {
     skip many_messages_are_published_with_one_call_in_their_order: "a standard queue has no order";
 }
 
+crate::support::imitation_cases::imitation_tests!("sqs", async { broker(shared_server().await) });
+
 #[tokio::test]
 async fn several_queues_are_refused_for_one_name_that_this_broker_cannot_use() {
     let broker = broker(shared_server().await);

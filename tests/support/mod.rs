@@ -24,6 +24,7 @@ pub(crate) mod copy_cases;
 pub(crate) mod crashes;
 pub(crate) mod handler_cases;
 mod http;
+pub(crate) mod imitation_cases;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 pub(crate) mod ledger;

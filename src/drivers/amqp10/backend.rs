@@ -58,11 +58,7 @@ impl Amqp10Backend {
 }
 
 impl BuiltinBackend for Amqp10Backend {
-    const FACTS: BrokerFacts = BrokerFacts {
-        has_native_dead_letters: true,
-        caveats: super::message::caveats,
-        ..BrokerFacts::new("rabbitmq")
-    };
+    const FACTS: BrokerFacts = BrokerFacts { caveats: super::message::caveats, ..BrokerFacts::AMQP10 };
 
     async fn source(&self, view: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let subscription = self.subscription(view, Purpose::Consume);

@@ -72,8 +72,7 @@ impl BullBackend {
 }
 
 impl BuiltinBackend for BullBackend {
-    const FACTS: BrokerFacts =
-        BrokerFacts { has_delays: true, caveats: publisher::caveats, ..BrokerFacts::new("bullmq") };
+    const FACTS: BrokerFacts = BrokerFacts { caveats: publisher::caveats, ..BrokerFacts::BULLMQ };
 
     async fn source(&self, View { queue: name, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let queue = self.find("open", name, options).await?;

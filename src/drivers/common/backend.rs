@@ -6,62 +6,18 @@ use std::time::Duration;
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, ready};
 
+pub(crate) use super::facts::BrokerFacts;
+use super::facts::Routing;
 use crate::broker::{
-    Backend, Broker, FindCaveats, ListedQueue, MAX_UNCONFIRMED, Migrating, Migration, Migrator, QueueStats,
-    Visitor, browse_by_scan, cannot_list, unsupported,
+    Backend, Broker, ListedQueue, Migrating, Migration, Migrator, QueueStats, Visitor, browse_by_scan,
+    cannot_list, unsupported,
 };
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Body, MessageSource, SourceOptions};
+use crate::source::{MessageSource, SourceOptions};
 
 static DEFAULT_OPTIONS: LazyLock<SourceOptions> = LazyLock::new(SourceOptions::default);
-
-/// The facts about a kind of broker. The adapter refuses a request that they rule out.
-pub(crate) struct BrokerFacts {
-    pub(crate) system: &'static str,
-    /// True if a message can be published after a delay.
-    pub(crate) has_delays: bool,
-    pub(crate) has_groups: bool,
-    pub(crate) has_native_dead_letters: bool,
-    /// True if dead letters can go to another broker.
-    pub(crate) has_dead_letter_brokers: bool,
-    pub(crate) has_body: fn(&Body) -> bool,
-    /// See [`Backend::needs_serial_publishing`].
-    pub(crate) needs_serial_publishing: fn(&str) -> bool,
-    /// See [`Backend::max_unconfirmed`].
-    pub(crate) max_unconfirmed: usize,
-    /// See [`Broker::caveats`].
-    pub(crate) caveats: FindCaveats,
-}
-
-impl BrokerFacts {
-    pub(crate) const fn new(system: &'static str) -> Self {
-        Self {
-            system,
-            has_delays: false,
-            has_groups: false,
-            has_native_dead_letters: false,
-            has_dead_letter_brokers: false,
-            has_body: |body| *body == Body::Standard,
-            needs_serial_publishing: |_| false,
-            max_unconfirmed: MAX_UNCONFIRMED,
-            caveats: |_, _| Vec::new(),
-        }
-    }
-
-    fn check(&self, options: &SourceOptions) -> Result<()> {
-        let SourceOptions { dead_letter_queue, dead_letter_broker, native_dead_letters, group, body } =
-            options.clone();
-        options.refuse_beyond(&SourceOptions {
-            dead_letter_queue,
-            dead_letter_broker: dead_letter_broker.filter(|_| self.has_dead_letter_brokers),
-            native_dead_letters: native_dead_letters && self.has_native_dead_letters,
-            group: group.filter(|_| self.has_groups),
-            body: if (self.has_body)(&body) { body } else { Body::Standard },
-        })
-    }
-}
 
 /// A queue, as a source with these options sees it.
 #[derive(Clone, Copy)]
@@ -165,12 +121,17 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
     }
 
     fn into_broker(self) -> Broker {
-        Broker::new(AsBackend(self)).with_caveats(Self::FACTS.caveats)
+        self.into_broker_with(Self::FACTS)
+    }
+
+    /// Returns a broker that refuses what `facts` rule out, instead of [`FACTS`](Self::FACTS).
+    fn into_broker_with(self, facts: BrokerFacts) -> Broker {
+        Broker::new(AsBackend(self, facts)).with_caveats(facts.caveats)
     }
 }
 
-/// Turns a [`BuiltinBackend`] into a [`Backend`].
-struct AsBackend<B>(B);
+/// Turns a [`BuiltinBackend`] into a [`Backend`], and refuses the requests that its facts rule out.
+struct AsBackend<B>(B, BrokerFacts);
 
 impl<B: BuiltinBackend> AsBackend<B> {
     fn run<'a, T>(&'a self, call: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
@@ -184,16 +145,30 @@ impl<B: BuiltinBackend> AsBackend<B> {
         options: &'a SourceOptions,
         call: impl FnOnce(View<'a>) -> F,
     ) -> BoxFuture<'a, Result<T>> {
-        match B::FACTS.check(options) {
-            Ok(()) => self.run(call(View { queue, options })),
+        self.run_after(self.1.check_options(queue, options), || call(View { queue, options }))
+    }
+
+    /// Runs a call unless its check has failed.
+    fn run_after<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        &'a self,
+        checked: Result<()>,
+        call: impl FnOnce() -> F,
+    ) -> BoxFuture<'a, Result<T>> {
+        match checked {
+            Ok(()) => self.run(call()),
             Err(error) => Box::pin(ready(Err(error))),
         }
+    }
+
+    /// Checks the size of a message. The error names its destination, which is a `kind` such as `queue`.
+    fn check_size(&self, message: &Message, kind: &'static str, name: &str) -> Result<()> {
+        (self.1.check_size)(message).map_err(|error| error.with_context(kind, name))
     }
 }
 
 impl<B: BuiltinBackend> Backend for AsBackend<B> {
     fn system(&self) -> &'static str {
-        B::FACTS.system
+        self.1.system
     }
 
     fn clock(&self) -> Arc<dyn Clock> {
@@ -201,11 +176,11 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
     }
 
     fn needs_serial_publishing(&self, queue: &str) -> bool {
-        (B::FACTS.needs_serial_publishing)(queue)
+        (self.1.needs_serial_publishing)(queue)
     }
 
     fn max_unconfirmed(&self, _: &str) -> usize {
-        B::FACTS.max_unconfirmed
+        self.1.max_unconfirmed
     }
 
     fn source<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
@@ -221,7 +196,8 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
     }
 
     fn publish<'a>(&'a self, queue: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.run(self.0.publish(Publish { queue, message, delay: None }))
+        let checked = self.check_size(&message, "queue", queue);
+        self.run_after(checked, || self.0.publish(Publish { queue, message, delay: None }))
     }
 
     fn publish_after<'a>(
@@ -230,10 +206,12 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
         message: Message,
         delay: Duration,
     ) -> BoxFuture<'a, Result<()>> {
-        if !B::FACTS.has_delays {
+        if !self.1.has_delays {
             return unsupported("publish after a delay");
         }
-        self.run(self.0.publish(Publish { queue, message, delay: Some(delay) }))
+        let checked =
+            (self.1.check_delay)(queue, delay).and_then(|()| self.check_size(&message, "queue", queue));
+        self.run_after(checked, || self.0.publish(Publish { queue, message, delay: Some(delay) }))
     }
 
     fn republish<'a>(
@@ -246,11 +224,11 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
     }
 
     fn check_queue_name<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.run(self.0.check_queue_name(queue))
+        self.run_after((self.1.check_name)("create queue", queue), || self.0.check_queue_name(queue))
     }
 
     fn create_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.run(self.0.create_queue(queue))
+        self.run_after((self.1.check_name)("create queue", queue), || self.0.create_queue(queue))
     }
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
@@ -283,6 +261,9 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
     }
 
     fn list_queues(&self) -> BoxFuture<'_, Result<Vec<ListedQueue>>> {
+        if !self.1.has_queue_list {
+            return Box::pin(ready(Err(cannot_list())));
+        }
         self.run(self.0.list_queues())
     }
 
@@ -308,10 +289,17 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
         key: &'a str,
         message: Message,
     ) -> BoxFuture<'a, Result<()>> {
-        self.run(self.0.publish_to(Routed { exchange, key, message }))
+        if self.1.routing == Routing::None {
+            return unsupported("publish to an exchange");
+        }
+        let checked = self.check_size(&message, "exchange", exchange);
+        self.run_after(checked, || self.0.publish_to(Routed { exchange, key, message }))
     }
 
     fn bind<'a>(&'a self, queue: &'a str, exchange: &'a str, pattern: &'a str) -> BoxFuture<'a, Result<()>> {
+        if self.1.routing != Routing::Exchanges {
+            return unsupported("bind");
+        }
         self.run(self.0.bind(Binding { queue, exchange, pattern }))
     }
 
@@ -321,18 +309,30 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
         exchange: &'a str,
         pattern: &'a str,
     ) -> BoxFuture<'a, Result<()>> {
+        if self.1.routing != Routing::Exchanges {
+            return unsupported("unbind");
+        }
         self.run(self.0.unbind(Binding { queue, exchange, pattern }))
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
-        self.run(self.0.broadcast(topic, message))
+        if !self.1.has_topics {
+            return unsupported("broadcast");
+        }
+        self.run_after(self.check_size(&message, "topic", topic), || self.0.broadcast(topic, message))
     }
 
     fn subscribe<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        if !self.1.has_topics {
+            return unsupported("subscribe");
+        }
         self.run(self.0.subscribe(topic))
     }
 
     fn claim<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
+        if !self.1.has_topics {
+            return unsupported("claim");
+        }
         self.run(self.0.claim(queue))
     }
 

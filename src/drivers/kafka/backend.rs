@@ -192,8 +192,7 @@ impl Kafka {
 }
 
 impl BuiltinBackend for Kafka {
-    const FACTS: BrokerFacts =
-        BrokerFacts { has_groups: true, has_dead_letter_brokers: true, caveats, ..BrokerFacts::new("kafka") };
+    const FACTS: BrokerFacts = BrokerFacts { caveats, ..BrokerFacts::KAFKA };
 
     fn explain(&self, error: Error) -> Error {
         self.clients.cluster.explain(error)

@@ -5,17 +5,19 @@ use std::time::Duration;
 
 use tokio::task::consume_budget;
 
-use super::MemoryBroker;
 use super::driver::MemoryDriver;
 use super::store::{Operation, Store};
+use super::{MemoryBroker, checks};
 use crate::broker::{ListedQueue, QueueStats, Visitor};
 use crate::clock::Clock;
 use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::common::driver::AsDriver;
+use crate::drivers::common::exclusive::taken;
+use crate::drivers::common::facts::Routing;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::missing_exchange;
+use crate::queue::{is_dead_letter_queue, missing_exchange};
 use crate::source::MessageSource;
 
 pub(super) struct Connection {
@@ -23,6 +25,25 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    fn facts(&self) -> &BrokerFacts {
+        &self.memory.0.facts
+    }
+
+    fn check(&self, operation: &'static str, view: View<'_>) -> Result<()> {
+        checks::view(self.facts(), &mut self.memory.0.lock(), operation, view)
+    }
+
+    fn store(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
+        let now = self.memory.0.clock.now();
+        self.with(move |store| {
+            let unroutable = |_| Error::new(ErrorKind::Unroutable, "publish");
+            let queue = store.queue(queue).map_err(unroutable)?;
+            queue.fail(Operation::Publish)?;
+            queue.publish_after(message.as_sent(), delay.unwrap_or_default(), now);
+            Ok(())
+        })
+    }
+
     /// Opens a source for the queue that `prepare` returns.
     fn open(
         &self,
@@ -42,45 +63,57 @@ impl Connection {
 }
 
 impl BuiltinBackend for Connection {
-    const FACTS: BrokerFacts = BrokerFacts {
-        has_delays: true,
-        // A test can use the options of the broker in production.
-        has_groups: true,
-        has_native_dead_letters: true,
-        has_body: |_| true,
-        ..BrokerFacts::new("memory")
-    };
+    const FACTS: BrokerFacts = BrokerFacts::MEMORY;
 
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.memory.0.clock)
     }
 
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+    async fn source(&self, view @ View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        self.check("open", view)?;
         if self.memory.0.lock().queue(queue)?.exclusive {
-            return Err(Error::new(ErrorKind::AlreadyClaimed, "open").with_context("queue", queue));
+            return Err(taken("open", queue));
         }
-        if let Some(chosen) = &options.dead_letter_queue {
+        let elsewhere = options.dead_letter_broker().filter(|_| !is_dead_letter_queue(queue));
+        if let Some(broker) = elsewhere {
+            match broker.stats(&options.dead_letters_of(queue)).await {
+                // The other broker may only allow publishing.
+                Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unsupported) => {}
+                counted => _ = counted.map_err(|error| error.with_context("option", "dead_letter_broker"))?,
+            }
+        } else if let Some(chosen) = &options.dead_letter_queue {
             self.memory.0.lock().queue(chosen)?;
         }
+        if self.facts().system != Self::FACTS.system {
+            checks::join_group(&mut self.memory.0.lock(), view)?;
+        }
         let mut driver = MemoryDriver::new(Arc::clone(&self.memory.0), queue.to_owned(), queue);
-        driver.dead_letters = options.dead_letters_of(queue);
+        (driver.dead_letters, driver.elsewhere) = (options.dead_letters_of(queue), elsewhere.cloned());
         Ok(Arc::new(Engine::new(AsDriver(driver), self.clock())) as Arc<dyn MessageSource>)
     }
 
-    async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        let now = self.memory.0.clock.now();
-        self.with(move |store| {
-            let unroutable = |_| Error::new(ErrorKind::Unroutable, "publish");
-            let queue = store.queue(queue).map_err(unroutable)?;
-            queue.fail(Operation::Publish)?;
-            queue.publish_after(message.as_sent(), delay.unwrap_or_default(), now);
-            Ok(())
-        })
+    async fn publish(&self, request: Publish<'_>) -> Result<()> {
+        checks::destination(self.facts(), request.queue)?;
+        self.store(request)
+    }
+
+    async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {
+        self.store(Publish { queue, message, delay: None })
+    }
+
+    async fn check_queue_name(&self, queue: &str) -> Result<()> {
+        let exists = self.memory.0.lock().queue(queue).is_ok();
+        if exists { Ok(()) } else { (self.facts().check_new_name)("create queue", queue) }
     }
 
     async fn create_queue(&self, queue: &str) -> Result<()> {
+        self.check_queue_name(queue).await?;
         self.with(move |store| {
-            store.create(queue);
+            if store.queue(queue).is_ok_and(|found| found.exclusive) {
+                return Err(taken("create queue", queue));
+            }
+            let is_new = store.queue(queue).is_err();
+            store.create(queue).is_own |= is_new;
             Ok(())
         })
     }
@@ -92,12 +125,14 @@ impl BuiltinBackend for Connection {
         })
     }
 
-    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
+    async fn stats(&self, view @ View { queue, .. }: View<'_>) -> Result<QueueStats> {
+        self.check("stats", view)?;
         let now = self.clock().now();
         self.with(move |store| Ok(store.queue_at(now, queue)?.stats()))
     }
 
-    async fn scan(&self, View { queue, .. }: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
+    async fn scan(&self, view @ View { queue, .. }: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
+        self.check("browse", view)?;
         let mut start = 0;
         loop {
             let now = self.clock().now();
@@ -120,6 +155,11 @@ impl BuiltinBackend for Connection {
     }
 
     async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
+        (self.facts().check_key)("publish", key)?;
+        if self.facts().routing == Routing::Subjects {
+            checks::subject(&mut self.memory.0.lock(), exchange, key)?;
+            return self.store(Publish { queue: exchange, message, delay: None });
+        }
         let now = self.clock().now();
         self.with(move |store| {
             let found = store.exchanges.get(exchange).ok_or_else(|| missing_exchange("publish", exchange))?;
@@ -135,6 +175,7 @@ impl BuiltinBackend for Connection {
     }
 
     async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
+        (self.facts().check_key)("bind", pattern)?;
         self.with(move |store| {
             store.queue(queue)?;
             store
@@ -148,6 +189,7 @@ impl BuiltinBackend for Connection {
     }
 
     async fn unbind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
+        (self.facts().check_key)("unbind", pattern)?;
         self.with(move |store| {
             if let Some(exchange) = store.exchanges.get_mut(exchange) {
                 exchange.bindings.remove(&(queue.into(), pattern.into()));
@@ -157,6 +199,7 @@ impl BuiltinBackend for Connection {
     }
 
     async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        (self.facts().check_name)("broadcast", topic)?;
         let now = self.clock().now();
         self.with(move |store| {
             for queue in store.exchanges.get(topic).map(|exchange| exchange.queues("")).unwrap_or_default() {
@@ -167,12 +210,14 @@ impl BuiltinBackend for Connection {
     }
 
     async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        (self.facts().check_name)("subscribe", topic)?;
         self.open(topic, |store| Ok(store.subscribe(topic)))
     }
 
     async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        (self.facts().check_name)("claim", queue)?;
         let create = move |store: &mut Store| match store.queue(queue) {
-            Ok(_) => Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_context("queue", queue)),
+            Ok(_) => Err(taken("claim", queue)),
             Err(_) => {
                 store.create(queue).exclusive = true;
                 Ok(queue.to_owned())

@@ -3,14 +3,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
+
 use super::Shared;
-use super::store::{Operation, next_number};
-use crate::clock::LONGEST_WAIT;
+use super::store::{Operation, Store, next_number};
+use crate::broker::Broker;
+use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::engine::Action;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Settlement};
+
+/// The time limit for a dead letter to another broker.
+const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(5);
 
 /// Fetches and settles the messages of one queue for one source.
 pub(super) struct MemoryDriver {
@@ -19,6 +25,8 @@ pub(super) struct MemoryDriver {
     /// The name for events. Subscribers of a topic have different queues, and share a name.
     name: String,
     pub(super) dead_letters: String,
+    /// The broker with the dead-letter queue, if that is another one.
+    pub(super) elsewhere: Option<Broker>,
     source: u64,
     lease: Option<Duration>,
     lost_before: Arc<AtomicU64>,
@@ -33,7 +41,35 @@ impl MemoryDriver {
             (queue.lease, Arc::clone(&queue.lost_before), queue.dead_letters.clone())
         };
         let (name, source, received_before) = (name.to_owned(), next_number(), Arc::default());
-        Self { shared, queue, name, dead_letters, source, lease, lost_before, received_before }
+        Self {
+            shared,
+            queue,
+            name,
+            dead_letters,
+            elsewhere: None,
+            source,
+            lease,
+            lost_before,
+            received_before,
+        }
+    }
+
+    /// Publishes the dead letters of a batch to the other broker, if there is one. Returns a result for each action.
+    async fn publish_elsewhere(&self, batch: &[(u64, Action)]) -> Vec<Result<()>> {
+        let Some(broker) = &self.elsewhere else { return Vec::new() };
+        let publish = async |delivery: u64, action: &Action| {
+            let is_current = self.shared.lock().is_in_flight(&self.queue, delivery);
+            let (Action::DeadLetter(letter), true) = (action, is_current) else { return Ok(()) };
+            let published = broker.publish(&self.dead_letters, letter.as_sent().into_copy());
+            let timeout =
+                || Error::new(ErrorKind::Timeout, "dead-letter").with_context("queue", &self.dead_letters);
+            within(&*broker.clock(), OTHER_BROKER_LIMIT, published).await.ok_or_else(timeout)?
+        };
+        let mut published = Vec::new();
+        for (delivery, action) in batch {
+            published.push(publish(*delivery, action));
+        }
+        join_all(published).await
     }
 
     /// Returns the unsettled messages of this source to the queue. Deletes a queue that only this source may consume.
@@ -64,7 +100,12 @@ impl BuiltinDriver for MemoryDriver {
         SourceFacts {
             // `wait` misses nothing, so there is no need to poll.
             poll_interval: LONGEST_WAIT,
-            ..SourceFacts::new("memory", Capabilities::new().with_lease(self.lease))
+            ..SourceFacts::new(
+                "memory",
+                Capabilities::new()
+                    .with_lease(self.lease)
+                    .with_exact_attempts(self.shared.facts.has_exact_attempts),
+            )
         }
     }
 
@@ -85,6 +126,7 @@ impl BuiltinDriver for MemoryDriver {
     }
 
     async fn settle(&self, batch: &[(u64, Action)]) -> Result<Vec<Result<()>>> {
+        let mut published = self.publish_elsewhere(batch).await.into_iter();
         let now = self.shared.clock.now();
         let results = {
             let mut store = self.shared.lock();
@@ -94,7 +136,15 @@ impl BuiltinDriver for MemoryDriver {
             batch
                 .iter()
                 .map(|(delivery, action)| {
-                    store.settle(&self.queue, &self.dead_letters, *delivery, action, now)
+                    let elsewhere = published.next();
+                    let bury = |store: &mut Store, letter: &Message| {
+                        elsewhere.unwrap_or_else(|| {
+                            store
+                                .queue(&self.dead_letters)
+                                .map(|letters| letters.publish(letter.as_sent(), now))
+                        })
+                    };
+                    store.settle(&self.queue, bury, *delivery, action, now)
                 })
                 .collect()
         };

@@ -9,6 +9,7 @@ use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
 use crate::broker::QueueStats;
 use crate::clock::after;
+use crate::drivers::common::facts::BrokerFacts;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -29,8 +30,10 @@ pub enum Operation {
     Extend,
 }
 
-#[derive(Default)]
 pub(super) struct Store {
+    /// The settings of new queues.
+    lease: Option<Duration>,
+    counts_deliveries: bool,
     queues: BTreeMap<String, Queue>,
     pub(super) exchanges: BTreeMap<String, Exchange>,
 }
@@ -42,6 +45,12 @@ pub(super) struct Queue {
     delayed: BTreeMap<(Instant, u64), Message>,
     in_flight: BTreeMap<u64, InFlight>,
     pub(super) lease: Option<Duration>,
+    /// True if each delivery adds to the attempt, and not only a retry.
+    counts_deliveries: bool,
+    /// True if the queue is from `create_queue`. One from a test stands for any queue that production has.
+    pub(super) is_own: bool,
+    /// The group of the first source, if the broker imitates another.
+    pub(super) group: Option<String>,
     pub(super) acked: u64,
     pub(super) faults: VecDeque<(Operation, Error)>,
     /// The queue belongs to one source.
@@ -77,6 +86,11 @@ pub(super) fn next_number() -> u64 {
 }
 
 impl Store {
+    pub(super) fn new(facts: &BrokerFacts) -> Self {
+        let (lease, counts_deliveries) = (facts.lease, !facts.has_exact_attempts);
+        Self { lease, counts_deliveries, queues: BTreeMap::new(), exchanges: BTreeMap::new() }
+    }
+
     pub(super) fn names(&self) -> Vec<&String> {
         self.queues.keys().collect()
     }
@@ -113,7 +127,12 @@ impl Store {
     fn create_with(&mut self, name: &str, dead_letters: String) -> &mut Queue {
         for name in [name, &dead_letters] {
             if !self.queues.contains_key(name) {
-                let queue = Queue { dead_letters: dead_letters.clone(), ..Queue::default() };
+                let queue = Queue {
+                    dead_letters: dead_letters.clone(),
+                    lease: self.lease,
+                    counts_deliveries: self.counts_deliveries,
+                    ..Queue::default()
+                };
                 self.queues.insert(name.to_owned(), queue);
             }
         }
@@ -125,10 +144,15 @@ impl Store {
         self.exchanges.values_mut().for_each(|exchange| exchange.bindings.retain(|(queue, _)| queue != name));
     }
 
+    pub(super) fn is_in_flight(&self, name: &str, delivery: u64) -> bool {
+        self.queues.get(name).is_some_and(|queue| queue.in_flight.contains_key(&delivery))
+    }
+
+    /// Carries out an action. `bury` stores a dead letter.
     pub(super) fn settle(
         &mut self,
         name: &str,
-        dead_letters: &str,
+        bury: impl FnOnce(&mut Self, &Message) -> Result<()>,
         delivery: u64,
         action: &Action,
         now: Instant,
@@ -146,7 +170,7 @@ impl Store {
             Action::Extend => Operation::Extend,
         });
         if let (Ok(()), Action::DeadLetter(letter)) = (&result, action) {
-            result = self.queue(dead_letters).map(|letters| letters.publish(letter.as_sent(), now));
+            result = bury(self, letter);
         }
         let queue = self.queue(name)?;
         queue.record(delivery, action, result.as_ref().err().map(Error::kind), now);
@@ -163,7 +187,15 @@ impl Store {
             Action::Remove => queue.acked += 1,
             Action::Requeue => settled.into_iter().for_each(|entry| queue.put_back(entry.stored)),
             Action::Retry { message, delay } => {
-                queue.publish_after(message.clone().with_unsettled_deliveries(0), *delay, now);
+                let attempt = match settled.filter(|_| queue.counts_deliveries) {
+                    Some(entry) => entry.stored.message.attempt().saturating_add(1),
+                    None => message.attempt(),
+                };
+                queue.publish_after(
+                    message.clone().with_attempt(attempt).with_unsettled_deliveries(0),
+                    *delay,
+                    now,
+                );
             }
             Action::DeadLetter(_) | Action::Extend => {}
         }
@@ -290,7 +322,13 @@ impl Queue {
         }
     }
 
-    fn put_back(&mut self, stored: Stored) {
+    /// Returns a delivered message to its place.
+    fn put_back(&mut self, mut stored: Stored) {
+        if self.counts_deliveries {
+            // Such a broker cannot distinguish a crash from a retry.
+            let attempt = stored.message.attempt().saturating_add(1);
+            stored.message = stored.message.with_attempt(attempt).with_unsettled_deliveries(0);
+        }
         let index = self.ready.partition_point(|other| other.position < stored.position);
         self.ready.insert(index, stored);
     }

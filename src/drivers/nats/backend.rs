@@ -42,12 +42,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
 }
 
 impl BuiltinBackend for Nats {
-    const FACTS: BrokerFacts = BrokerFacts {
-        has_delays: true,
-        has_groups: true,
-        caveats: super::message::caveats,
-        ..BrokerFacts::new("nats")
-    };
+    const FACTS: BrokerFacts = BrokerFacts { caveats: super::message::caveats, ..BrokerFacts::NATS };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let connect = || async {
@@ -71,7 +66,7 @@ impl BuiltinBackend for Nats {
     }
 
     async fn check_queue_name(&self, queue: &str) -> Result<()> {
-        check_length(queue)
+        check_length("create queue", queue)
     }
 
     async fn create_queue(&self, queue: &str) -> Result<()> {

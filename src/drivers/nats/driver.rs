@@ -15,6 +15,7 @@ use super::receiver::{Receiver, Token, lock};
 use super::settle::{Settler, is_nak};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
+use crate::drivers::common::facts::BrokerFacts;
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
@@ -89,7 +90,7 @@ impl BuiltinDriver for NatsDriver {
     fn facts(&self) -> SourceFacts {
         let capabilities = Capabilities::new()
             .with_lease(self.receiver.pullers().map(|puller| puller.durable.lease()).min())
-            .with_exact_attempts(false)
+            .with_exact_attempts(BrokerFacts::NATS.has_exact_attempts)
             .with_retries_overtake(true);
         SourceFacts {
             poll_interval: LONG_WAIT * 2,

@@ -2,60 +2,19 @@
 
 use percent_encoding::percent_decode_str;
 
+use crate::drivers::common::facts::nats::check_group;
+pub(super) use crate::drivers::common::facts::nats::{
+    DEFAULT_GROUP, check_length, check_subject, is_literal_subject, stream, subject,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{check_name, dead_letter_queue};
 use crate::source::SourceOptions;
-
-/// The consumer of the queues that `create_queue` creates.
-pub(super) const DEFAULT_GROUP: &str = "windlass";
-
-/// The server ends a connection that sends a line of more than 4,096 bytes.
-const LONGEST_SUBJECT: usize = 2_048;
-
-const LONGEST_STREAM: usize = 255;
-
-/// Returns true for a character that the name of a stream or of a consumer cannot have.
-fn is_forbidden(character: char) -> bool {
-    character.is_ascii_control() || " .*>/\\".contains(character)
-}
-
-/// Returns the name of the stream of a queue. Different queues get different streams.
-pub(super) fn stream(queue: &str) -> String {
-    let mut name = String::with_capacity(queue.len());
-    for character in queue.chars() {
-        match u8::try_from(character) {
-            Ok(b'.') => name.push('~'),
-            // NATS 2.10 delivers nothing from a stream with `%` in its name.
-            Ok(byte) if is_forbidden(character) || b"~=%".contains(&byte) => name += &format!("={byte:02X}"),
-            _ => name.push(character),
-        }
-    }
-    name
-}
 
 /// Returns the queue that has this [`stream`]. `None` if no name leads to it.
 pub(super) fn queue_of(name: &str) -> Option<String> {
     let encoded = name.replace('~', ".").replace('=', "%");
     let queue = percent_decode_str(&encoded).decode_utf8().ok()?;
     (stream(&queue) == name).then(|| queue.into_owned())
-}
-
-/// Returns an error if the stream of a queue's dead letters would have too long a name.
-pub(super) fn check_length(queue: &str) -> Result<()> {
-    let bytes = stream(&dead_letter_queue(queue)).len();
-    if bytes <= LONGEST_STREAM {
-        return Ok(());
-    }
-    let text = format!(
-        "the name of a stream would have {bytes} bytes, and NATS allows {LONGEST_STREAM}; shorten the name, or remove its \
-         special characters"
-    );
-    Err(Error::new(ErrorKind::Invalid, "create queue").with_message(text))
-}
-
-/// Returns the subject of the messages in the stream of a queue.
-pub(super) fn subject(stream: &str) -> String {
-    format!("windlass.{stream}")
 }
 
 /// Returns the subject of the parts of large copies.
@@ -66,13 +25,6 @@ pub(super) fn parts(stream: &str) -> String {
 /// Returns the subject of one delayed message.
 pub(super) fn delayed(stream: &str, id: &str) -> String {
     format!("windlass.{stream}.delayed.{id}")
-}
-
-/// Returns true if a client can publish to this subject.
-pub(super) fn is_literal_subject(subject: &str) -> bool {
-    subject.len() <= LONGEST_SUBJECT
-        && !subject.contains(|character: char| character.is_control() || character.is_whitespace())
-        && subject.split('.').all(|token| !["", "*", ">"].contains(&token))
 }
 
 /// The names that a source with certain options uses.
@@ -90,11 +42,7 @@ impl Names {
         let group = options.group.as_deref().filter(|_| options.dead_letters_of(queue) != queue);
         let group = group.unwrap_or(DEFAULT_GROUP);
         check_name(operation, group)?;
-        // NATS 2.10 takes no ack from a consumer with `%` in its name.
-        if group.contains(is_forbidden) || group.contains('%') {
-            let text = format!("a consumer with the name {group:?} cannot work; check the option `group`");
-            return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
-        }
+        check_group(operation, group)?;
         let dead_letters =
             options.dead_letter_queue.clone().unwrap_or_else(|| default_dead_letters(queue, group));
         if dead_letters == redrive_queue(queue, group) {

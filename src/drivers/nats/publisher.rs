@@ -14,7 +14,7 @@ use super::connection::Session;
 use super::errors::{Refusal, is_unready, unready};
 use super::line::Line;
 use super::message::{self, Block};
-use super::names::{self, Names, is_literal_subject, redrive_queue};
+use super::names::{self, Names, redrive_queue};
 use super::parts;
 use super::queues::is_private;
 use super::subjects::{Subjects, matches};
@@ -103,11 +103,7 @@ impl Publisher {
 
     pub(super) async fn publish_to(&self, stream: &str, subject: &str, message: &Message) -> Result<()> {
         let error = |kind, text| Error::new(kind, "publish").with_message(text);
-        // Subjects with a `$` are commands to the server.
-        if !is_literal_subject(subject) || subject.starts_with('$') {
-            let text = "remove spaces, wildcards, empty words and a leading `$`, and use at most 2,048 bytes";
-            return Err(error(ErrorKind::Invalid, format!("the subject {subject:?} is invalid; {text}")));
-        }
+        names::check_subject("publish", subject)?;
         let stream = names::stream(stream);
         let unroutable = |_| {
             let text = "check its name and its subjects";

@@ -73,7 +73,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
 }
 
 impl BuiltinBackend for PostgresBackend {
-    const FACTS: BrokerFacts = BrokerFacts { has_delays: true, ..BrokerFacts::new("postgresql") };
+    const FACTS: BrokerFacts = BrokerFacts::POSTGRES;
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let driver = PostgresDriver {

@@ -70,12 +70,8 @@ impl RabbitBackend {
 }
 
 impl BuiltinBackend for RabbitBackend {
-    const FACTS: BrokerFacts = BrokerFacts {
-        has_delays: true,
-        has_native_dead_letters: true,
-        caveats: crate::drivers::common::amqp::caveats,
-        ..BrokerFacts::new("rabbitmq")
-    };
+    const FACTS: BrokerFacts =
+        BrokerFacts { caveats: crate::drivers::common::amqp::caveats, ..BrokerFacts::RABBITMQ };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         check_source("open", queue, options)?;

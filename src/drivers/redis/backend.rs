@@ -23,7 +23,7 @@ use crate::drivers::common::redis::servers::Servers;
 use crate::drivers::common::redis::startup::{Locks, Profile};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
-use crate::source::{Body, MessageSource, SourceOptions};
+use crate::source::{MessageSource, SourceOptions};
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
     let servers = Servers::new(options, log_events!(LOG, "Redis"));
@@ -97,13 +97,7 @@ fn group(options: &SourceOptions) -> &str {
 }
 
 impl BuiltinBackend for RedisBackend {
-    const FACTS: BrokerFacts = BrokerFacts {
-        has_delays: true,
-        has_groups: true,
-        has_body: |body| matches!(body, Body::Standard | Body::Field(_) | Body::AllFields),
-        caveats: super::message::caveats,
-        ..BrokerFacts::new("redis")
-    };
+    const FACTS: BrokerFacts = BrokerFacts { caveats: super::message::caveats, ..BrokerFacts::REDIS };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         // Large messages of publishers must not delay the consumer.

@@ -26,7 +26,7 @@ use crate::drivers::common::driver::BuiltinDriver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
-use crate::source::{Body, MessageSource, SourceOptions};
+use crate::source::{MessageSource, SourceOptions};
 
 /// The time for which SQS keeps a message, in seconds: 14 days, the longest.
 const RETENTION: &str = "1209600";
@@ -129,13 +129,11 @@ impl SqsBackend {
 
 impl BuiltinBackend for SqsBackend {
     const FACTS: BrokerFacts = BrokerFacts {
-        has_delays: true,
-        has_body: |body| matches!(body, Body::Standard | Body::Sns | Body::EventBridge),
         needs_serial_publishing: |queue| Name::new(queue).is_fifo(),
         // The batcher keeps the order of each group, unless a message fails.
         max_unconfirmed: 1_000,
         caveats: copy::caveats,
-        ..BrokerFacts::new("aws_sqs")
+        ..BrokerFacts::SQS
     };
 
     /// Marks a missing permission as transient, because it can be granted. Otherwise `Forward` would dead-letter a message.

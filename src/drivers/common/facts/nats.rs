@@ -1,0 +1,75 @@
+//! The names and subjects that NATS refuses.
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::dead_letter_queue;
+
+/// The consumer of the queues that `create_queue` creates.
+pub(crate) const DEFAULT_GROUP: &str = "windlass";
+
+/// The server ends a connection that sends a line of more than 4,096 bytes.
+const LONGEST_SUBJECT: usize = 2_048;
+
+const LONGEST_STREAM: usize = 255;
+
+/// Returns true for a character that the name of a stream or of a consumer cannot have.
+fn is_forbidden(character: char) -> bool {
+    character.is_ascii_control() || " .*>/\\".contains(character)
+}
+
+/// Returns the name of the stream of a queue. Different queues get different streams.
+pub(crate) fn stream(queue: &str) -> String {
+    let mut name = String::with_capacity(queue.len());
+    for character in queue.chars() {
+        match u8::try_from(character) {
+            Ok(b'.') => name.push('~'),
+            // NATS 2.10 delivers nothing from a stream with `%` in its name.
+            Ok(byte) if is_forbidden(character) || b"~=%".contains(&byte) => name += &format!("={byte:02X}"),
+            _ => name.push(character),
+        }
+    }
+    name
+}
+
+/// Returns the subject of the messages in the stream of a queue.
+pub(crate) fn subject(stream: &str) -> String {
+    format!("windlass.{stream}")
+}
+
+/// Returns an error if the stream of a queue's dead letters would have too long a name.
+pub(crate) fn check_length(operation: &'static str, queue: &str) -> Result<()> {
+    let bytes = stream(&dead_letter_queue(queue)).len();
+    if bytes <= LONGEST_STREAM {
+        return Ok(());
+    }
+    let text = format!(
+        "the name of a stream would have {bytes} bytes, and NATS allows {LONGEST_STREAM}; shorten the name, or remove its \
+         special characters"
+    );
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}
+
+pub(crate) fn check_group(operation: &'static str, group: &str) -> Result<()> {
+    // NATS 2.10 takes no ack from a consumer with `%` in its name.
+    if !group.contains(is_forbidden) && !group.contains('%') {
+        return Ok(());
+    }
+    let text = format!("a consumer with the name {group:?} cannot work; check the option `group`");
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}
+
+/// Returns true if a client can publish to this subject.
+pub(crate) fn is_literal_subject(subject: &str) -> bool {
+    subject.len() <= LONGEST_SUBJECT
+        && !subject.contains(|character: char| character.is_control() || character.is_whitespace())
+        && subject.split('.').all(|token| !["", "*", ">"].contains(&token))
+}
+
+pub(crate) fn check_subject(operation: &'static str, subject: &str) -> Result<()> {
+    // Subjects with a `$` are commands to the server.
+    if is_literal_subject(subject) && !subject.starts_with('$') {
+        return Ok(());
+    }
+    let fix = "remove spaces, wildcards, empty words and a leading `$`, and use at most 2,048 bytes";
+    let text = format!("the subject {subject:?} is invalid; {fix}");
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}

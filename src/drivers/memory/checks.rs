@@ -1,0 +1,67 @@
+//! Refuses the requests for which the imitated broker would first look at its queues.
+
+use super::store::Store;
+use crate::drivers::common::backend::{BrokerFacts, View};
+use crate::drivers::common::facts::Groups;
+use crate::drivers::common::facts::nats::{self, DEFAULT_GROUP};
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::origin_of;
+
+/// Returns the group of a view, unless that reads a dead-letter queue. Those are the same for all groups.
+fn group_of(View { queue, options }: View<'_>) -> Option<&str> {
+    (options.dead_letters_of(queue) != queue).then(|| options.group.as_deref().unwrap_or(DEFAULT_GROUP))
+}
+
+/// Returns an error unless the queue and the group of a view exist.
+pub(super) fn view(
+    facts: &BrokerFacts,
+    store: &mut Store,
+    operation: &'static str,
+    view: View<'_>,
+) -> Result<()> {
+    (facts.check_name)(operation, view.queue)?;
+    let Some(group) = group_of(view) else { return store.queue(view.queue).map(drop) };
+    (facts.check_group)(operation, group)?;
+    if store.queue(view.queue)?.is_own && facts.groups == Groups::Existing && group != DEFAULT_GROUP {
+        let text = format!(
+            "queue {:?} is from `create_queue`, so it has no group {group:?} on NATS; remove the option `group`",
+            view.queue
+        );
+        return Err(Error::new(ErrorKind::NotFound, operation).with_message(text));
+    }
+    Ok(())
+}
+
+/// Notes the group of a new source. Refuses a second one, which would share the messages instead of getting them all.
+pub(super) fn join_group(store: &mut Store, view: View<'_>) -> Result<()> {
+    let Some(group) = group_of(view) else { return Ok(()) };
+    let first = store.queue(view.queue)?.group.get_or_insert_with(|| group.to_owned());
+    if first == group {
+        return Ok(());
+    }
+    let text = format!(
+        "group {first:?} reads queue {:?}, and the memory broker cannot give its messages to {group:?}, too; test each \
+         group on its own `MemoryBroker`",
+        view.queue
+    );
+    Err(Error::new(ErrorKind::Unsupported, "open").with_message(text))
+}
+
+/// Returns an error if a program cannot publish to a queue with this name.
+pub(super) fn destination(facts: &BrokerFacts, queue: &str) -> Result<()> {
+    (facts.check_name)("publish", queue)?;
+    let Some(origin) = origin_of(queue).filter(|_| !facts.has_dead_letter_queues) else { return Ok(()) };
+    let text = format!("{queue:?} stands for the failed jobs of {origin:?}; publish to that queue");
+    Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text))
+}
+
+/// Returns an error unless a stream of NATS can take a subject. The stream of another program may take any.
+pub(super) fn subject(store: &mut Store, stream: &str, subject: &str) -> Result<()> {
+    let own = nats::subject(&nats::stream(stream));
+    if store.queue(stream).is_ok_and(|queue| !queue.is_own || subject == own) {
+        return Ok(());
+    }
+    let text =
+        format!("stream {stream:?} does not take the subject {subject:?}; check its name and its subjects");
+    Err(Error::new(ErrorKind::NotFound, "publish").with_message(text))
+}

@@ -1,0 +1,128 @@
+//! Compares a broker with its imitation by the memory broker. [`imitation_tests`] runs the comparison.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use windlass::memory::MemoryBroker;
+use windlass::source::{Body, Nack, SourceOptions};
+use windlass::{Broker, Result};
+
+use super::wait::receive;
+
+/// Creates the test. Takes the name for `MemoryBroker::like`, and a future that returns the real broker.
+macro_rules! imitation_tests {
+    ($name:literal, $broker:expr) => {
+        #[tokio::test]
+        async fn the_imitation_refuses_and_counts_like_the_broker() {
+            $crate::support::imitation_cases::compare($name, &$broker.await).await;
+        }
+    };
+}
+pub(crate) use imitation_tests;
+
+const QUEUE: &str = "imitated";
+
+pub(crate) async fn compare(name: &str, real: &Broker) {
+    let imitation = MemoryBroker::new().like(name).unwrap().broker();
+    let (expected, found) = (observe(name, real).await, observe(name, &imitation).await);
+    let differences: Vec<_> = expected.lines().zip(found.lines()).filter(|(a, b)| a != b).collect();
+    assert!(differences.is_empty(), "the broker, and then its imitation: {differences:#?}");
+}
+
+/// A line for each request, with the kind of its error.
+#[derive(Default)]
+struct Outcomes(String);
+
+impl Outcomes {
+    fn add<T>(&mut self, request: &str, result: Result<T>) -> Option<T> {
+        writeln!(self.0, "{request}: {:?}", result.as_ref().err().map(|error| error.kind())).unwrap();
+        result.ok()
+    }
+}
+
+async fn observe(name: &str, broker: &Broker) -> String {
+    let mut outcomes = Outcomes::default();
+    broker.create_queues([QUEUE, "imitated_sink", "imitated_failed"]).await.unwrap();
+    count_attempts(broker, &mut outcomes).await;
+    use_options(broker, &mut outcomes).await;
+    route(broker, &mut outcomes).await;
+    create_queues(broker, &mut outcomes).await;
+    // On NATS, delays depend on the version of the server.
+    for seconds in [900, 901].into_iter().filter(|_| name != "nats") {
+        for queue in ["imitated_sink", "imitated.fifo"] {
+            let published = broker.publish_after(queue, "{}", Duration::from_secs(seconds)).await;
+            outcomes.add(&format!("delay of {seconds} s on {queue}"), published);
+        }
+    }
+    // On these brokers, a setting of the server limits such sizes.
+    if !["kafka", "nats"].contains(&name) {
+        for (byte, size) in [(b'1', 900_000), (0xff, 900_000), (b'1', 1_100_000)] {
+            let published = broker.publish("imitated_sink", vec![byte; size]).await;
+            outcomes.add(&format!("{size} times the byte {byte}"), published);
+        }
+    }
+    outcomes.add("publish to dead letters", broker.publish("imitated_sink.dlq", "{}").await);
+    outcomes.add("list", broker.list_queues().await);
+    outcomes.0
+}
+
+async fn count_attempts(broker: &Broker, outcomes: &mut Outcomes) {
+    broker.publish(QUEUE, "{}").await.unwrap();
+    let source = broker.source(QUEUE).await.unwrap();
+    let capabilities = source.capabilities();
+    writeln!(outcomes.0, "lease: {}, exact: {}", capabilities.lease.is_some(), capabilities.exact_attempts)
+        .unwrap();
+    let postpone = Nack::requeue_after(Duration::ZERO, "test");
+    for nack in [Nack::requeue_now("test"), Nack::retry("test"), postpone, Nack::dead_letter("test")] {
+        let delivery = receive(&source).await;
+        writeln!(outcomes.0, "attempt {} before {nack:?}", delivery.message.attempt()).unwrap();
+        source.nack(delivery.receipt, nack).await.unwrap();
+    }
+    source.close().await.unwrap();
+}
+
+/// Counts instead of opening sources, which would take long on Kafka. Both refuse the same options.
+async fn use_options(broker: &Broker, outcomes: &mut Outcomes) {
+    let (usual, other) = (SourceOptions::default, MemoryBroker::new());
+    other.queue(QUEUE);
+    let bodies = [Body::Field("payload".into()), Body::AllFields, Body::Sns, Body::EventBridge];
+    let others = [
+        usual().with_group("billing"),
+        usual().with_native_dead_letters(true),
+        usual().with_dead_letter_queue("imitated_failed"),
+        usual().with_dead_letter_queue("imitated.dlq"),
+        usual().with_dead_letter_broker(&other.broker()),
+    ];
+    for (index, options) in bodies.map(|body| usual().with_body(body)).iter().chain(&others).enumerate() {
+        outcomes.add(&format!("options {index}"), broker.stats_with(QUEUE, options).await);
+    }
+}
+
+async fn route(broker: &Broker, outcomes: &mut Outcomes) {
+    outcomes.add("bind", broker.bind("imitated_sink", "imitated_events", "order.*").await);
+    for (exchange, key) in [
+        ("imitated_events", "order.paid"),
+        ("imitated_events", "parcel sent"),
+        ("imitated_sink", "order.paid"),
+        ("imitated_sink", "windlass.imitated_sink"),
+    ] {
+        outcomes.add(&format!("publish {key} to {exchange}"), broker.publish_to(exchange, key, "{}").await);
+    }
+    outcomes.add("unbind", broker.unbind("imitated_sink", "imitated_events", "order.*").await);
+    outcomes.add("broadcast", broker.broadcast("imitated_topic", "{}").await);
+    let subscriber = outcomes.add("subscribe", broker.subscribe("imitated_topic").await);
+    let owner = outcomes.add("claim", broker.claim("imitated_claim").await);
+    outcomes.add("claim a queue that exists", broker.claim("imitated_sink").await);
+    for source in subscriber.into_iter().chain(owner) {
+        source.close().await.unwrap();
+    }
+}
+
+async fn create_queues(broker: &Broker, outcomes: &mut Outcomes) {
+    let long = ["i".repeat(76), "i".repeat(77), "ï".repeat(51), "*".repeat(84)];
+    let short =
+        ["imitated.fifo", "imitated.eu", "imitated:eu", "imitated eu", "imitated_eu-dlq", "amq.imitated"];
+    for queue in long.iter().map(String::as_str).chain(short) {
+        outcomes.add(&format!("create {queue}"), broker.create_queues([queue]).await);
+    }
+}
