@@ -23,6 +23,7 @@ mod holds;
     feature = "nats",
     feature = "postgres",
     feature = "redis",
+    feature = "sqlite",
     feature = "sqs"
 ))]
 pub mod json;

@@ -14,6 +14,7 @@ mod lz4;
     feature = "nats",
     feature = "postgres",
     feature = "redis",
+    feature = "sqlite",
     feature = "sqs"
 ))]
 mod properties;
@@ -83,6 +84,7 @@ parsers! {
         feature = "nats",
         feature = "postgres",
         feature = "redis",
+        feature = "sqlite",
         feature = "sqs"
     ))]
     stored_properties: super::properties::PROPERTIES,

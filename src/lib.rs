@@ -1,4 +1,5 @@
-//! Runs async handlers for messages from RabbitMQ, Kafka, NATS, PostgreSQL, Redis, BullMQ or Amazon SQS, with the same code.
+//! Runs async handlers for messages from RabbitMQ, Kafka, NATS, PostgreSQL, Redis, BullMQ, Amazon SQS or a SQLite file, with
+//! the same code.
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
 //! If your program crashes, stops or loses its connection, no message is lost. A message can arrive twice, so handlers
@@ -25,7 +26,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> windlass::Result<()> {
-//!     let broker = windlass::open("memory:").await?; // or amqp://, kafka://, nats://, postgres://, redis://, …
+//!     let broker = windlass::open("sqlite://queue.db").await?; // or amqp://, kafka://, nats://, postgres://, redis://, …
 //!     broker.create_queue("orders").await?;
 //!     broker.publish("orders", r#"{"item": "lamp", "count": 2}"#).await?;
 //!
@@ -57,7 +58,7 @@
 //! | [`memory`], [`clock`] | tests without a broker and without sleeps |
 //! | [`source`] | receiving and settling messages without a consumer |
 //! | [`engine`] | writing a driver for another broker |
-//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `redis`, `bullmq`, `sqs` | the settings and limits of each broker |
+//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | the settings and limits of each broker |
 //! | `admin` | creating the queues of a service on RabbitMQ before it connects |
 //!
 //! # Features
@@ -68,7 +69,7 @@
 //! | `gzip`, `zstd`, `lz4` | no | [compressed](codec#compression) payloads; `gzip` includes deflate |
 //! | `protobuf` | no | Protobuf payloads, with prost: `codec::Protobuf` |
 //! | `confluent-avro`, `confluent-json`, `confluent-protobuf` | no | payloads whose schemas are in Confluent's Schema Registry: `codec::SchemaRegistry` |
-//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
+//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
 //! | `metrics` | no | metrics of consumers: `metrics::recorder` |
 //! | `otel` | no | trace contexts of OpenTelemetry in message headers |
@@ -132,6 +133,8 @@ pub use drivers::postgres;
 pub use drivers::rabbitmq;
 #[cfg(feature = "redis")]
 pub use drivers::redis;
+#[cfg(feature = "sqlite")]
+pub use drivers::sqlite;
 #[cfg(feature = "sqs")]
 pub use drivers::sqs;
 pub use error::{Error, ErrorKind, Result};

@@ -39,6 +39,7 @@ use crate::precompiled::Precompiled;
 /// | `amqp://`, `amqps://` | RabbitMQ | `rabbitmq` |
 /// | `amqp10://`, `amqps10://` | RabbitMQ 4.3 and later, over AMQP 1.0 | `amqp10` |
 /// | `postgres://`, `postgresql://` | PostgreSQL | `postgres` |
+/// | `sqlite://queue.db` | a SQLite file | `sqlite` |
 /// | `redis://`, `rediss://`, `valkey://`, `valkeys://`, `redis+sentinel://`, `rediss+sentinel://` | Redis or Valkey | `redis` |
 /// | `bullmq://`, `bullmqs://`, `bullmq+sentinel://`, `bullmqs+sentinel://` | BullMQ | `bullmq` |
 /// | `kafka://` | Apache Kafka | `kafka` |
@@ -151,6 +152,11 @@ impl Connector {
             "nats" => {
                 let settings = crate::drivers::nats::join_urls(self.settings)?;
                 Self { settings, ..self }.run(Dialect::STANDARD, crate::drivers::nats::connect).await
+            }
+            #[cfg(feature = "sqlite")]
+            "sqlite" => {
+                let settings = crate::drivers::sqlite::encode_path(self.settings)?;
+                Self { settings, ..self }.run(Dialect::STANDARD, crate::drivers::sqlite::connect).await
             }
             #[cfg(feature = "sqs")]
             "sqs" => self.run(Dialect::STANDARD, crate::drivers::sqs::connect).await,

@@ -24,7 +24,6 @@ pub(crate) mod reconnect;
 #[cfg(any(feature = "bullmq", feature = "redis"))]
 pub(crate) mod redis;
 pub(crate) mod retention;
-#[cfg(feature = "_network")]
 pub(crate) mod size;
 #[cfg(feature = "_network")]
 pub(crate) mod socket;

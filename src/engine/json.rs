@@ -79,7 +79,13 @@ pub fn read(mut message: Message, properties: &str) -> Result<Message> {
 
 /// Like [`read`], but returns a message with invalid properties as a dead letter, which the engine moves at once.
 #[cfg_attr(
-    not(any(feature = "bullmq", feature = "postgres", feature = "redis", feature = "sqs")),
+    not(any(
+        feature = "bullmq",
+        feature = "postgres",
+        feature = "redis",
+        feature = "sqlite",
+        feature = "sqs"
+    )),
     allow(dead_code)
 )]
 pub(crate) fn received(message: Message, properties: Option<&str>, queue: &str) -> Message {

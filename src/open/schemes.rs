@@ -91,8 +91,8 @@ pub(super) fn find_registered(scheme: &str) -> Result<Connect> {
     let registered = registered();
     registered.get(scheme).cloned().ok_or_else(|| {
         let mut text =
-            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `redis://`, `bullmq://`, \
-                        `kafka://`, `nats://` or `sqs:`"
+            "unknown URL; use `memory:`, `amqp://`, `amqp10://`, `postgres://`, `sqlite://`, `redis://`, \
+                        `bullmq://`, `kafka://`, `nats://` or `sqs:`"
                 .to_owned();
         if !registered.is_empty() {
             let schemes: Vec<_> = registered.keys().map(|scheme| format!("`{scheme}://`")).collect();
@@ -113,6 +113,7 @@ pub(super) fn feature(scheme: &str) -> Option<&'static str> {
         "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => "bullmq",
         "kafka" => "kafka",
         "nats" | "tls" => "nats",
+        "sqlite" => "sqlite",
         "sqs" => "sqs",
         _ => return None,
     })

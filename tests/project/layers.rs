@@ -8,7 +8,7 @@ const LAYERS: [&[&str]; 7] = [
     &["consumer", "deliveries", "handler"],
     &["engine"],
     &["common"],
-    &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqs"],
+    &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqlite", "sqs"],
     &[
         "admin",
         "conformance",

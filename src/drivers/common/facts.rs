@@ -154,7 +154,8 @@ impl BrokerFacts {
         feature: "sqlite",
         check_size: |message| {
             let fix = "send less, because SQLite has no larger rows";
-            check_size("publish", message.body().len(), 1_000_000_000, fix)
+            // A row has at most 1,000,000,000 bytes, and needs room for the headers of a dead letter.
+            check_size("publish", message.size(), 999_000_000, fix)
         },
         ..Self::POSTGRES
     };

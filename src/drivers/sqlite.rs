@@ -1,0 +1,48 @@
+#![doc = include_str!("../guide/brokers/sqlite.md")]
+
+mod backend;
+mod browse;
+mod checks;
+mod connection;
+mod database;
+mod driver;
+mod errors;
+mod exclusive;
+mod jobs;
+mod leases;
+mod message;
+mod options;
+mod publisher;
+mod queues;
+mod retention;
+mod schema;
+mod transaction;
+mod turns;
+mod waiters;
+mod wal;
+mod worker;
+
+pub(crate) use self::backend::connect;
+use self::message::Token;
+pub(crate) use self::options::encode_path;
+use crate::error::{Error, ErrorKind, Result};
+use crate::handler::Context;
+
+const LOG: &str = "windlass::sqlite";
+
+/// The SQL script that creates the tables of windlass, for your own migrations. It can run again.
+pub const SCHEMA: &str = include_str!("sqlite/schema.sql");
+
+/// Lets a handler ack its message in its own transaction. Returns the argument for `INSERT INTO windlass_ack VALUES (?)`.
+///
+/// From then on, only that statement deletes the message. See the [module](self#exactly-once) for an example.
+///
+/// # Errors
+///
+/// `Unsupported` if the message does not come from SQLite.
+pub fn claim(context: &Context) -> Result<String> {
+    let token = context.message().metadata::<Token>();
+    token.map(Token::claim).ok_or_else(|| {
+        Error::new(ErrorKind::Unsupported, "claim").with_message("the message does not come from SQLite")
+    })
+}

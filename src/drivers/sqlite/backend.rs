@@ -1,0 +1,115 @@
+//! The methods of a broker on SQLite.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::database::{Call, Database};
+use super::driver::SqliteDriver;
+use super::errors::Failure;
+use super::exclusive::SqliteRegistry;
+use super::jobs::Access;
+use super::leases::Source;
+use super::options::{Mode, Options};
+use super::{browse, publisher, queues, schema};
+use crate::broker::{Broker, ListedQueue, Migration, QueueStats, Visitor};
+use crate::clock::SystemClock;
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::common::exclusive::{Owner, Owners};
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+use crate::source::MessageSource;
+
+struct SqliteBackend {
+    database: Arc<Database>,
+    options: Options,
+    owners: Arc<Owners<SqliteRegistry>>,
+}
+
+pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
+    let options = Options::read(endpoint)?;
+    let (database, call) = (Arc::new(Database::start(&options)?), Call::new("open", Access::Read));
+    match database.try_run(call, |_| Ok(())).await {
+        Ok(()) | Err(Failure::NoSchema) => {}
+        Err(Failure::NoFile) if options.mode == Mode::CreateLater => {}
+        Err(failure) => return Err(database.explain(call, failure)),
+    }
+    let owners = Owners::new(SqliteRegistry(Arc::clone(&database)), Arc::new(SystemClock), options.lease);
+    Ok(SqliteBackend { database, options, owners }.into_broker())
+}
+
+impl SqliteBackend {
+    async fn open_exclusive(&self, owner: Owner<SqliteRegistry>) -> Result<Arc<dyn MessageSource>> {
+        let source = Source::exclusive(owner.ownership());
+        owner.open(SqliteDriver::new(&self.database, source, self.options.retention)).await
+    }
+}
+
+impl BuiltinBackend for SqliteBackend {
+    const FACTS: BrokerFacts = BrokerFacts::SQLITE;
+
+    async fn source(&self, view: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        SqliteDriver::new(&self.database, Source::new(view, self.options.lease), self.options.retention)
+            .open()
+            .await
+    }
+
+    async fn publish(&self, request: Publish<'_>) -> Result<()> {
+        let published = publisher::publish(&self.database, self.options.publish_limit, request).await;
+        // The queue may be that of a crashed owner.
+        if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable) {
+            self.owners.sweep();
+        }
+        published
+    }
+
+    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        publisher::broadcast(&self.database, self.options.publish_limit, topic, message).await?;
+        self.owners.sweep();
+        Ok(())
+    }
+
+    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(self.owners.subscribe(topic).await?).await
+    }
+
+    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(self.owners.claim(queue).await?).await
+    }
+
+    async fn create_queue(&self, queue: &str) -> Result<()> {
+        queues::create(&self.database, queue).await
+    }
+
+    async fn delete_queue(&self, queue: &str) -> Result<()> {
+        queues::delete(&self.database, queue).await
+    }
+
+    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
+        browse::stats(&self.database, queue).await
+    }
+
+    async fn scan(&self, View { queue, .. }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
+        browse::scan(&self.database, queue, visitor).await
+    }
+
+    async fn list_queues(&self) -> Result<Vec<ListedQueue>> {
+        browse::list(&self.database).await
+    }
+
+    async fn age_of_oldest(&self, View { queue, .. }: View<'_>) -> Result<Option<Duration>> {
+        browse::age_of_oldest(&self.database, queue).await
+    }
+
+    async fn migrate(&self) -> Result<Option<Migration>> {
+        let call = Call::new("migrate", Access::Create);
+        let from = self.database.run(call, |transaction| schema::create(transaction.connection)).await?;
+        Ok(Some(Migration { from, to: schema::VERSION }))
+    }
+
+    async fn close(&self) {
+        self.owners.close().await;
+        self.database.close().await;
+    }
+}

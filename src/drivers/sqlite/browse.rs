@@ -1,0 +1,127 @@
+//! Lists queues, and counts and reads their messages without a lease.
+//!
+//! A long queue is read in short transactions. So consumers go on meanwhile, and the log can start again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusqlite::OptionalExtension;
+
+use super::database::{Call, Database};
+use super::errors::{Failure, Outcome};
+use super::jobs::Access;
+use super::message::{Stored, select_ready};
+use super::transaction::Transaction;
+use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::error::Result;
+
+const LIST: &str = "SELECT name FROM windlass_queues WHERE expires_at IS NULL OR expires_at > ?1";
+
+/// Finds the end of the next part of a count.
+const BOUNDARY: &str = "
+SELECT due_at FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 AND due_at > ?2
+ORDER BY due_at LIMIT 1 OFFSET 20000";
+
+/// Counts the due, the delayed and the leased messages with a `due_at` above `?2` and up to `?3`, at the time `?4`.
+const COUNT: &str = "
+SELECT
+    (SELECT count(*) FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at > ?2 AND due_at <= min(?3, ?4)),
+    (SELECT count(*) FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at > max(?2, ?4) AND due_at <= ?3),
+    (SELECT count(*) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
+        WHERE ends_at > ?4 AND queue = ?1 AND due_at > ?2 AND due_at <= min(?3, ?4))";
+
+const OLDEST: &str = "
+SELECT due_at FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
+WHERE queue = ?1 AND due_at <= ?2 AND coalesce(ends_at, 0) <= ?2 ORDER BY due_at, number LIMIT 1";
+
+/// The messages behind the position `?3`, `?4`. With one statement, SQLite would pass all earlier ones of the same time.
+const PAGE: [&str; 2] =
+    [select_ready!("due_at = ?3 AND number > ?4"), select_ready!("due_at > ?3 AND due_at <= ?2 AND ?4 = ?4")];
+
+const STATS: Call = Call::new("stats", Access::Read);
+
+pub(super) async fn list(database: &Database) -> Result<Vec<ListedQueue>> {
+    let call = Call::new("list queues", Access::Read);
+    let listed = database.try_run(call, |transaction| {
+        let mut list = transaction.prepare(LIST)?;
+        let names = list.query_map([transaction.now], |row| row.get::<_, String>(0).map(ListedQueue::new))?;
+        Ok(names.collect::<Result<_, _>>()?)
+    });
+    match listed.await {
+        // A missing file stays an error, because its path may be mistyped.
+        Err(Failure::NoSchema) => Ok(Vec::new()),
+        listed => listed.map_err(|failure| database.explain(call, failure)),
+    }
+}
+
+pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats> {
+    let (queue, mut start) = (Arc::<str>::from(queue), i64::MIN);
+    let (mut ready, mut delayed, mut in_flight) = (0, 0, 0);
+    while start < i64::MAX {
+        let queue = Arc::clone(&queue);
+        let counted = database.run(STATS, move |transaction| {
+            transaction.check_queue("stats", &queue)?;
+            let end =
+                transaction.prepare(BOUNDARY)?.query_row((&*queue, start), |row| row.get(0)).optional()?;
+            let values = (&*queue, start, end.unwrap_or(i64::MAX), transaction.now);
+            Ok((
+                values.2,
+                transaction.prepare(COUNT)?.query_row(values, |row| <(i64, i64, i64)>::try_from(row))?,
+            ))
+        });
+        let (end, (due, later, leased)) = counted.await?;
+        ready += (due - leased).unsigned_abs();
+        delayed += later.unsigned_abs();
+        in_flight += leased.unsigned_abs();
+        start = end;
+    }
+    Ok(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) })
+}
+
+pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Option<Duration>> {
+    let queue = queue.to_owned();
+    let age = database.run(STATS, move |transaction| {
+        transaction.check_queue("stats", &queue)?;
+        let now = transaction.now;
+        let due_at = transaction.prepare(OLDEST)?.query_row((&queue, now), |row| row.get(0)).optional()?;
+        Ok(due_at.map(|due_at| Duration::from_millis(now.abs_diff(due_at))))
+    });
+    age.await
+}
+
+pub(super) async fn scan(database: &Database, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
+    let (name, mut position) = (Arc::<str>::from(queue), (i64::MIN, i64::MIN));
+    loop {
+        let (name, wanted) = (Arc::clone(&name), visitor.wanted());
+        let read = move |transaction: &mut Transaction<'_>| page(transaction, &name, position, wanted);
+        let rows = database.run(Call::new("browse", Access::Read), read).await?;
+        let Some(last) = rows.last() else { return Ok(()) };
+        position = (last.due_at, last.number);
+        rows.into_iter().for_each(|row| visitor.visit(row.into_message(queue)));
+    }
+}
+
+fn page(
+    transaction: &mut Transaction<'_>,
+    queue: &str,
+    (due_at, number): (i64, i64),
+    wanted: usize,
+) -> Outcome<Vec<Stored>> {
+    transaction.check_queue("browse", queue)?;
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for statement in PAGE {
+        let mut select = transaction.prepare(statement)?;
+        let mut rows = select.query((queue, transaction.now, due_at, number))?;
+        while page.len() < wanted
+            && bytes < Visitor::PAGE_BYTES
+            && let Some(row) = rows.next()?
+        {
+            let stored = Stored::read(row)?;
+            bytes += stored.size();
+            page.push(stored);
+        }
+    }
+    Ok(page)
+}

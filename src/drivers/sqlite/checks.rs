@@ -1,0 +1,103 @@
+//! Finds out if a source can work, and warns about risks to the file.
+
+use std::path::Path;
+
+use super::errors::{Failure, Outcome};
+use super::leases::Source;
+use super::transaction::{Transaction, millis};
+use super::{LOG, wal};
+use crate::engine::{Findings, Look};
+use crate::error::Escaped;
+
+/// The file systems on which the locks of SQLite do not reach other machines.
+const REMOTE: [&str; 8] = ["9p", "ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
+
+/// Finds a message that was stored more than 5 s after the time `?2`, among the next delayed ones.
+const FROM_THE_FUTURE: &str = "
+SELECT 1 FROM (
+    SELECT due_at, delay FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 AND due_at > ?2
+    ORDER BY due_at LIMIT 1000
+) WHERE due_at - delay > ?2 + 5000";
+
+/// Lets the leases of those messages end within the time `?3`.
+const SHORTEN_LEASES: &str = "
+UPDATE windlass_leases SET ends_at = ?2 + ?3 WHERE ends_at > ?2 + ?3 AND EXISTS (
+    SELECT 1 FROM windlass_messages AS message NOT INDEXED
+    WHERE message.number = windlass_leases.number AND queue = ?1 AND due_at - delay > ?2
+)";
+
+/// Starts the delays of those messages again.
+const RESTART_DELAYS: &str = "
+UPDATE windlass_messages INDEXED BY windlass_messages_due SET due_at = ?2 + delay
+WHERE queue = ?1 AND due_at > ?2 AND due_at - delay > ?2";
+
+pub(super) fn look(transaction: &mut Transaction<'_>, source: &Source, look: Look) -> Outcome<Findings> {
+    let (Source { queue, dead_letters, .. }, mut findings) = (source, Findings::default());
+    source.check_queue(transaction, look.operation)?;
+    if !source.creates_dead_letters && !transaction.has_queue(dead_letters)? {
+        if look.is_first {
+            return Err(Failure::missing_queue(look.operation, dead_letters));
+        }
+        findings.warn(
+            "dead-letter queue",
+            format!("the dead-letter queue {dead_letters:?} is missing; create it again"),
+        );
+    }
+    let lease = millis(source.lease);
+    let moved = follow_clock(transaction, queue, lease)? + follow_clock(transaction, dead_letters, lease)?;
+    if moved > 0 {
+        findings
+            .warn("clock", format!("the clock was set back, so the delays of {moved} messages start again"));
+    }
+    Ok(findings)
+}
+
+/// Repairs the times of a queue after the clock was set back, as on a machine that starts without the time. Otherwise, its
+/// messages would wait until the clock has caught up. Returns the number of changed messages.
+fn follow_clock(transaction: &mut Transaction<'_>, queue: &str, lease: i64) -> Outcome<usize> {
+    let now = transaction.now;
+    if !transaction.prepare(FROM_THE_FUTURE)?.exists((queue, now))? {
+        return Ok(0);
+    }
+    transaction.execute(SHORTEN_LEASES, (queue, now, lease))?;
+    transaction.waiters.expect(queue, now);
+    transaction.execute(RESTART_DELAYS, (queue, now))
+}
+
+/// `is_shared` is true if the file also has the tables of an application.
+pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
+    let file = Escaped(path.display());
+    if is_shared && wal::has_reset_race(rusqlite::version_number()) {
+        tracing::warn!(
+            target: LOG, %file, version = rusqlite::version(),
+            "in this version of SQLite, a checkpoint of another connection can lose commits; upgrade `libsqlite3-sys` to \
+             SQLite 3.51.3, or set `PRAGMA wal_autocheckpoint = 0` on the other connections",
+        );
+    }
+    // Only Linux has this list.
+    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    if let Some(kind) = file_system(&mounts, path).filter(|kind| REMOTE.contains(kind)) {
+        tracing::warn!(
+            target: LOG, %file, file_system = kind,
+            "the file is on a network, and is damaged if two machines open it; move it to a disk of this machine",
+        );
+    }
+}
+
+/// Returns the type of the mount that has this path.
+fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
+    let mounts = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(1);
+        Some((fields.next()?.replace("\\040", " "), fields.next()?))
+    });
+    let above = mounts.filter(|(folder, _)| path.starts_with(folder));
+    above.max_by_key(|(folder, _)| folder.len()).map(|(_, kind)| kind)
+}
+
+#[test]
+fn the_closest_mount_has_the_file() {
+    let mounts = "/dev/vda / ext4 rw 0 0\nnas:/a /mnt/my\\040data nfs4 rw 0 0\n";
+    let kinds =
+        ["/mnt/my data/queue.db", "/mnt/my database.db"].map(|path| file_system(mounts, path.as_ref()));
+    assert_eq!(kinds, [Some("nfs4"), Some("ext4")]);
+}

@@ -1,0 +1,191 @@
+//! Opens the file, and begins and ends transactions. Runs on the thread of the worker.
+
+use std::fs::Metadata;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+
+use super::errors::{Failure, Outcome};
+use super::jobs::Access;
+use super::options::{Mode, Options};
+use super::wal::{self, Wal};
+use super::{LOG, checks, schema};
+use crate::error::Escaped;
+
+/// An open database.
+pub(super) struct File {
+    pub(super) connection: Connection,
+    /// `None` until the first write, and in memory.
+    wal: Option<Wal>,
+    /// The file that was opened, and then its log. Empty in memory.
+    identities: Vec<(PathBuf, Option<Identity>)>,
+    is_writable: bool,
+    /// True if commits wait for the disk.
+    is_durable: bool,
+    has_moved: bool,
+}
+
+/// The device and the number of a file. Windows has none, but does not let an open file be deleted.
+type Identity = (u64, u64);
+
+#[cfg(unix)]
+fn identity(metadata: &Metadata) -> Identity {
+    use std::os::unix::fs::MetadataExt;
+    (metadata.dev(), metadata.ino())
+}
+
+#[cfg(not(unix))]
+fn identity(_: &Metadata) -> Identity {
+    (0, 0)
+}
+
+/// Does not open the file, because closing any descriptor of it would end the locks of this process.
+fn identity_of(path: &Path) -> Option<Identity> {
+    path.metadata().ok().as_ref().map(identity)
+}
+
+fn connect(path: &Path, flags: OpenFlags) -> Outcome<Connection> {
+    let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    // The worker waits for locks by itself, so that it can read meanwhile.
+    connection.busy_timeout(Duration::ZERO)?;
+    connection.set_prepared_statement_cache_capacity(64);
+    // macOS flushes the cache of the disk only on request.
+    connection
+        .execute_batch("PRAGMA fullfsync = ON; PRAGMA synchronous = FULL; PRAGMA temp_store = MEMORY")?;
+    Ok(connection)
+}
+
+impl File {
+    pub(super) fn open(Options { path, mode, .. }: &Options, access: Access) -> Outcome<Self> {
+        let may_create = match mode {
+            Mode::Create | Mode::Memory => true,
+            Mode::CreateLater => access == Access::Create,
+            Mode::Existing | Mode::ReadOnly => false,
+        };
+        if *mode != Mode::Memory && matches!(path.try_exists(), Ok(false)) {
+            if !path.parent().is_some_and(Path::is_dir) {
+                return Err(Failure::NoFolder);
+            } else if !may_create {
+                return Err(Failure::NoFile);
+            }
+        }
+        let flags = match mode {
+            Mode::ReadOnly => OpenFlags::SQLITE_OPEN_READ_ONLY,
+            _ if may_create => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,
+            _ => OpenFlags::SQLITE_OPEN_READ_WRITE,
+        };
+        let (connection, is_writable) = (connect(path, flags)?, *mode == Mode::Memory);
+        // SQLite keeps the log beside the target of a link.
+        let real = (!is_writable).then(|| path.canonicalize().unwrap_or_else(|_| path.clone()));
+        let identities = real.into_iter().map(|path| (path.clone(), identity_of(&path))).collect();
+        Ok(Self { connection, wal: None, identities, is_writable, is_durable: true, has_moved: false })
+    }
+
+    /// Fails if the path no longer leads to the open file. Its commits would then be lost silently.
+    ///
+    /// The file is not opened again, because other connections may still use the same log for the old file.
+    pub(super) fn check_place(&mut self) -> Outcome<()> {
+        let is_gone = |(path, known): &(PathBuf, _)| match path.metadata() {
+            Ok(found) => Some(identity(&found)) != *known,
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        };
+        if !self.has_moved && self.identities.iter().any(is_gone) {
+            self.has_moved = true;
+            // Makes a moved file whole, and keeps the old log from damaging a new file.
+            if let Err(error) = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
+                tracing::warn!(target: LOG, error = %Escaped(error), "cannot empty the log of a moved file");
+            }
+        }
+        if self.has_moved { Err(Failure::Moved) } else { Ok(()) }
+    }
+
+    /// Turns on the write-ahead log. A file without queues stays as it is, unless the work creates them.
+    fn prepare_for_writing(&mut self, access: Access) -> Outcome<()> {
+        let Some((path, _)) = self.identities.first().cloned() else { return Ok(()) };
+        if schema::version(&self.connection)? == 0 && access != Access::Create {
+            return Err(Failure::NoSchema);
+        }
+        let mode: String = self.connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
+        if mode != "wal" {
+            return Err(Failure::NoWal);
+        }
+        // The first read after the change creates the log.
+        let is_shared = schema::is_shared(&self.connection)?;
+        let log = wal::path_of(&path);
+        self.wal =
+            Some(Wal::new(&self.connection, connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE)?, &log)?);
+        self.identities.push((log.clone(), identity_of(&log)));
+        self.is_writable = true;
+        checks::warn_about_file(&path, is_shared);
+        Ok(())
+    }
+
+    /// Begins a transaction on tables of a known version. One that writes takes the lock at once, so its work cannot fail
+    /// for a lock.
+    pub(super) fn begin(&mut self, access: Access) -> Outcome<()> {
+        self.check_place()?;
+        if access == Access::Read {
+            self.run("BEGIN")?;
+        } else {
+            if !self.is_writable {
+                self.prepare_for_writing(access)?;
+            }
+            if self.is_durable != (access >= Access::Durable) {
+                let level = if self.is_durable { "NORMAL" } else { "FULL" };
+                self.connection.execute_batch(&format!("PRAGMA synchronous = {level}"))?;
+                self.is_durable = !self.is_durable;
+            }
+            self.run("BEGIN IMMEDIATE")?;
+        }
+        let checked = match access {
+            Access::Create => schema::version(&self.connection).map(drop),
+            _ => schema::check(&self.connection),
+        };
+        checked.inspect_err(|_| self.roll_back())
+    }
+
+    pub(super) fn commit(&self) -> Outcome<()> {
+        self.run("COMMIT").inspect_err(|_| self.roll_back()).map_err(|failure| match failure {
+            Failure::Sqlite(error) if error.sqlite_error_code() == Some(ErrorCode::SystemIoFailure) => {
+                Failure::Uncertain(Arc::clone(&error))
+            }
+            failure => failure,
+        })
+    }
+
+    /// Ends the transaction, unless an error has ended it.
+    pub(super) fn roll_back(&self) {
+        if !self.connection.is_autocommit()
+            && let Err(failure) = self.run("ROLLBACK")
+        {
+            tracing::warn!(target: LOG, error = %Escaped(format!("{failure:?}")), "cannot roll back a transaction");
+        }
+    }
+
+    fn run(&self, statement: &str) -> Outcome<()> {
+        self.connection.prepare_cached(statement)?.execute([])?;
+        Ok(())
+    }
+
+    /// Moves the log into the file, if it is long or the disk is full.
+    pub(super) fn checkpoint(&mut self, is_disk_full: bool) {
+        let Some(size) = self.wal.as_mut().and_then(|wal| wal.size_if_due(is_disk_full)) else { return };
+        let done = self.run("BEGIN IMMEDIATE").and_then(|()| {
+            let done = self.wal.as_mut().map_or(Ok(()), |wal| wal.checkpoint(size));
+            self.roll_back();
+            done
+        });
+        if let (Some(wal), Err(failure)) = (&mut self.wal, done) {
+            wal.note_failure(size, failure);
+        }
+    }
+
+    /// Closes one file at a time. SQLite 3.51.0 and 3.51.1 can deadlock if two threads close the same one.
+    pub(super) fn close(self) {
+        static CLOSING: Mutex<()> = Mutex::new(());
+        let _alone = CLOSING.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(self);
+    }
+}

@@ -1,0 +1,165 @@
+//! Runs work on the thread that owns the file, and waits for its result within a time limit.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use super::LOG;
+use super::errors::{Failure, Outcome};
+use super::jobs::{Access, Jobs, Ticket, Work};
+use super::options::{LOCK_LIMIT, Options};
+use super::transaction::Transaction;
+use super::worker::Worker;
+use crate::clock::{SystemClock, within};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
+const SOURCE_LIMIT: Duration = Duration::from_secs(8);
+
+/// A call, without its work.
+#[derive(Clone, Copy)]
+pub(super) struct Call {
+    pub(super) operation: &'static str,
+    pub(super) access: Access,
+    /// The time for which it waits while nothing is committed.
+    pub(super) limit: Duration,
+}
+
+impl Call {
+    pub(super) const fn new(operation: &'static str, access: Access) -> Self {
+        Self { operation, access, limit: LOCK_LIMIT }
+    }
+
+    pub(super) const fn of_source(operation: &'static str, access: Access) -> Self {
+        Self { operation, access, limit: SOURCE_LIMIT }
+    }
+}
+
+/// The owner of the worker, which ends when this is closed or dropped.
+pub(super) struct Database {
+    jobs: Arc<Jobs>,
+    path: PathBuf,
+    ended: CancellationToken,
+}
+
+impl Database {
+    pub(super) fn start(options: &Options) -> Result<Self> {
+        let (jobs, ended) = (Arc::<Jobs>::default(), CancellationToken::new());
+        let (worker, guard) = (Worker::new(options.clone(), Arc::clone(&jobs)), ended.clone().drop_guard());
+        let thread = std::thread::Builder::new().name("windlass-sqlite".into()).spawn(move || {
+            worker.run();
+            drop(guard);
+        });
+        thread.map_err(|error| {
+            let text = "cannot start a thread; raise the limit for processes";
+            Error::new(ErrorKind::Other, "open").with_message(text).with_source(error)
+        })?;
+        Ok(Self { jobs, path: options.path.clone(), ended })
+    }
+
+    /// Runs `work` in a transaction, which other work may share. The first poll decides its place in the order. Dropping
+    /// the future withdraws the work, unless it has started.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        call: Call,
+        work: impl FnMut(&mut Transaction<'_>) -> Outcome<T> + Send + 'static,
+    ) -> Result<T> {
+        self.try_run(call, work).await.map_err(|failure| self.explain(call, failure))
+    }
+
+    /// Like [`run`](Self::run), but returns `None` if the file or its tables do not exist yet.
+    pub(super) async fn run_if_created<T: Send + 'static>(
+        &self,
+        call: Call,
+        work: impl FnMut(&mut Transaction<'_>) -> Outcome<T> + Send + 'static,
+    ) -> Result<Option<T>> {
+        match self.try_run(call, work).await {
+            Err(failure) if failure.has_no_queues() => Ok(None),
+            done => done.map(Some).map_err(|failure| self.explain(call, failure)),
+        }
+    }
+
+    pub(super) fn explain(&self, call: Call, failure: Failure) -> Error {
+        failure.explain(call.operation, &self.path)
+    }
+
+    pub(super) async fn try_run<T: Send + 'static>(
+        &self,
+        Call { access, limit, .. }: Call,
+        work: impl FnMut(&mut Transaction<'_>) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        let (reply, mut result) = oneshot::channel();
+        let work = Box::new(Replying { work, output: None, reply });
+        let (ticket, mut commits) = self.jobs.push(access, work).ok_or(Failure::Closed)?;
+        let (mut waiting, mut has_started) = (Waiting { jobs: &self.jobs, ticket: Some(ticket) }, false);
+        loop {
+            if let Some(result) = within(&SystemClock, limit, &mut result).await {
+                waiting.ticket = None;
+                return result.unwrap_or(Err(Failure::Closed));
+            }
+            // The limit starts again while earlier jobs are committed, so a burst does not exceed it.
+            if std::mem::replace(&mut commits, self.jobs.commits()) != commits {
+                continue;
+            }
+            if self.jobs.withdraw(ticket) {
+                return Err(Failure::Locked(limit));
+            }
+            if std::mem::replace(&mut has_started, true) {
+                return Err(Failure::Hanging(limit));
+            }
+        }
+    }
+
+    /// Waits until the worker has done its jobs, and has closed the file.
+    pub(super) async fn close(&self) {
+        self.jobs.close();
+        if within(&SystemClock, SOURCE_LIMIT, self.ended.cancelled()).await.is_none() {
+            tracing::warn!(target: LOG, "the file is still busy; it is closed in the background");
+        }
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.jobs.close();
+    }
+}
+
+/// A caller whose job may not have started.
+struct Waiting<'a> {
+    jobs: &'a Jobs,
+    ticket: Option<Ticket>,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if let Some(ticket) = self.ticket {
+            self.jobs.withdraw(ticket);
+        }
+    }
+}
+
+struct Replying<F, T> {
+    work: F,
+    output: Option<Outcome<T>>,
+    reply: oneshot::Sender<Outcome<T>>,
+}
+
+impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Outcome<T> + Send> Work for Replying<F, T> {
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Outcome<()> {
+        self.output = match (self.work)(transaction) {
+            output @ (Ok(_) | Err(Failure::Rejected(_))) => Some(output),
+            Err(failure) => return Err(failure),
+        };
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>, outcome: Outcome<()>) {
+        let Self { output, reply, .. } = *self;
+        // The caller may have left.
+        let _ = reply.send(outcome.and_then(|()| output.unwrap_or(Err(Failure::Closed))));
+    }
+}

@@ -1,0 +1,124 @@
+//! Fetches and settles the messages of one source.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::database::{Call, Database};
+use super::errors::Outcome;
+use super::jobs::Access;
+use super::leases::{Change, Source};
+use super::message::{Stored, Token};
+use super::transaction::Transaction;
+use super::{checks, retention};
+use crate::clock::LONGEST_WAIT;
+use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::common::retention::{Retention, Trimmer};
+use crate::engine::{Action, Findings, Look};
+use crate::error::Result;
+use crate::message::Message;
+use crate::source::Capabilities;
+
+/// The number of messages for one job, which then holds the write lock for a few milliseconds.
+const LARGEST_JOB: usize = 1_000;
+
+pub(super) struct SqliteDriver {
+    database: Arc<Database>,
+    source: Arc<Source>,
+    trimmer: Trimmer,
+}
+
+impl SqliteDriver {
+    pub(super) fn new(database: &Arc<Database>, source: Source, limits: Retention) -> Self {
+        let source = Arc::new(source);
+        let shared = (Arc::clone(database), Arc::clone(&source));
+        let trimmer = Trimmer::new(limits, &source.queue, &source.dead_letters, move |trim| {
+            let ((database, source), call) = (shared.clone(), Call::of_source("trim", Access::Write));
+            async move {
+                database
+                    .run(call, move |transaction| retention::trim(transaction, &source.dead_letters, trim))
+                    .await
+            }
+        });
+        Self { database: Arc::clone(database), source, trimmer }
+    }
+}
+
+impl BuiltinDriver for SqliteDriver {
+    type Token = Token;
+
+    fn queue_name(&self) -> &str {
+        &self.source.queue
+    }
+
+    fn facts(&self) -> SourceFacts {
+        SourceFacts {
+            largest_fetch: LARGEST_JOB,
+            // The worker polls for all sources.
+            poll_interval: LONGEST_WAIT,
+            looks: true,
+            ..SourceFacts::new("sqlite", Capabilities::new().with_lease(Some(self.source.lease)))
+        }
+    }
+
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, Token)>> {
+        // Random, so that a late settlement finds no message after a backup was restored.
+        let (source, delivery) =
+            (Arc::clone(&self.source), (Uuid::new_v4().as_u64_pair().1 >> 2).cast_signed());
+        let lease = move |transaction: &mut Transaction<'_>| source.lease(transaction, request, delivery);
+        let rows = self.database.run(Call::of_source("receive", Access::Write), lease).await?;
+        let convert = |stored: Stored| {
+            let token = Token::new(&stored, delivery);
+            (stored.into_message(&self.source.queue).with_metadata(token.clone()), token)
+        };
+        Ok(rows.into_iter().map(convert).collect())
+    }
+
+    async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let mut results = Vec::with_capacity(batch.len());
+        for part in batch.chunks(LARGEST_JOB) {
+            let changes = Vec::from_iter(
+                part.iter().map(|(token, action)| (token.clone(), Change::new(token, action))),
+            );
+            let source = Arc::clone(&self.source);
+            let settled = self.database.run(Call::of_source("settle", Access::Write), move |transaction| {
+                let settle = |(token, change): &(Token, Result<Change>)| match change {
+                    Ok(change) => source.settle(transaction, token, change),
+                    Err(error) => Ok(Err(error.clone())),
+                };
+                changes.iter().map(settle).collect::<Outcome<Vec<_>>>()
+            });
+            match settled.await {
+                Ok(settled) => results.extend(settled),
+                Err(error) if results.is_empty() => return Err(error),
+                Err(error) => {
+                    results.resize(batch.len(), Err(error));
+                    break;
+                }
+            }
+        }
+        if batch.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_))) {
+            self.trimmer.wake();
+        }
+        Ok(results)
+    }
+
+    async fn wait(&self) {
+        self.source.woken.notified().await;
+    }
+
+    async fn look(&self, look: Look) -> Result<Findings> {
+        let source = Arc::clone(&self.source);
+        // Takes the write lock, so that a source on a read-only file fails when it opens.
+        let call = if look.is_first { Call::new } else { Call::of_source }(look.operation, Access::Write);
+        let findings =
+            self.database.run(call, move |transaction| checks::look(transaction, &source, look)).await?;
+        self.trimmer.wake();
+        Ok(findings)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.trimmer.close().await;
+        Ok(())
+    }
+}

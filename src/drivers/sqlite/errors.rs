@@ -1,0 +1,149 @@
+//! Maps the failures of SQLite to errors.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusqlite::ErrorCode;
+
+use super::schema::VERSION;
+use crate::error::{Error, ErrorKind};
+use crate::queue::missing;
+
+pub(super) type Outcome<T> = Result<T, Failure>;
+
+/// A failure that can end the calls of several operations.
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    /// The work has found this error before it changed anything, so its transaction can go on.
+    Rejected(Error),
+    Sqlite(Arc<rusqlite::Error>),
+    /// The commit has failed, and may still take effect.
+    Uncertain(Arc<rusqlite::Error>),
+    /// Another connection has the lock. The call is repeated, so no caller sees this.
+    Busy,
+    /// The call could not start within this time.
+    Locked(Duration),
+    /// The call has started, and not ended within this time.
+    Hanging(Duration),
+    NoFolder,
+    NoFile,
+    NoSchema,
+    NewerSchema(u32),
+    NoWal,
+    Moved,
+    Closed,
+}
+
+impl From<rusqlite::Error> for Failure {
+    fn from(error: rusqlite::Error) -> Self {
+        match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy | ErrorCode::FileLockingProtocolFailed) => Self::Busy,
+            // SQLite has no code for this.
+            _ if error.to_string().starts_with("no such table: windlass_schema") => Self::NoSchema,
+            _ => Self::Sqlite(Arc::new(error)),
+        }
+    }
+}
+
+impl Failure {
+    pub(super) fn missing_queue(operation: &'static str, queue: &str) -> Self {
+        Self::Rejected(missing(operation, queue))
+    }
+
+    /// Returns true if no queue exists, because the first one creates the file and its tables.
+    pub(super) fn has_no_queues(&self) -> bool {
+        matches!(self, Self::NoFile | Self::NoSchema)
+    }
+
+    pub(super) fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Sqlite(error) => error.sqlite_error_code(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn explain(self, operation: &'static str, path: &Path) -> Error {
+        let error = |kind, text: &str| {
+            Error::new(kind, operation).with_message(text).with_context("file", path.display().to_string())
+        };
+        // Only a publish can be unconfirmed. The other operations can be repeated.
+        let unknown =
+            |kind| if matches!(operation, "publish" | "broadcast") { ErrorKind::Unconfirmed } else { kind };
+        match self {
+            Self::Rejected(error) => error,
+            Self::Sqlite(cause) => {
+                let (kind, is_transient, text) = classify(&cause);
+                let error = error(kind, text).with_transient(is_transient);
+                let error = if text == READ_ONLY { error.for_missing_permission() } else { error };
+                error.with_source(cause.to_string())
+            }
+            Self::Uncertain(cause) => error(unknown(ErrorKind::Other), DISK).with_source(cause.to_string()),
+            Self::Busy => error(ErrorKind::Timeout, "another connection has locked the file; try again"),
+            Self::Locked(time) => error(
+                ErrorKind::Timeout,
+                &format!(
+                    "another connection has locked the file for {time:?}; keep transactions short, and publish \
+                     within one through `windlass_publish`"
+                ),
+            ),
+            Self::Hanging(time) => {
+                error(unknown(ErrorKind::Timeout), &format!("the disk has not answered for {time:?}; check it"))
+            }
+            Self::NoFolder => error(ErrorKind::NotFound, "the folder does not exist; create it, or check the path"),
+            Self::NoFile => error(
+                ErrorKind::NotFound,
+                "the file does not exist; check the path, or create it with `create_queue` and without `mode`",
+            ),
+            Self::NoSchema => error(ErrorKind::NotFound, "the file has no queues; create one with `create_queue`"),
+            Self::NewerSchema(found) => error(
+                ErrorKind::Unsupported,
+                &format!("the schema has version {found}, and this program knows only {VERSION}; upgrade windlass"),
+            ),
+            Self::NoWal => error(
+                ErrorKind::Unsupported,
+                "the file cannot have a write-ahead log; move it to a disk of this machine",
+            ),
+            Self::Moved => error(
+                ErrorKind::Other,
+                "the file or its `-wal` file was deleted, moved or replaced while it was open; stop all programs that \
+                 use it, and start them again",
+            )
+            .with_transient(false),
+            Self::Closed => Error::new(ErrorKind::Closed, operation),
+        }
+    }
+}
+
+const READ_ONLY: &str = "cannot open or write the file; let this user write to it, to its `-wal` and `-shm` files and \
+                         to its folder, and do not set `mode=ro`";
+
+const DISK: &str = "cannot read or write the disk; check its health, its free space and the quota";
+
+/// Returns the kind of an error, whether it is transient, and its cause with the fix.
+fn classify(error: &rusqlite::Error) -> (ErrorKind, bool, &'static str) {
+    match error.sqlite_error_code() {
+        Some(ErrorCode::DiskFull) => (ErrorKind::Refused, true, "the disk is full; free some space"),
+        Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::PermissionDenied) => {
+            (ErrorKind::Refused, false, READ_ONLY)
+        }
+        Some(ErrorCode::NotADatabase) => {
+            (ErrorKind::Invalid, false, "the file is no SQLite database, or it is encrypted; check the path")
+        }
+        Some(ErrorCode::DatabaseCorrupt) => {
+            (ErrorKind::Other, false, "the file is damaged; restore a backup, or use `.recover` in `sqlite3`")
+        }
+        Some(ErrorCode::TooBig) => (ErrorKind::Refused, false, "the message is too large; send less"),
+        Some(ErrorCode::ConstraintViolation) => (
+            ErrorKind::Refused,
+            false,
+            "a constraint or a trigger has refused the change; check those of the file",
+        ),
+        Some(ErrorCode::SystemIoFailure) => (ErrorKind::Other, true, DISK),
+        _ => (
+            ErrorKind::Other,
+            true,
+            "SQLite has failed; if a table of windlass is missing, run `windlass migrate`",
+        ),
+    }
+}

@@ -1,0 +1,77 @@
+//! Stores the owners of exclusive queues.
+
+use std::sync::Arc;
+
+use rusqlite::OptionalExtension;
+
+use super::database::{Call, Database};
+use super::errors::Outcome;
+use super::jobs::Access;
+use super::transaction::{Transaction, millis};
+use super::{queues, schema};
+use crate::drivers::common::exclusive::{Ownership, Registry};
+use crate::error::Result;
+
+const ACQUIRE: &str =
+    "INSERT OR IGNORE INTO windlass_queues (name, owner, expires_at, topic) VALUES (?1, ?2, ?3, ?4)";
+const RENEW: &str =
+    "UPDATE windlass_queues SET expires_at = ?4 WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
+const IS_OWNER: &str = "SELECT 1 FROM windlass_queues WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
+const EXPIRE: &str = "UPDATE windlass_queues SET expires_at = 0 WHERE name = ?1 AND owner = ?2";
+const EXPIRED: &str = "SELECT name FROM windlass_queues WHERE expires_at <= ?1 LIMIT 1";
+
+pub(super) struct SqliteRegistry(pub(super) Arc<Database>);
+
+fn renew(transaction: &Transaction<'_>, Ownership { queue, owner, lease, .. }: &Ownership) -> Outcome<bool> {
+    Ok(transaction.execute(RENEW, (queue, owner, transaction.now, transaction.now + millis(*lease)))? > 0)
+}
+
+impl Registry for SqliteRegistry {
+    async fn acquire(&self, ownership: &Ownership) -> Result<bool> {
+        let (call, ownership) = (Call::of_source(ownership.operation(), Access::Create), ownership.clone());
+        let acquired = self.0.run(call, move |transaction| {
+            let Ownership { queue, topic, owner, lease } = &ownership;
+            schema::create(transaction.connection)?;
+            queues::delete_if_expired(transaction, queue)?;
+            transaction.execute(ACQUIRE, (queue, owner, transaction.now + millis(*lease), topic))?;
+            renew(transaction, &ownership)
+        });
+        acquired.await
+    }
+
+    async fn renew(&self, ownership: &Ownership) -> Result<bool> {
+        let (call, ownership) = (Call::of_source("renew", Access::Write), ownership.clone());
+        Ok(self.0.run_if_created(call, move |transaction| renew(transaction, &ownership)).await?
+            == Some(true))
+    }
+
+    async fn is_owner(&self, Ownership { queue, owner, .. }: &Ownership) -> Result<bool> {
+        let (call, queue, owner) = (Call::of_source("receive", Access::Read), queue.clone(), owner.clone());
+        self.0
+            .run(call, move |transaction| {
+                Ok(transaction.prepare(IS_OWNER)?.exists((&queue, &owner, transaction.now))?)
+            })
+            .await
+    }
+
+    /// The queue expires first, so that its name is free while its messages are deleted.
+    async fn release(&self, Ownership { queue, owner, .. }: &Ownership) -> Result<()> {
+        let (call, queue, owner) = (Call::of_source("close", Access::Write), queue.clone(), owner.clone());
+        let released = self.0.run_if_created(call, move |transaction| {
+            let is_owner = transaction.execute(EXPIRE, (&queue, &owner))? > 0;
+            Ok(is_owner && !queues::delete_step(transaction, &queue)?)
+        });
+        if released.await? == Some(true) { self.remove_expired().await } else { Ok(()) }
+    }
+
+    async fn remove_expired(&self) -> Result<()> {
+        let step = |transaction: &mut Transaction<'_>| {
+            let expired =
+                transaction.prepare(EXPIRED)?.query_row([transaction.now], |row| row.get::<_, String>(0));
+            expired.optional()?.map(|queue| queues::delete_step(transaction, &queue)).transpose()
+        };
+        let call = Call::new("remove expired queues", Access::Write);
+        while self.0.run_if_created(call, step).await?.flatten().is_some() {}
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! Converts rows to messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use rusqlite::Row;
+use rusqlite::types::ValueRef;
+
+use super::errors::Outcome;
+use crate::engine::json;
+use crate::message::Message;
+
+/// Selects the ready messages of the queue `?1` at the time `?2`, in their order, for [`Stored::read`].
+///
+/// The index is named, because the statistics of an application's `ANALYZE` are soon wrong for a queue.
+macro_rules! select_ready {
+    ($condition:literal) => {
+        concat!(
+            "SELECT number, due_at, attempt, unsettled, id, properties, body
+            FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
+            WHERE queue = ?1 AND coalesce(ends_at, 0) <= ?2 AND ",
+            $condition,
+            " ORDER BY due_at, number"
+        )
+    };
+}
+pub(super) use select_ready;
+
+/// Identifies one delivery of a row.
+#[derive(Clone)]
+pub(super) struct Token {
+    pub(super) number: i64,
+    pub(super) delivery: i64,
+    pub(super) attempt: u32,
+    /// True if the handler may ack the message in its own transaction. The driver must then never delete it.
+    claimed: Arc<AtomicBool>,
+}
+
+impl Token {
+    pub(super) fn new(stored: &Stored, delivery: i64) -> Self {
+        Self { number: stored.number, delivery, attempt: stored.attempt, claimed: Arc::default() }
+    }
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.claimed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the argument for `windlass_ack`.
+    pub(super) fn claim(&self) -> String {
+        self.claimed.store(true, Ordering::Relaxed);
+        format!("{}.{}", self.number, self.delivery)
+    }
+}
+
+/// A row. Its caller parses the properties, so that the worker holds the lock for a shorter time.
+pub(super) struct Stored {
+    pub(super) number: i64,
+    pub(super) due_at: i64,
+    attempt: u32,
+    pub(super) unsettled: u32,
+    id: String,
+    properties: Option<String>,
+    body: Bytes,
+}
+
+impl Stored {
+    /// Accepts values of any type, because SQLite does, and one odd row must not stop its queue.
+    pub(super) fn read(row: &Row<'_>) -> Outcome<Self> {
+        let count = |column| row.get::<_, u32>(column).unwrap_or_default();
+        let text = |column| row.get_ref(column).map(|value| bytes(value).map(lossy));
+        Ok(Self {
+            number: row.get(0)?,
+            due_at: row.get(1)?,
+            attempt: count(2).max(1),
+            unsettled: count(3),
+            id: text(4)?.unwrap_or_default(),
+            properties: text(5)?,
+            body: bytes(row.get_ref(6)?).unwrap_or_default().into(),
+        })
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.body.len() + self.properties.as_ref().map_or(0, String::len)
+    }
+
+    pub(super) fn into_message(self, queue: &str) -> Message {
+        let message = Message::identified(self.id, self.body)
+            .with_attempt(self.attempt)
+            .with_unsettled_deliveries(self.unsettled);
+        json::received(message, self.properties.as_deref(), queue)
+    }
+}
+
+fn bytes(value: ValueRef<'_>) -> Option<Vec<u8>> {
+    match value {
+        ValueRef::Null => None,
+        ValueRef::Integer(number) => Some(number.to_string().into()),
+        ValueRef::Real(number) => Some(format!("{number:?}").into()),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Some(bytes.to_vec()),
+    }
+}
+
+fn lossy(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+}

@@ -1,0 +1,60 @@
+//! Creates and deletes queues.
+
+use super::database::{Call, Database};
+use super::errors::{Failure, Outcome};
+use super::jobs::Access;
+use super::schema;
+use super::transaction::Transaction;
+use crate::drivers::common::exclusive::taken;
+use crate::error::Result;
+use crate::queue::dead_letter_queue;
+
+/// The number of messages that one transaction deletes, so that other writers get their turn.
+const BATCH: usize = 2_000;
+
+const PURGE: &str = "
+DELETE FROM windlass_messages WHERE number IN (
+    SELECT number FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 LIMIT ?2
+)";
+
+/// Creates a queue, its dead-letter queue, and the file and its tables if they are missing.
+pub(super) async fn create(database: &Database, queue: &str) -> Result<()> {
+    let queues = [queue.to_owned(), dead_letter_queue(queue)];
+    let created = database.run(Call::new("create queue", Access::Create), move |transaction| {
+        schema::create(transaction.connection)?;
+        if transaction.has_owner(&queues[0])? {
+            return Err(Failure::Rejected(taken("create queue", &queues[0])));
+        }
+        queues.iter().try_for_each(|queue| insert(transaction, queue))
+    });
+    created.await
+}
+
+pub(super) fn insert(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<()> {
+    delete_if_expired(transaction, queue)?;
+    transaction.execute("INSERT OR IGNORE INTO windlass_queues (name) VALUES (?1)", [queue]).map(drop)
+}
+
+pub(super) fn delete_if_expired(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<()> {
+    if transaction.has_queue(queue)? { Ok(()) } else { transaction.delete_queue(queue) }
+}
+
+pub(super) async fn delete(database: &Database, queue: &str) -> Result<()> {
+    loop {
+        let queue = queue.to_owned();
+        let call = Call::new("delete queue", Access::Durable);
+        let step = database.run_if_created(call, move |transaction| delete_step(transaction, &queue));
+        if step.await? != Some(false) {
+            return Ok(());
+        }
+    }
+}
+
+/// Deletes some messages, and the queue if no other is left. Returns true if the queue is gone.
+pub(super) fn delete_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
+    let is_empty = transaction.execute(PURGE, (queue, BATCH as i64))? < BATCH;
+    if is_empty {
+        transaction.delete_queue(queue)?;
+    }
+    Ok(is_empty)
+}

@@ -1,0 +1,39 @@
+//! Creates the tables, and checks their version.
+
+use rusqlite::Connection;
+
+use super::SCHEMA;
+use super::errors::{Failure, Outcome};
+
+pub(super) const VERSION: u32 = 1;
+
+/// Returns the version of the tables, or 0 if the file has none.
+pub(super) fn version(connection: &Connection) -> Outcome<u32> {
+    let found = connection
+        .prepare_cached("SELECT coalesce(max(version), 0) FROM windlass_schema")
+        .and_then(|mut select| select.query_row([], |row| row.get(0)));
+    match found.map_err(Failure::from) {
+        Ok(version) if version > VERSION => Err(Failure::NewerSchema(version)),
+        Err(Failure::NoSchema) => Ok(0),
+        found => found,
+    }
+}
+
+/// Fails unless the file has tables that this version can use.
+pub(super) fn check(connection: &Connection) -> Outcome<()> {
+    if version(connection)? == 0 { Err(Failure::NoSchema) } else { Ok(()) }
+}
+
+/// Creates the parts that are missing. Returns the earlier version.
+pub(super) fn create(connection: &Connection) -> Outcome<u32> {
+    let earlier = version(connection)?;
+    connection.execute_batch(SCHEMA)?;
+    Ok(earlier)
+}
+
+/// Returns true if the file also has tables of an application.
+pub(super) fn is_shared(connection: &Connection) -> Outcome<bool> {
+    let select = "SELECT 1 FROM sqlite_master
+        WHERE type = 'table' AND name NOT GLOB 'windlass_*' AND name NOT GLOB 'sqlite_*'";
+    Ok(connection.prepare_cached(select)?.exists([])?)
+}
