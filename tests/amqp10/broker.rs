@@ -6,8 +6,6 @@ use crate::url;
 
 broker_tests! {
     async { windlass::open(&url(&Node::shared().await.uri())).await.unwrap() };
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
     skip a_fetch_stops_at_the_limit_in_bytes: "the broker pushes messages, and limits only their number";
     skip a_message_is_published_after_its_delay: "only retries can be delayed over AMQP 1.0";
 }

@@ -15,7 +15,6 @@ fn kind<T>(result: Result<T>) -> ErrorKind {
 
 broker_tests! {
     async { windlass::open("memory:").await.unwrap() };
-    skip claims_and_broadcasts_are_unsupported: "both are supported";
 }
 
 #[tokio::test]
@@ -24,13 +23,6 @@ async fn main_prints_an_error_with_its_causes() {
     let error = broker.publish("order", "{}").await.unwrap_err();
     let causes = "no such queue: queue \"order\" does not exist; create it with `create_queue`";
     assert_eq!(format!("{error:?}"), format!("publish: {causes}"), "`main` prints `Debug`");
-}
-
-#[tokio::test]
-async fn a_claimed_queue_has_no_other_source() {
-    let broker = windlass::open("memory:").await.unwrap();
-    let _owner = broker.claim("mine").await.unwrap();
-    assert_eq!(kind(broker.source("mine").await), ErrorKind::AlreadyClaimed);
 }
 
 #[tokio::test]

@@ -25,4 +25,5 @@ mod selecting;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
+mod topics;
 mod transfer;

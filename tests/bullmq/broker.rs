@@ -23,9 +23,15 @@ pub(crate) const LEASE: Duration = Duration::from_secs(30);
 
 broker_tests! {
     connect(LEASE);
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
 }
+
+crate::support::cases::case!(
+    run,
+    broker_cases,
+    tokio::test,
+    claims_and_broadcasts_are_unsupported,
+    connect(LEASE)
+);
 
 crate::support::imitation_cases::imitation_tests!("bullmq", connect(LEASE));
 

@@ -19,12 +19,18 @@ async fn connect() -> Broker {
 
 broker_tests! {
     connect();
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
     skip a_message_is_published_after_its_delay: "only retries can be delayed";
     skip a_fetch_stops_at_the_limit_in_bytes: "fetched records count as ready until they are committed";
     skip a_slow_consumer_leaves_messages_to_others: "a partition has one owner";
 }
+
+crate::support::cases::case!(
+    run,
+    broker_cases,
+    tokio::test,
+    claims_and_broadcasts_are_unsupported,
+    connect()
+);
 
 crate::support::imitation_cases::imitation_tests!("kafka", connect());
 

@@ -15,8 +15,6 @@ async fn connect() -> Broker {
 
 broker_tests! {
     connect();
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
     skip a_message_is_published_after_its_delay: "needs NATS 2.12; `delays` tests it";
 }
 

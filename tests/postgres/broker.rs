@@ -14,8 +14,6 @@ const IN_ORDER: &str = "load_balance_hosts=disable";
 
 broker_tests! {
     async { windlass::open(&url(shared_server().await)).await.unwrap() };
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
 }
 
 crate::support::imitation_cases::imitation_tests!("postgres", async {

@@ -6,7 +6,6 @@ use crate::support::rabbit::{Node, counts};
 
 broker_tests! {
     async { broker_with("any").await.1 };
-    skip claims_and_broadcasts_are_unsupported: "both are supported";
     skip a_fetch_stops_at_the_limit_in_bytes: "the broker pushes messages, and limits only their number";
 }
 

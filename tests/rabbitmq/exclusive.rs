@@ -8,9 +8,14 @@ use windlass::clock::{SystemClock, within};
 use windlass::source::{Health, Nack};
 use windlass::{Broker, ErrorKind, Message, MessageSource, Result};
 
+use crate::broker_with;
 use crate::support::rabbit::{Node, QueueType, Raw};
+use crate::support::topic_cases::{receive_id, topic_tests};
 use crate::support::{Proxy, bounded, receive, until, until_some};
-use crate::{broker_with, until_ready};
+
+topic_tests! {
+    async { Node::shared().await.uri() };
+}
 
 /// Connects through a proxy and directly.
 async fn connect() -> (Proxy, Broker, Broker) {
@@ -18,12 +23,6 @@ async fn connect() -> (Proxy, Broker, Broker) {
     let proxy = Proxy::start(node.amqp_port());
     let proxied = windlass::open(&node.uri_at(proxy.port())).await.unwrap();
     (proxy, proxied, windlass::open(&node.uri()).await.unwrap())
-}
-
-async fn receive_id(source: &dyn MessageSource) -> String {
-    let delivery = until_some("a message comes", async || source.receive().await.ok()).await;
-    source.ack(delivery.receipt).await.unwrap();
-    delivery.message.id().to_owned()
 }
 
 /// Cuts the connection of a source, and publishes until it receives a message.
@@ -112,30 +111,6 @@ async fn a_lost_claim_is_regained_when_the_new_owner_leaves() {
     assert_eq!(waiting.await.unwrap(), ("b".to_owned(), Health::Ready));
 }
 
-#[tokio::test]
-async fn a_released_claim_still_belongs_to_its_owner() {
-    let (_proxy, broker, _) = connect().await;
-    let owner = broker.claim("released").await.unwrap();
-    owner.release().await.unwrap();
-    assert_eq!(broker.claim("released").await.err().unwrap().kind(), ErrorKind::AlreadyClaimed);
-    broker.publish("released", Message::new("{}").with_id("a")).await.unwrap();
-    assert_eq!(receive_id(&*owner).await, "a");
-}
-
-/// The owner and the other connection use the same wait queue.
-#[tokio::test]
-async fn a_claimed_queue_receives_delayed_messages_of_other_connections() {
-    let (_proxy, broker, other) = connect().await;
-    let owner = broker.claim("claimed-later").await.unwrap();
-    let delay = Duration::from_millis(10);
-    other.publish_after("claimed-later", "{}", delay).await.unwrap();
-    for attempt in 1..=2 {
-        let delivery = receive(&owner).await;
-        assert_eq!(delivery.message.attempt(), attempt);
-        owner.nack(delivery.receipt, Nack::retry_after(delay, "test")).await.unwrap();
-    }
-}
-
 /// The broker deletes an unused wait queue. Here, this takes 8 s, and the second retry starts after 5 s.
 #[tokio::test]
 async fn retries_of_a_subscription_outlive_the_time_limit_of_their_queue() {
@@ -150,25 +125,6 @@ async fn retries_of_a_subscription_outlive_the_time_limit_of_their_queue() {
         assert_eq!(delivery.message.attempt(), attempt);
         subscriber.nack(delivery.receipt, Nack::retry_after(Duration::from_secs(5), "test")).await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn one_of_many_claims_at_once_succeeds() {
-    let (_proxy, broker, other) = connect().await;
-    let claims = (0..10).map(|index| if index % 2 == 0 { &broker } else { &other }.claim("popular"));
-    let claims = futures::future::join_all(claims).await;
-    let kinds: Vec<_> = claims.iter().filter_map(|claim| Some(claim.as_ref().err()?.kind())).collect();
-    assert_eq!(kinds, [ErrorKind::AlreadyClaimed; 9]);
-}
-
-#[tokio::test]
-async fn a_claim_leaves_an_ordinary_queue_alone() {
-    let (_proxy, broker, _) = connect().await;
-    broker.create_queue("ordinary").await.unwrap();
-    broker.publish("ordinary", "{}").await.unwrap();
-    let error = broker.claim("ordinary").await.err().unwrap();
-    assert!(!error.is_transient(), "{error}");
-    until_ready(&broker, "ordinary", 1).await;
 }
 
 #[tokio::test]
@@ -199,13 +155,6 @@ async fn a_claim_is_free_again_if_its_channel_was_closed_before() {
 }
 
 #[tokio::test]
-async fn a_claim_that_is_dropped_unused_is_free_again() {
-    let (_proxy, broker, other) = connect().await;
-    drop(broker.claim("dropped").await.unwrap());
-    until("the queue is free", async || other.claim("dropped").await.is_ok()).await;
-}
-
-#[tokio::test]
 async fn closing_a_lost_claim_keeps_a_queue_that_another_program_created() {
     let (proxy, broker, _) = connect().await;
     let owner = broker.claim("replaced").await.unwrap();
@@ -219,15 +168,4 @@ async fn closing_a_lost_claim_keeps_a_queue_that_another_program_created() {
     assert!(bounded("receive", owner.receive()).await.is_err());
     let _ = owner.close().await;
     assert_eq!(raw.count("replaced").await, Some((1, 0)));
-}
-
-#[tokio::test]
-async fn closing_a_claim_keeps_a_queue_that_has_replaced_it() {
-    let broker = windlass::open(&Node::shared().await.uri()).await.unwrap();
-    let owner = broker.claim("claim-replaced").await.unwrap();
-    broker.delete_queue("claim-replaced").await.unwrap();
-    broker.create_queue("claim-replaced").await.unwrap();
-    broker.publish("claim-replaced", "{}").await.unwrap();
-    owner.close().await.unwrap();
-    assert_eq!(broker.browse("claim-replaced", 1).await.unwrap().len(), 1);
 }

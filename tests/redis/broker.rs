@@ -14,8 +14,6 @@ async fn connect() -> Broker {
 
 broker_tests! {
     connect();
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
 }
 
 crate::support::imitation_cases::imitation_tests!("redis", connect());

@@ -5,11 +5,13 @@ use crate::{broker, shared_server};
 
 broker_tests! {
     async { broker(shared_server().await) };
-    skip a_claimed_queue_has_one_owner_and_ends_with_it: "no exclusive queues";
-    skip each_subscriber_gets_a_broadcast: "no topics";
     skip a_fetch_stops_at_the_limit_in_bytes: "a receive has no limit in bytes";
     skip many_messages_are_published_with_one_call_in_their_order: "a standard queue has no order";
 }
+
+crate::support::cases::case!(run, broker_cases, tokio::test, claims_and_broadcasts_are_unsupported, async {
+    broker(shared_server().await)
+});
 
 crate::support::imitation_cases::imitation_tests!("sqs", async { broker(shared_server().await) });
 

@@ -29,9 +29,6 @@ macro_rules! broker_tests {
                 a_retry_can_have_any_delay: $broker,
                 a_slow_consumer_leaves_messages_to_others: $broker,
                 a_message_is_published_after_its_delay: $broker,
-                a_claimed_queue_has_one_owner_and_ends_with_it: $broker,
-                each_subscriber_gets_a_broadcast: $broker,
-                claims_and_broadcasts_are_unsupported: $broker,
                 a_closed_broker_publishes_nothing: $broker,
                 a_delayed_requeue_keeps_the_attempt: $broker,
                 a_fetch_stops_at_the_limit_in_bytes: $broker,
@@ -224,33 +221,7 @@ pub(crate) async fn a_message_is_published_after_its_delay(broker: &Broker) {
     assert_eq!(kind(broker.publish_after("missing", "{}", delay).await), ErrorKind::Unroutable);
 }
 
-pub(crate) async fn a_claimed_queue_has_one_owner_and_ends_with_it(broker: &Broker) {
-    let queue = "claimed";
-    let owner = broker.claim(queue).await.unwrap();
-    assert_eq!(kind(broker.claim(queue).await), ErrorKind::AlreadyClaimed);
-    broker.publish(queue, "old").await.unwrap();
-    owner.close().await.unwrap();
-    assert_eq!(kind(broker.publish(queue, "late").await), ErrorKind::Unroutable);
-    let owner = broker.claim(queue).await.unwrap();
-    broker.publish(queue, "new").await.unwrap();
-    assert_eq!(receive(&owner).await.message.body(), "new");
-}
-
-pub(crate) async fn each_subscriber_gets_a_broadcast(broker: &Broker) {
-    let topic = "news";
-    broker.broadcast(topic, "without subscribers").await.unwrap();
-    let (one, two) = (broker.subscribe(topic).await.unwrap(), broker.subscribe(topic).await.unwrap());
-    broker.broadcast(topic, "first").await.unwrap();
-    for source in [&one, &two] {
-        let delivery = receive(source).await;
-        assert_eq!((&delivery.message.body()[..], source.queue_name()), (&b"first"[..], topic));
-        source.ack(delivery.receipt).await.unwrap();
-    }
-    one.close().await.unwrap();
-    broker.broadcast(topic, "second").await.unwrap();
-    assert_eq!(receive(&two).await.message.body(), "second");
-}
-
+/// For the brokers that do not run [`topic_tests`](super::topic_cases::topic_tests).
 pub(crate) async fn claims_and_broadcasts_are_unsupported(broker: &Broker) {
     assert_eq!(kind(broker.claim("orders").await), ErrorKind::Unsupported);
     assert_eq!(kind(broker.subscribe("orders").await), ErrorKind::Unsupported);

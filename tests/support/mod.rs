@@ -50,6 +50,7 @@ mod server;
 pub(crate) mod stored;
 #[cfg(unix)]
 mod supervisor;
+pub(crate) mod topic_cases;
 mod wait;
 
 pub(crate) use certificates::{Authority, Identity};
