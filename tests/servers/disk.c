@@ -34,6 +34,10 @@ ssize_t pwrite(int file, const void *bytes, size_t size, off_t offset) {
     return lacks_space(file, offset) ? -1 : REAL(pwrite)(file, bytes, size, offset);
 }
 
+ssize_t pwrite64(int file, const void *bytes, size_t size, off64_t offset) {
+    return lacks_space(file, offset) ? -1 : REAL(pwrite64)(file, bytes, size, offset);
+}
+
 ssize_t pwritev(int file, const struct iovec *parts, int count, off_t offset) {
     return lacks_space(file, offset) ? -1 : REAL(pwritev)(file, parts, count, offset);
 }
