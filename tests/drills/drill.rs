@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use tokio_util::task::AbortOnDropHandle;
-use windlass::clock::{Clock, SystemClock};
+use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::consumer::{Progress, RetryPolicy};
 use windlass::error::Chain;
@@ -158,12 +158,45 @@ impl Drill {
 
     /// Waits until a publish fails with this cause. The error must say that nothing was added, and that it can pass.
     pub(crate) async fn refuses(&mut self, cause: &str) {
+        self.refuses_with(ErrorKind::Refused, cause).await;
+    }
+
+    pub(crate) async fn refuses_with(&mut self, kind: ErrorKind, cause: &str) {
+        let error = self.until_refused(cause).await;
+        assert_eq!((error.kind(), error.is_transient()), (kind, true), "{}", Chain(&error));
+        self.seen.push("refuses");
+    }
+
+    async fn until_refused(&self, cause: &str) -> Error {
         let refusal =
             || self.traffic().refusal.clone().filter(|error| Chain(error).to_string().contains(cause));
         self.within(REPORT_LIMIT, cause, || refusal().is_some()).await;
-        let error = refusal().unwrap();
-        assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Refused, true), "{}", Chain(&error));
-        self.seen.push("refuses");
+        refusal().unwrap()
+    }
+
+    /// Waits until a new message is handled, and checks that no publish has failed so far.
+    pub(crate) async fn refuses_nothing(&mut self) {
+        let first = self.traffic().next;
+        self.within(RESUME_LIMIT, "a new message is handled", || {
+            self.traffic().handled.last() >= Some(&first)
+        })
+        .await;
+        if let Some(error) = &self.traffic().refusal {
+            panic!("a publish has failed: {}", Chain(error));
+        }
+        self.seen.push("refuses nothing");
+    }
+
+    /// Checks that the consumer ends with this cause, and that publishes fail with it for good. Returns the text for the guide.
+    pub(crate) async fn ends(mut self, cause: &str) -> String {
+        let report =
+            within(&SystemClock, REPORT_LIMIT, self.consumer.wait()).await.expect("the consumer ends");
+        let failure = report.error.expect("the consumer has failed");
+        assert!(Chain(&failure).to_string().contains(cause), "{}", Chain(&failure));
+        assert!(self.logs.text().lines().any(|line| line.starts_with("ERROR") && line.contains(cause)));
+        assert!(!self.until_refused(cause).await.is_transient());
+        self.seen.push("**ends**");
+        self.seen.join(", ")
     }
 
     /// Publishes 2,500 messages, which are work for about 10 s. Returns their numbers.

@@ -20,6 +20,8 @@ mod rabbitmq;
 #[cfg(all(feature = "bullmq", feature = "redis"))]
 mod redis;
 mod server;
+#[cfg(feature = "sqlite")]
+mod sqlite;
 #[cfg(feature = "sqs")]
 mod sqs;
 #[path = "../support/mod.rs"]

@@ -51,6 +51,7 @@ fn each_cell_of_the_guide_comes_from_a_drill() {
         crate::rabbitmq::amqp10::CELLS,
         crate::redis::bullmq::CELLS,
         crate::redis::streams::CELLS,
+        crate::sqlite::CELLS,
         crate::sqs::CELLS,
     ];
     let cells = std::collections::BTreeSet::from_iter(cells().into_keys());
