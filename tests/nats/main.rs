@@ -13,6 +13,7 @@ mod dead_letters;
 mod delays;
 mod distance;
 mod edits;
+mod exclusive;
 mod existing;
 mod faults;
 mod idle;

@@ -23,6 +23,9 @@ const RECEIVE: &str = "$JS.API.CONSUMER.MSG.NEXT.NAME.* $JS.ACK.>";
 const BROWSE: &str = "$JS.API.STREAM.MSG.GET.NAME";
 const CREATE: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.windlass";
 
+const OWN: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.* $JS.API.CONSUMER.DELETE.NAME.*";
+const DELETE: &str = "$JS.API.STREAM.DELETE.NAME";
+
 /// Starts a server. Each user has rules for streams. A client without a login may do anything.
 async fn start(users: &[(&str, &[(&str, &str)])]) -> Nats {
     let user = |(name, rules): &(&str, &[(&str, &str)])| {
@@ -63,6 +66,30 @@ async fn each_task_works_with_its_rules() {
     assert_eq!(DeadLetters::new(&login(&nats, "inspector").await, queue).list().await.unwrap().len(), 1);
     assert_eq!(DeadLetters::new(&login(&nats, "operator").await, queue).redrive().await.unwrap().done, 1);
     assert_eq!(ack_next(&source).await.body(), "lamp");
+}
+
+#[tokio::test]
+async fn topics_and_claims_work_with_their_rules() {
+    let (topic, queue) = ("news=topic", "mine");
+    let source =
+        |name, dlq| [(name, FIND), (name, RECEIVE), (name, OWN), (dlq, FIND), (dlq, CREATE), (dlq, PUBLISH)];
+    let nats = start(&[
+        ("publisher", &[(topic, PUBLISH), (queue, PUBLISH)]),
+        ("subscriber", &source(topic, "news~dlq")),
+        ("claimant", &[&source(queue, "mine~dlq")[..], &[(queue, DELETE)]].concat()),
+    ])
+    .await;
+    let (publisher, subscriber, claimant) =
+        (login(&nats, "publisher").await, login(&nats, "subscriber").await, login(&nats, "claimant").await);
+    publisher.broadcast("news", "unheard").await.unwrap();
+    assert_error(publisher.subscribe("news").await, ErrorKind::Refused, "STREAM.INFO.news=topic");
+    let sources = [subscriber.subscribe("news").await.unwrap(), claimant.claim(queue).await.unwrap()];
+    publisher.broadcast("news", "lamp").await.unwrap();
+    publisher.publish(queue, "lamp").await.unwrap();
+    for source in sources {
+        assert_eq!(dead_letter_next(&source).await.body(), "lamp");
+        source.close().await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! The requests of JetStream's API, and the parts of their replies that matter here.
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::time::Duration;
 
@@ -28,6 +29,9 @@ pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 
 /// The time for which [`Api::through_election`] waits for a leader. A planned change takes far less.
 const ELECTION_LIMIT: Duration = Duration::from_secs(2);
+
+/// The entry in the metadata of a consumer that names the source of a claim or of a subscription.
+pub(super) const OWNER: &str = "windlass_owner";
 
 /// The settings of a stream. A limit of 0 or less means no limit.
 #[derive(Default, Deserialize)]
@@ -58,6 +62,7 @@ pub(super) struct Content {
     pub(super) messages: i64,
     pub(super) bytes: i64,
     pub(super) first_seq: u64,
+    pub(super) consumer_count: usize,
     /// The time at which the oldest one has arrived, in the format of RFC 3339.
     pub(super) first_ts: String,
 }
@@ -68,9 +73,26 @@ impl Stream {
         self.retention == "workqueue"
     }
 
-    /// Returns true for a stream like those of `create_queue`, which no other program reads.
+    /// Returns true for a stream like those of `create_queue` or `claim`, which no other program reads.
     pub(super) fn is_own(&self) -> bool {
-        self.is_work_queue() && self.subjects.contains(&names::subject(&self.name))
+        self.is_work_queue() && self.subjects.contains(&names::subject(&self.name)) || self.is_claim()
+    }
+
+    pub(super) fn is_claim(&self) -> bool {
+        self.retention == "interest" && self.subjects.contains(&names::claim_mark(&self.name))
+    }
+}
+
+#[derive(Deserialize)]
+struct StreamInfo {
+    config: Stream,
+    #[serde(default)]
+    state: Content,
+}
+
+impl From<StreamInfo> for Stream {
+    fn from(info: StreamInfo) -> Self {
+        Self { content: info.state, ..info.config }
     }
 }
 
@@ -92,6 +114,13 @@ pub(super) struct Consumer {
     pub(super) num_pending: u64,
     /// The number of messages that were delivered and not acked.
     pub(super) num_ack_pending: u64,
+}
+
+impl Consumer {
+    /// Returns the owner, if the consumer belongs to a claim or to a subscription.
+    pub(super) fn owner(&self) -> Option<&str> {
+        self.config.metadata.get(OWNER).map(String::as_str)
+    }
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -124,6 +153,7 @@ pub(super) struct ConsumerConfig {
     pub(super) max_batch: i64,
     pub(super) max_bytes: i64,
     pub(super) max_expires: i64,
+    pub(super) metadata: BTreeMap<String, String>,
 }
 
 impl ConsumerConfig {
@@ -220,8 +250,9 @@ impl Api<'_> {
     ) -> Result<Option<T>> {
         let subject = format!("{}.{endpoint}", self.session.options.api_prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let only_reads = [".INFO.", ".LIST.", ".GET."].iter().any(|verb| endpoint.contains(verb));
-        let may_repeat = self.session.has_peers() && (only_reads || endpoint == "STREAM.NAMES");
+        let only_reads = [".INFO.", ".LIST.", ".GET.", ".NAMES."].iter().any(|verb| endpoint.contains(verb));
+        let may_repeat =
+            self.session.has_peers() && (only_reads || ["STREAM.NAMES", "STREAM.LIST"].contains(&&*endpoint));
         // Earlier requests stay open, because their replies may only be slow.
         let (mut requests, rounds) = (FuturesUnordered::new(), LIMIT.div_duration_f32(ASK_AGAIN) as u32);
         for round in 0..rounds {
@@ -259,27 +290,32 @@ impl Api<'_> {
     }
 
     pub(super) async fn stream(self, name: &str) -> Result<Option<Stream>> {
-        #[derive(Deserialize)]
-        struct Info {
-            config: Stream,
-            #[serde(default)]
-            state: Content,
-        }
-        let info =
-            self.call::<Info>(format!("STREAM.INFO.{name}"), Value::Null, &[Refusal::NO_STREAM]).await?;
-        Ok(info.map(|info| Stream { content: info.state, ..info.config }))
+        let info = self
+            .call::<StreamInfo>(format!("STREAM.INFO.{name}"), Value::Null, &[Refusal::NO_STREAM])
+            .await?;
+        Ok(info.map(Into::into))
     }
 
     pub(super) async fn stream_names(self) -> Result<Vec<String>> {
-        self.list("STREAM.NAMES".into()).await
+        self.list("STREAM.NAMES".into(), json!({})).await
+    }
+
+    /// Returns the streams that take a subject which matches the filter.
+    pub(super) async fn streams_with(self, filter: &str) -> Result<Vec<Stream>> {
+        let found = self.list::<StreamInfo>("STREAM.LIST".into(), json!({ "subject": filter })).await?;
+        Ok(found.into_iter().map(Into::into).collect())
     }
 
     pub(super) async fn consumers(self, stream: &str) -> Result<Vec<Consumer>> {
-        self.list(format!("CONSUMER.LIST.{stream}")).await
+        self.list(format!("CONSUMER.LIST.{stream}"), json!({})).await
+    }
+
+    pub(super) async fn consumer_names(self, stream: &str) -> Result<Vec<String>> {
+        self.list(format!("CONSUMER.NAMES.{stream}"), json!({})).await
     }
 
     /// Returns the items of all pages. A missing stream has none.
-    async fn list<T: DeserializeOwned>(self, endpoint: String) -> Result<Vec<T>> {
+    async fn list<T: DeserializeOwned>(self, endpoint: String, mut request: Value) -> Result<Vec<T>> {
         #[derive(Deserialize)]
         struct Page<T> {
             total: usize,
@@ -288,8 +324,8 @@ impl Api<'_> {
         }
         let mut all = Vec::new();
         loop {
-            let page =
-                self.call(endpoint.clone(), json!({ "offset": all.len() }), &[Refusal::NO_STREAM]).await?;
+            request["offset"] = all.len().into();
+            let page = self.call(endpoint.clone(), request.clone(), &[Refusal::NO_STREAM]).await?;
             let Some(Page { total, items: Some(items) }) = page else { return Ok(all) };
             let is_empty = items.is_empty();
             all.extend(items);
@@ -335,6 +371,13 @@ impl Api<'_> {
         let request = json!({ "stream_name": stream, "config": config, "action": "create" });
         let endpoint = format!("CONSUMER.CREATE.{stream}.{name}");
         self.call::<IgnoredAny>(endpoint, request, &Refusal::CONSUMER_EXISTS).await.map(drop)
+    }
+
+    pub(super) async fn delete_consumer(self, stream: &str, name: &str) -> Result<()> {
+        let missing = [Refusal::NO_STREAM, Refusal::NO_CONSUMER];
+        self.call::<IgnoredAny>(format!("CONSUMER.DELETE.{stream}.{name}"), Value::Null, &missing)
+            .await
+            .map(drop)
     }
 
     pub(super) async fn update_consumer(self, stream: &str, name: &str, config: Value) -> Result<()> {

@@ -7,16 +7,19 @@ use super::LOG;
 use super::api::Api;
 use super::connection::{self, Session};
 use super::driver::NatsDriver;
-use super::names::{Names, check_length};
+use super::names::{Names, check_length, check_topic};
 use super::options::Options;
 use super::publisher::Publisher;
+use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
 use super::{browse, queues};
 use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::common::dialer::{Dialer, log_events};
 use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::common::exclusive::{Owner, Owners};
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::error::Result;
 use crate::message::Message;
@@ -29,6 +32,7 @@ struct Nats {
     /// Serves all calls except those of sources, which have a connection each.
     connection: Arc<Reconnecting<Session>>,
     publisher: Publisher,
+    owners: Arc<Owners<NatsRegistry>>,
 }
 
 pub(super) async fn connect(options: Options) -> Result<Broker> {
@@ -37,8 +41,24 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let servers = Servers::new(options, dialer);
     let connection = Arc::new(connection::connection(&servers, "publish"));
     servers.dialer.start(|| connection.get()).await?;
-    let publisher = Publisher::new(Arc::clone(&connection), servers.options.endpoint.publish_timeout);
-    Ok(Nats { servers, startup, connection, publisher }.into_broker())
+    let endpoint = &servers.options.endpoint;
+    let lease = endpoint.lease.unwrap_or(queues::DEFAULT_LEASE).min(LONGEST_WAIT);
+    let owners = Owners::new(NatsRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease);
+    let publisher = Publisher::new(Arc::clone(&connection), Arc::clone(&owners), endpoint.publish_timeout);
+    Ok(Nats { servers, startup, connection, publisher, owners }.into_broker())
+}
+
+impl Nats {
+    async fn open_exclusive(&self, owner: Owner<NatsRegistry>) -> Result<Arc<dyn MessageSource>> {
+        let connect = || {
+            NatsDriver::new(
+                connection::connection(&self.servers, "consume"),
+                Names::exclusive(owner.ownership()),
+            )
+        };
+        let driver = self.startup.repeat(connect).await?;
+        owner.open(driver).await
+    }
 }
 
 impl BuiltinBackend for Nats {
@@ -120,7 +140,22 @@ impl BuiltinBackend for Nats {
         self.startup.if_first(|| self.publisher.publish_to(exchange, key, &message)).await
     }
 
+    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        self.startup.if_first(|| self.publisher.broadcast(topic, &message)).await
+    }
+
+    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        check_topic("subscribe", topic)?;
+        self.open_exclusive(self.startup.repeat(|| self.owners.subscribe(topic)).await?).await
+    }
+
+    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        check_length("claim", queue)?;
+        self.open_exclusive(self.startup.repeat(|| self.owners.claim(queue)).await?).await
+    }
+
     async fn close(&self) {
+        self.owners.close().await;
         self.connection.close();
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::api::{Api, Stored};
+use super::api::{Api, Consumer, Stored};
 use super::checks;
 use super::message::Place;
 use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
@@ -23,11 +23,24 @@ const MAX_BYTES: usize = 4 << 20;
 /// Returns an entry for each durable pull consumer.
 pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
     let entries = |stream: String| async move {
-        let Some(queue) = names::queue_of(&stream) else { return Ok(Vec::new()) };
-        let configs = api.consumers(&stream).await?.into_iter().map(|consumer| consumer.config);
+        let topic = names::topic_of(&stream);
+        let Some(queue) = names::queue_of(&stream).or(topic.clone()) else { return Ok(Vec::new()) };
+        let consumers = api.consumers(&stream).await?;
+        let by_name: BTreeMap<_, _> =
+            consumers.iter().map(|consumer| (&consumer.name, consumer.owner())).collect();
+        let has_lease =
+            |consumer: &Consumer| by_name.get(&names::lease(&consumer.name)) == Some(&consumer.owner());
+        // Leaves out the leases of exclusive queues, and such queues without one.
+        let listed = consumers.iter().filter(|consumer| consumer.owner().is_none() || has_lease(consumer));
+        if let Some(topic) = topic {
+            let subscribers = listed.filter_map(|consumer| names::subscriber(&topic, &consumer.name));
+            return Ok(subscribers.map(ListedQueue::new).collect());
+        }
+        let configs = listed.map(|consumer| &consumer.config);
         let durable =
             configs.filter(|config| !config.durable_name.is_empty() && config.deliver_subject.is_empty());
-        let groups = durable.map(|config| Some(config.durable_name).filter(|group| group != DEFAULT_GROUP));
+        let groups =
+            durable.map(|config| Some(config.durable_name.clone()).filter(|group| group != DEFAULT_GROUP));
         Ok::<_, Error>(groups.map(|group| ListedQueue { group, ..ListedQueue::new(&queue) }).collect())
     };
     let mut queues: Vec<_> =

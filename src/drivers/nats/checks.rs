@@ -115,7 +115,7 @@ pub(super) fn warn_of_consumer(
     findings: &mut Findings,
 ) {
     let config = &consumer.config;
-    if let Some(risk) = risk_of_consumer(config) {
+    if let Some(risk) = risk_of_consumer(config).filter(|_| consumer.owner().is_none()) {
         findings.warn("consumer", describe(consumer, risk));
     }
     if lease.is_some_and(|lease| lease != config.lease()) {
@@ -164,7 +164,7 @@ pub(super) fn target(queue: &str, stream: &Stream, origin: &Stream, max_payload:
         _ => max_payload,
     };
     let name = &stream.name;
-    let fault = if !stream.is_own() {
+    let fault = if !stream.is_own() || stream.is_claim() {
         "is not from `create_queue`; choose a queue that is".into()
     } else if stream.storage == "memory" && origin.storage != "memory" {
         "loses its messages when the server stops; delete it, and call `create_queue`".into()

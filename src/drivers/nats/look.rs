@@ -181,6 +181,8 @@ fn check_streams(api: Api<'_>, receiver: &Receiver, survey: &Survey, findings: &
     if receiver.redriven.is_some() {
         targets.push((Role::Redrives, redrive_queue(&names.queue, &names.group), &survey.redriven));
     }
+    // The first dead letter of an exclusive queue creates its dead-letter queue.
+    targets.retain(|(.., stream)| stream.is_some() || names.exclusive.is_none());
     for (role, queue, stream) in targets {
         let found = stream.as_ref().ok_or_else(|| missing(api.operation, &queue));
         let checked = found.and_then(|stream| {

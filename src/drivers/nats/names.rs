@@ -2,6 +2,7 @@
 
 use percent_encoding::percent_decode_str;
 
+use crate::drivers::common::exclusive::Ownership;
 use crate::drivers::common::facts::nats::check_group;
 pub(super) use crate::drivers::common::facts::nats::{
     DEFAULT_GROUP, check_length, check_subject, is_literal_subject, stream, subject,
@@ -9,6 +10,12 @@ pub(super) use crate::drivers::common::facts::nats::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{check_name, dead_letter_queue};
 use crate::source::SourceOptions;
+
+/// The end of the name of a topic's stream.
+const TOPIC: &str = "=topic";
+
+/// The end of the name of a consumer that is the lease of another.
+const LEASE: &str = "-lease";
 
 /// Returns the queue that has this [`stream`]. `None` if no name leads to it.
 pub(super) fn queue_of(name: &str) -> Option<String> {
@@ -27,12 +34,70 @@ pub(super) fn delayed(stream: &str, id: &str) -> String {
     format!("windlass.{stream}.delayed.{id}")
 }
 
+/// Returns the stream of a topic. No queue has it, because `=` is otherwise followed by two hexadecimal digits.
+pub(super) fn topic(topic: &str) -> String {
+    stream(topic) + TOPIC
+}
+
+/// Returns an error if the stream of a topic, or that of its dead letters, would have too long a name.
+pub(super) fn check_topic(operation: &'static str, name: &str) -> Result<()> {
+    // The end of a topic's stream has two bytes more than that of a dead-letter queue.
+    check_length(operation, &format!("{name}__"))
+}
+
+/// Returns the subject that marks the stream of a claim, so that one request finds all of them.
+pub(super) fn claim_mark(stream: &str) -> String {
+    format!("windlass-claim.{stream}")
+}
+
+/// Returns the consumer that exists as long as the owner of `consumer` is alive.
+pub(super) fn lease(consumer: &str) -> String {
+    format!("{consumer}{LEASE}")
+}
+
+pub(super) fn is_lease(consumer: &str) -> bool {
+    consumer.ends_with(LEASE)
+}
+
+/// The consumer from which a claim or a subscriber receives.
+pub(super) struct Address {
+    pub(super) stream: String,
+    pub(super) consumer: String,
+}
+
+impl Address {
+    pub(super) fn of(ownership: &Ownership) -> Self {
+        let subscriber = ownership.topic.as_ref().and_then(|_| Self::of_subscriber(&ownership.queue));
+        subscriber
+            .unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: DEFAULT_GROUP.into() })
+    }
+
+    /// Reads the name of a subscriber's queue: its topic, a dot, and 12 hexadecimal digits.
+    pub(super) fn of_subscriber(queue: &str) -> Option<Self> {
+        let (name, id) = queue.rsplit_once('.')?;
+        let is_id = id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then(|| Self { stream: topic(name), consumer: format!("{DEFAULT_GROUP}-{id}") })
+    }
+}
+
+/// Returns the topic that has this stream.
+pub(super) fn topic_of(stream: &str) -> Option<String> {
+    queue_of(stream.strip_suffix(TOPIC)?)
+}
+
+/// Returns the name of the queue of the subscriber that has this consumer.
+pub(super) fn subscriber(topic: &str, consumer: &str) -> Option<String> {
+    Some(format!("{topic}.{}", consumer.strip_prefix(DEFAULT_GROUP)?.strip_prefix('-')?))
+}
+
 /// The names that a source with certain options uses.
 pub(super) struct Names {
     pub(super) queue: String,
     /// The durable consumer.
     pub(super) group: String,
     pub(super) dead_letters: String,
+    /// The consumer of a claim or of a subscriber. Its dead letters have the default `group`.
+    pub(super) exclusive: Option<Address>,
 }
 
 impl Names {
@@ -49,7 +114,12 @@ impl Names {
             let text = "dead letters would return to their handler; set `dead_letter_queue` to another queue";
             return Err(Error::new(ErrorKind::Invalid, operation).with_message(text));
         }
-        Ok(Self { queue: queue.into(), group: group.into(), dead_letters })
+        Ok(Self { queue: queue.into(), group: group.into(), dead_letters, exclusive: None })
+    }
+
+    pub(super) fn exclusive(ownership: &Ownership) -> Self {
+        let (queue, dead_letters) = (ownership.name().into(), ownership.dead_letter_queue());
+        Self { queue, group: DEFAULT_GROUP.into(), dead_letters, exclusive: Some(Address::of(ownership)) }
     }
 
     pub(super) fn is_dead_letter_queue(&self) -> bool {

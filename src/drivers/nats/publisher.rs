@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use futures::FutureExt;
 use uuid::Uuid;
 
 use super::api::{Api, ELECTION_PAUSE, Stream};
+use super::claims::{self, Recipients};
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, unready};
 use super::line::Line;
@@ -17,8 +19,10 @@ use super::message::{self, Block};
 use super::names::{self, Names, redrive_queue};
 use super::parts;
 use super::queues::is_private;
+use super::registry::NatsRegistry;
 use super::subjects::{Subjects, matches};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::drivers::common::exclusive::Owners;
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::drivers::common::window::Window;
 use crate::error::{Error, ErrorKind, Result};
@@ -50,12 +54,18 @@ pub(super) struct Publisher {
     scheduling: Mutex<HashSet<String>>,
     subjects: Subjects,
     line: Line,
+    owners: Arc<Owners<NatsRegistry>>,
+    recipients: Recipients,
     /// The stream of the last redrive, and the end of its use. The lock is fair, so the copies keep their order.
     redriven: tokio::sync::Mutex<Option<(Arc<Stream>, Instant)>>,
 }
 
 impl Publisher {
-    pub(super) fn new(connection: Arc<Reconnecting<Session>>, limit: Option<Duration>) -> Self {
+    pub(super) fn new(
+        connection: Arc<Reconnecting<Session>>,
+        owners: Arc<Owners<NatsRegistry>>,
+        limit: Option<Duration>,
+    ) -> Self {
         let limit = limit.unwrap_or(DEFAULT_LIMIT);
         Self {
             connection,
@@ -64,6 +74,8 @@ impl Publisher {
             scheduling: Mutex::default(),
             subjects: Subjects::default(),
             line: Line::default(),
+            owners,
+            recipients: Recipients::default(),
             redriven: tokio::sync::Mutex::default(),
         }
     }
@@ -122,6 +134,21 @@ impl Publisher {
         self.store(target, Block::new(), message).await
     }
 
+    pub(super) async fn broadcast(&self, topic: &str, message: &Message) -> Result<()> {
+        names::check_topic("broadcast", topic)?;
+        let stream = names::topic(topic);
+        let target =
+            Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
+        match self.store(target, Block::for_stream(&stream), message).await {
+            // The topic has never had a subscriber.
+            Err(error) if error.kind() == ErrorKind::Unroutable => return Ok(()),
+            stored => stored?,
+        }
+        self.owners.registry().note_topic(&stream);
+        self.owners.sweep();
+        Ok(())
+    }
+
     /// Publishes a dead letter again: to the end of its dead-letter queue, or for the consumer that it came from.
     pub(super) async fn republish(&self, names: &Names, message: &Message) -> Result<()> {
         let (origin, mut queue) = (message::group(message), names.queue.clone());
@@ -155,10 +182,20 @@ impl Publisher {
 
     async fn store(&self, target: Target<'_>, block: Block, message: &Message) -> Result<()> {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
+        let sequence = &AtomicU64::new(0);
         let store = |session: Arc<Session>| async move {
-            api(&session).store(subject.clone(), headers, message.body()).await.map(drop)
+            let stored = api(&session).store(subject.clone(), headers, message.body()).await;
+            stored.map(|stored| sequence.store(stored, Ordering::Relaxed))
         };
-        self.send(&target, message, store).await
+        self.send(&target, message, store).await?;
+        if sequence.load(Ordering::Relaxed) >= claims::LOWEST_SEQUENCE
+            && let Some(session) = self.connection.current()
+            && Box::pin(self.recipients.has_dropped(api(&session), target.stream)).await
+        {
+            self.owners.sweep();
+            return Err((target.unroutable)(None));
+        }
+        Ok(())
     }
 
     /// Sends a message within the time limit. Sends it again while its stream has no leader.
@@ -251,7 +288,10 @@ impl Publisher {
     async fn stream(&self, queue: &str) -> Result<Stream> {
         let session = self.connection.get().await?;
         let stream = Box::pin(api(&session).stream(&names::stream(queue))).await?;
-        stream.ok_or_else(|| no_queue(None))
+        match stream {
+            Some(stream) if !claims::is_expired(api(&session), &stream).await? => Ok(stream),
+            _ => Err(no_queue(None)),
+        }
     }
 }
 

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::api::{Api, Consumer, Stream};
+use super::api::{Api, Consumer, ELECTION_PAUSE, Stream};
 use super::connection::Session;
-use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
-use super::{checks, twins};
-use crate::error::{ErrorKind, Result};
+use super::names::{self, Address, DEFAULT_GROUP, Names, redrive_queue};
+use super::{checks, claims, twins};
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::exclusive::taken;
+use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
-const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 /// The first version of the server that can delay messages.
 const SCHEDULES_SINCE: [u32; 3] = [2, 12, 0];
@@ -26,7 +28,12 @@ pub(super) struct Queue {
 impl Queue {
     async fn find(api: Api<'_>, queue: &str, group: &str) -> Result<Option<Self>> {
         let name = names::stream(queue);
-        let Some(stream) = api.stream(&name).await? else { return Ok(None) };
+        let Some(stream) = api.stream(&name).await? else {
+            return Box::pin(Self::find_subscriber(api, queue)).await;
+        };
+        if claims::is_expired(api, &stream).await? {
+            return Ok(None);
+        }
         match api.consumer(&name, group).await? {
             Some(consumer) => Ok(Some(Self { stream, consumer })),
             None if is_private(&stream, group) => Ok(None),
@@ -38,6 +45,19 @@ impl Queue {
                 ),
             )),
         }
+    }
+
+    async fn find_subscriber(api: Api<'_>, queue: &str) -> Result<Option<Self>> {
+        let Some(Address { stream, consumer }) = Address::of_subscriber(queue) else { return Ok(None) };
+        match claims::live_owner(api, &stream, &consumer).await? {
+            Some(_) => Self::at(api, &stream, &consumer).await,
+            None => Ok(None),
+        }
+    }
+
+    async fn at(api: Api<'_>, stream: &str, consumer: &str) -> Result<Option<Self>> {
+        let found = api.stream(stream).await?.zip(api.consumer(stream, consumer).await?);
+        Ok(found.map(|(stream, consumer)| Self { stream, consumer }))
     }
 
     pub(super) async fn get(api: Api<'_>, queue: &str, group: &str) -> Result<Self> {
@@ -65,7 +85,14 @@ impl Queue {
 
     /// Like [`inspect`](Self::inspect), for a source. Checks all settings, and creates the queues for copies.
     pub(super) async fn open(api: Api<'_>, names: &Names) -> Result<(Self, Option<Self>)> {
+        if let Some(Address { stream, consumer }) = &names.exclusive {
+            let found = Self::at(api, stream, consumer).await?;
+            return Ok((found.ok_or_else(|| lost(api.operation, &names.queue))?, None));
+        }
         let main = Self::get(api, &names.queue, &names.group).await?;
+        if main.consumer.owner().is_some() {
+            return Err(taken(api.operation, &names.queue));
+        }
         let is_private = is_private(&main.stream, &names.group);
         checks::consumer(&main.consumer, &main.stream, is_private && !names.is_dead_letter_queue())?;
         if !names.is_dead_letter_queue() {
@@ -107,6 +134,12 @@ impl Queue {
     }
 }
 
+/// Returns the error for a claim or a subscription whose consumer is gone.
+pub(super) fn lost(operation: &'static str, queue: &str) -> Error {
+    let text = "the consumer of this exclusive queue was deleted; if the process can stall, raise `lease_ms`";
+    Error::new(ErrorKind::NotFound, operation).with_message(text).with_context("queue", queue)
+}
+
 /// Returns true if a message that is published to the stream reaches only this consumer.
 pub(super) fn is_private(stream: &Stream, group: &str) -> bool {
     stream.is_own() && group == DEFAULT_GROUP
@@ -123,12 +156,13 @@ pub(super) async fn create(api: Api<'_>, queue: &str) -> Result<()> {
 /// Creates the missing parts of a queue. It gets the replicas and the lease of its `origin`.
 async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result<Stream> {
     let name = names::stream(queue);
-    let stream = match api.stream(&name).await? {
+    let stream = match Box::pin(find_unclaimed(api, queue)).await? {
         Some(stream) => stream,
         None => {
             twins::check_new(api, &name, DEFAULT_GROUP).await?;
-            api.create_stream(&name, stream_config(api.session, queue, origin)).await?;
-            api.stream(&name).await?.ok_or_else(|| missing(api.operation, queue))?
+            let may_delay = origin.is_none() && !is_dead_letter_queue(queue);
+            api.create_stream(&name, stream_config(api.session, &name, origin, may_delay)).await?;
+            Box::pin(find_unclaimed(api, queue)).await?.ok_or_else(|| missing(api.operation, queue))?
         }
     };
     if stream.is_own() && api.consumer(&name, DEFAULT_GROUP).await?.is_none() {
@@ -138,6 +172,23 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
         api.create_consumer(&name, DEFAULT_GROUP, consumer_config(&name, nanoseconds)).await?;
     }
     Ok(stream)
+}
+
+/// Returns the stream of a queue. Refuses a claimed queue, and removes one whose owner is gone.
+async fn find_unclaimed(api: Api<'_>, queue: &str) -> Result<Option<Stream>> {
+    let name = names::stream(queue);
+    let end = after(SystemClock.now(), claims::REMOVAL_LEASE * 2);
+    loop {
+        match api.stream(&name).await? {
+            Some(stream) if stream.is_claim() => {}
+            found => return Ok(found),
+        }
+        if !claims::remove_if_expired(api, &name).await? || end <= SystemClock.now() {
+            return Err(taken(api.operation, queue));
+        }
+        // Another process can be the one that removes it.
+        SystemClock.sleep(ELECTION_PAUSE).await;
+    }
 }
 
 /// Sets the `ack_wait` of the consumer of a queue, in nanoseconds.
@@ -158,9 +209,8 @@ fn consumer_config(stream: &str, ack_wait: i64) -> Value {
     })
 }
 
-fn stream_config(session: &Session, queue: &str, origin: Option<&Queue>) -> Value {
-    let (options, name) = (&session.options, names::stream(queue));
-    let subject = names::subject(&name);
+pub(super) fn stream_config(session: &Session, name: &str, origin: Option<&Queue>, may_delay: bool) -> Value {
+    let (options, subject) = (&session.options, names::subject(name));
     let replicas = options.replicas.map(NonZeroU8::get).or(origin.map(|origin| origin.stream.num_replicas));
     let mut config = json!({
         "name": name,
@@ -171,9 +221,8 @@ fn stream_config(session: &Session, queue: &str, origin: Option<&Queue>) -> Valu
         "max_bytes": options.max_bytes.map_or(json!(-1), |bytes| json!(bytes)),
         "discard": "new",
     });
-    let is_for_copies = origin.is_some() || is_dead_letter_queue(queue);
     // The server allows schedules only with `discard: old`, which deletes nothing while there is no limit.
-    if options.max_bytes.is_none() && !is_for_copies && session.server.is_at_least(SCHEDULES_SINCE) {
+    if options.max_bytes.is_none() && may_delay && session.server.is_at_least(SCHEDULES_SINCE) {
         (config["discard"], config["allow_msg_schedules"]) = ("old".into(), true.into());
     }
     config
@@ -186,6 +235,9 @@ pub(super) async fn delete(api: Api<'_>, queue: &str) -> Result<()> {
             ErrorKind::Unsupported,
             format!("stream \"{name}\" belongs to another program; delete it with `nats stream rm`"),
         )),
-        None => Ok(()),
+        None => match Address::of_subscriber(queue) {
+            Some(Address { stream, consumer }) => api.delete_consumer(&stream, &consumer).await,
+            None => Ok(()),
+        },
     }
 }

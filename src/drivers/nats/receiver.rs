@@ -15,7 +15,7 @@ use super::message::Place;
 use super::names::{DEFAULT_GROUP, Names, redrive_queue};
 use super::parts;
 use super::pull::Puller;
-use super::queues::{Queue, is_private};
+use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::common::driver::Fetch;
@@ -35,6 +35,9 @@ const UNACKED_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two fetches from an empty redrive queue, and the time for which each one holds up the main queue.
 const REDRIVE_INTERVAL: Duration = Duration::from_secs(1);
 const REDRIVE_WAIT: Duration = Duration::from_millis(10);
+
+/// The time for which the dead letters of an exclusive queue share one search for their queue.
+const PREPARED_TIME: Duration = Duration::from_secs(1);
 
 /// The header that takes the place of the body if a consumer has `headers_only`.
 const BODY_SIZE: &str = "Nats-Msg-Size";
@@ -103,6 +106,8 @@ pub(super) struct Receiver {
     redrive_due: Mutex<Instant>,
     /// The time at which an ordered source checks for unacked messages again.
     unacked_until: Mutex<Instant>,
+    /// The time until which the dead-letter queue of an exclusive queue is assumed to exist.
+    prepared_until: tokio::sync::Mutex<Instant>,
 }
 
 impl Receiver {
@@ -121,11 +126,25 @@ impl Receiver {
             is_ordered: false.into(),
             redrive_due: Mutex::new(now),
             unacked_until: Mutex::new(now),
+            prepared_until: now.into(),
         })
     }
 
     pub(super) fn pullers(&self) -> impl Iterator<Item = &Arc<Puller>> {
         once(&self.main).chain(&self.redriven)
+    }
+
+    /// Creates the dead-letter queue of an exclusive queue. It outlives the owner, so it waits for the first dead letter.
+    pub(super) async fn prepare_dead_letters(&self, api: Api<'_>) -> Result<()> {
+        if self.names.exclusive.is_none() || self.names.is_dead_letter_queue() {
+            return Ok(());
+        }
+        let mut until = self.prepared_until.lock().await;
+        if *until <= SystemClock.now() {
+            Box::pin(queues::create(api, &self.names.dead_letters)).await?;
+            *until = after(SystemClock.now(), PREPARED_TIME);
+        }
+        Ok(())
     }
 
     /// Takes a batch from the redrive queue if one is due, or else from the main queue.
@@ -234,6 +253,9 @@ impl Receiver {
             return None;
         }
         let (api, Names { queue, group, .. }) = (Api { session, operation: "receive" }, &self.names);
+        if self.names.exclusive.is_some() {
+            return Some(queues::lost(api.operation, queue));
+        }
         let found = match Arc::ptr_eq(puller, &self.main) {
             true => Box::pin(Queue::get(api, queue, group)).await,
             false => Box::pin(Queue::get(api, &redrive_queue(queue, group), DEFAULT_GROUP)).await,

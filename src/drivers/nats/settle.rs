@@ -241,6 +241,7 @@ impl Settler<'_> {
         let names @ Names { group, dead_letters, .. } = &self.receiver.names;
         let group = if names.is_dead_letter_queue() { message::group(letter) } else { Some(group.as_str()) };
         let (api, stream) = (self.api(), names::stream(dead_letters));
+        self.receiver.prepare_dead_letters(api).await?;
         let stored = api.through_election(|| parts::store_copy(api, &stream, letter, group)).await;
         stored.map_err(|error| match error.kind() {
             ErrorKind::NotFound if !self.session.has_peers() => missing("dead-letter", dead_letters),

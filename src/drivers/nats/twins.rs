@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::LOG;
 use super::api::Api;
 use crate::clock::{Clock, SystemClock};
@@ -42,10 +44,14 @@ pub(super) async fn check_new(api: Api<'_>, stream: &str, consumer: &str) -> Res
     Err(refusal(api, stream, consumer))
 }
 
+/// Returns the subject for acks of a message that does not exist.
+pub(super) fn probe(stream: &str, consumer: &str) -> Bytes {
+    format!("$JS.ACK.{stream}.{consumer}.1.{NO_SEQUENCE}.{NO_SEQUENCE}.1.0").into()
+}
+
 /// Renews the lease of a message that does not exist, and returns true if `count` consumers confirm that.
 async fn is_answered(api: Api<'_>, stream: &str, consumer: &str, count: usize) -> bool {
-    let subject = format!("$JS.ACK.{stream}.{consumer}.1.{NO_SEQUENCE}.{NO_SEQUENCE}.1.0");
-    let mut replies = api.session.send_for_many(api.operation, subject.into(), b"+WPI", count);
+    let mut replies = api.session.send_for_many(api.operation, probe(stream, consumer), b"+WPI", count);
     for _ in 0..count {
         match replies.next(PATIENCE).await {
             Ok(_) => {}
