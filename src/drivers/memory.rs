@@ -140,12 +140,6 @@ impl MemoryBroker {
         self.0.lock().create(name);
         MemoryQueue { shared: Arc::clone(&self.0), name: name.to_owned() }
     }
-
-    /// Opens a source for a queue, which is called `name` in events.
-    fn open(&self, queue: String, name: &str) -> Arc<dyn MessageSource> {
-        let driver = AsDriver(MemoryDriver::new(Arc::clone(&self.0), queue, name));
-        Arc::new(Engine::new(driver, Arc::clone(&self.0.clock)))
-    }
 }
 
 impl fmt::Debug for MemoryBroker {
@@ -169,7 +163,10 @@ impl MemoryQueue {
 
     /// Opens a source.
     pub fn source(&self) -> Arc<dyn MessageSource> {
-        MemoryBroker(Arc::clone(&self.shared)).open(self.name.clone(), &self.name)
+        Arc::new(Engine::new(
+            AsDriver(MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name)),
+            Arc::clone(&self.shared.clock),
+        ))
     }
 
     /// Returns the driver of a new source, for tests that wrap it in a driver with faults.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::consume_budget;
 
 use super::driver::MemoryDriver;
-use super::store::{Operation, Store};
+use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks};
 use crate::broker::{ListedQueue, QueueStats, Visitor};
 use crate::clock::Clock;
@@ -44,14 +44,19 @@ impl Connection {
         })
     }
 
-    /// Opens a source for the queue that `prepare` returns.
-    fn open(
-        &self,
-        name: &str,
-        prepare: impl FnOnce(&mut Store) -> Result<String>,
-    ) -> Result<Arc<dyn MessageSource>> {
-        let queue = prepare(&mut self.memory.0.lock())?;
-        Ok(self.memory.open(queue, name))
+    /// Creates an exclusive queue, and opens its source.
+    fn open_exclusive(&self, queue: String, topic: Option<&str>) -> Result<Arc<dyn MessageSource>> {
+        self.with(|store| match store.queue(&queue) {
+            Ok(_) => Err(taken("claim", &queue)),
+            Err(_) => {
+                store.create_exclusive(&queue, topic);
+                Ok(())
+            }
+        })?;
+        let mut driver =
+            MemoryDriver::new(Arc::clone(&self.memory.0), queue.clone(), topic.unwrap_or(&queue));
+        driver.is_owner = true;
+        Ok(Arc::new(Engine::new(AsDriver(driver), self.clock())))
     }
 
     /// Runs `work` on the store.
@@ -211,19 +216,12 @@ impl BuiltinBackend for Connection {
 
     async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
         (self.facts().check_name)("subscribe", topic)?;
-        self.open(topic, |store| Ok(store.subscribe(topic)))
+        self.open_exclusive(format!("{topic}.subscriber-{}", next_number()), Some(topic))
     }
 
     async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         (self.facts().check_name)("claim", queue)?;
-        let create = move |store: &mut Store| match store.queue(queue) {
-            Ok(_) => Err(taken("claim", queue)),
-            Err(_) => {
-                store.create(queue).exclusive = true;
-                Ok(queue.to_owned())
-            }
-        };
-        self.open(queue, create)
+        self.open_exclusive(queue.to_owned(), None)
     }
 
     async fn close(&self) {}

@@ -10,6 +10,7 @@ use super::store::{Operation, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::common::exclusive::taken;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -27,6 +28,8 @@ pub(super) struct MemoryDriver {
     pub(super) dead_letters: String,
     /// The broker with the dead-letter queue, if that is another one.
     pub(super) elsewhere: Option<Broker>,
+    /// True for the source of a claim or of a subscription.
+    pub(super) is_owner: bool,
     source: u64,
     lease: Option<Duration>,
     lost_before: Arc<AtomicU64>,
@@ -47,6 +50,7 @@ impl MemoryDriver {
             name,
             dead_letters,
             elsewhere: None,
+            is_owner: false,
             source,
             lease,
             lost_before,
@@ -70,6 +74,19 @@ impl MemoryDriver {
             published.push(publish(*delivery, action));
         }
         join_all(published).await
+    }
+
+    /// Creates an exclusive queue again if it was deleted. Returns an error while another queue has its name.
+    fn regain(&self, store: &mut Store) -> Result<()> {
+        match store.queue(&self.queue) {
+            Ok(queue) if Arc::ptr_eq(&queue.lost_before, &self.lost_before) => {}
+            Ok(_) => return Err(taken("receive", &self.queue).with_transient(true)),
+            Err(_) => {
+                let topic = Some(&*self.name).filter(|name| *name != self.queue);
+                store.create_exclusive(&self.queue, topic).lost_before = Arc::clone(&self.lost_before);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the unsettled messages of this source to the queue. Deletes a queue that only this source may consume.
@@ -113,6 +130,9 @@ impl BuiltinDriver for MemoryDriver {
         let now = self.shared.clock.now();
         let messages = {
             let mut store = self.shared.lock();
+            if self.is_owner {
+                self.regain(&mut store)?;
+            }
             let queue = store.queue(&self.queue)?;
             queue.fail(Operation::Receive)?;
             queue.advance(now);

@@ -111,17 +111,16 @@ impl Store {
         self.create_with(name, dead_letter_queue(name))
     }
 
-    /// Creates the queue of one subscriber. All subscribers of a topic share a dead-letter queue.
-    pub(super) fn subscribe(&mut self, topic: &str) -> String {
-        let name = format!("{topic}.subscriber-{}", next_number());
-        self.create_with(&name, dead_letter_queue(topic)).exclusive = true;
-        let fanout = Exchange { is_fanout: true, ..Exchange::default() };
-        self.exchanges
-            .entry(topic.to_owned())
-            .or_insert(fanout)
-            .bindings
-            .insert((name.clone(), String::new()));
-        name
+    /// Creates an exclusive queue. All subscribers of a topic share a dead-letter queue.
+    pub(super) fn create_exclusive(&mut self, name: &str, topic: Option<&str>) -> &mut Queue {
+        if let Some(topic) = topic {
+            let fanout = Exchange { is_fanout: true, ..Exchange::default() };
+            let exchange = self.exchanges.entry(topic.to_owned()).or_insert(fanout);
+            exchange.bindings.insert((name.to_owned(), String::new()));
+        }
+        let queue = self.create_with(name, dead_letter_queue(topic.unwrap_or(name)));
+        queue.exclusive = true;
+        queue
     }
 
     fn create_with(&mut self, name: &str, dead_letters: String) -> &mut Queue {
@@ -325,7 +324,7 @@ impl Queue {
     /// Returns a delivered message to its place.
     fn put_back(&mut self, mut stored: Stored) {
         if self.counts_deliveries {
-            // Such a broker cannot distinguish a crash from a retry.
+            // The broker cannot distinguish a crash from a retry.
             let attempt = stored.message.attempt().saturating_add(1);
             stored.message = stored.message.with_attempt(attempt).with_unsettled_deliveries(0);
         }
