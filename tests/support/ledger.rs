@@ -70,7 +70,7 @@ impl Ledger {
     pub(crate) async fn consume(&self, broker: &Broker, queue: &str) -> ConsumerHandle {
         let ledger = self.clone();
         let handle = move |body: Bytes, _: Context| {
-            ledger.add(std::str::from_utf8(&body).unwrap().parse().unwrap());
+            ledger.add(std::str::from_utf8(&body).unwrap().trim().parse().unwrap());
             std::future::ready(Ok::<_, HandlerError>(()))
         };
         let source = broker.source(queue).await.unwrap();

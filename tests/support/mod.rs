@@ -47,6 +47,8 @@ pub(crate) mod redis;
 pub(crate) mod redis_harness;
 #[cfg(unix)]
 mod server;
+#[cfg(feature = "sqlite")]
+pub(crate) mod sqlite;
 pub(crate) mod stored;
 #[cfg(unix)]
 mod supervisor;

@@ -1,0 +1,27 @@
+//! Mixed traffic: failing messages, busy keys, large bodies, and messages that kill the process.
+
+use crate::support::crashes::{self, FIRST};
+use crate::support::handler_cases::handler_tests;
+use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
+use crate::{File, set_up};
+
+fn short_lease() -> String {
+    format!("lease_ms={}", SHORT_LEASE.as_millis())
+}
+
+mixed_tests! { File::of_thread().open(""), File::of_thread().open(&short_lease()); }
+
+handler_tests! { File::of_thread().open(""), File::of_thread().open(&short_lease()); }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by the tests of killers"]
+async fn child_that_aborts() {
+    crashes::consume_as_child(async |url| windlass::open(&format!("{url}?lease_ms=1000")).await.unwrap())
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killers_at_the_front_are_dead_lettered_once() {
+    let (file, broker) = set_up().await;
+    crashes::check(&broker, &file.url(), "killers", FIRST).await;
+}

@@ -1,0 +1,73 @@
+//! Files for SQLite.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use rusqlite::Connection;
+use rusqlite::types::FromSql;
+use windlass::Broker;
+
+use super::wait::LIMIT;
+
+/// The path of a database in a new folder, which is deleted with this value.
+pub(crate) struct File(PathBuf);
+
+impl File {
+    pub(crate) fn new() -> Self {
+        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("sqlite-{}", uuid::Uuid::new_v4()));
+        std::fs::create_dir_all(&folder).unwrap();
+        Self(folder.join("queue.db"))
+    }
+
+    /// Returns a file that is deleted when this thread ends, and thus with the current test.
+    pub(crate) fn of_thread() -> Rc<Self> {
+        thread_local!(static FILE: Rc<File> = Rc::new(File::new()));
+        FILE.with(Rc::clone)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        self.0.parent().unwrap()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("sqlite://{}", utf8_percent_encode(self.0.to_str().unwrap(), NON_ALPHANUMERIC))
+    }
+
+    pub(crate) async fn open(&self, parameters: &str) -> Broker {
+        windlass::open(&format!("{}?{parameters}", self.url())).await.unwrap()
+    }
+
+    /// Connects without windlass.
+    pub(crate) fn connect(&self) -> Connection {
+        let connection = Connection::open(&self.0).unwrap();
+        connection.busy_timeout(LIMIT).unwrap();
+        connection
+    }
+
+    pub(crate) fn execute(&self, statements: &str) {
+        self.connect().execute_batch(statements).unwrap();
+    }
+
+    pub(crate) fn select<T: FromSql>(&self, statement: &str) -> T {
+        self.connect().query_row(statement, [], |row| row.get(0)).unwrap()
+    }
+
+    /// Returns the size of the file whose name has this further ending, such as `-wal`.
+    pub(crate) fn size(&self, ending: &str) -> u64 {
+        self.folder().join(format!("queue.db{ending}")).metadata().map_or(0, |found| found.len())
+    }
+}
+
+impl Drop for File {
+    fn drop(&mut self) {
+        // A broker may be closing its files meanwhile.
+        if let Err(error) = std::fs::remove_dir_all(self.folder()) {
+            println!("cannot delete {}: {error}", self.folder().display());
+        }
+    }
+}
