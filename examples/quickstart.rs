@@ -1,4 +1,4 @@
-//! The smallest service. Run it with `cargo run --example quickstart`. It prints what happens to each message:
+//! The smallest service. Run it with `cargo run --example quickstart --features sqlite`. It prints what happens to each message:
 //!
 //! ```text
 //! orders lamp attempt 1: done -> ack
@@ -7,13 +7,15 @@
 //! orders desk attempt 2: done -> ack
 //! ```
 //!
-//! It runs unchanged on every broker:
+//! Its queue is the file `queue.db`, or without that feature in memory. It runs unchanged on every broker:
 //!
 //! ```sh
 //! BROKER_URL=redis://localhost cargo run --example quickstart --features redis
 //! ```
 
 #![allow(clippy::print_stdout)]
+
+use std::time::Duration;
 
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
@@ -35,12 +37,21 @@ async fn ship(order: Order, context: Context) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
-    let url = std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".to_owned());
+    let default = if cfg!(feature = "sqlite") { "sqlite://queue.db" } else { "memory:" };
+    let url = std::env::var("BROKER_URL").unwrap_or_else(|_| default.to_owned());
     let broker = windlass::open(&url).await?;
     broker.create_queue("orders").await?;
     for (item, count) in [("lamp", 2), ("gift", 0), ("desk", 1)] {
         let order = format!(r#"{{"item": "{item}", "count": {count}}}"#);
         broker.publish("orders", Message::new(order).with_id(item)).await?;
+    }
+    if broker.system() == "sqlite" {
+        let process = std::process::id();
+        let sofa = Message::new(r#"{"item": "sofa", "count": 1}"#).with_id(format!("sofa-{process}"));
+        broker.publish_after("orders", sofa, Duration::from_secs(30)).await?;
+        println!(
+            "sofa-{process} is due in 30 s. It also arrives if you run `kill -9 {process}`, and start again."
+        );
     }
 
     println!("Press Ctrl-C to stop.");

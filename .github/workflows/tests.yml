@@ -27,7 +27,7 @@ jobs:
       # The client of RabbitMQ needs 1.91, so this leaves out the features that turn on `rabbitmq`.
       - run: >
           cargo check --locked --features
-          admin,amqp10,bullmq,conformance,dashboard,kafka,metrics,nats,otel,postgres,redis,schemars,sqs,tower
+          admin,amqp10,bullmq,conformance,dashboard,kafka,metrics,nats,otel,postgres,redis,schemars,sqlite,sqs,tower
 
   dependencies:
     runs-on: ubuntu-latest

@@ -18,7 +18,7 @@ pub struct Migration {
 
 impl Broker {
     /// Updates the schema of the broker to this version of windlass, or creates it. Returns `None` if the broker needs no
-    /// schema: only PostgreSQL has one.
+    /// schema: only PostgreSQL and SQLite have one.
     ///
     /// Other processes can publish and consume meanwhile, also those of earlier versions.
     ///

@@ -47,7 +47,7 @@ pub struct Settings {
     pub host: Option<String>,
     /// The port, unless `host` has one.
     pub port: Option<u16>,
-    /// The database, or the virtual host of RabbitMQ.
+    /// The database, the file of SQLite, or the virtual host of RabbitMQ.
     pub database: Option<String>,
     /// The user.
     pub user: Option<String>,
@@ -62,7 +62,7 @@ pub struct Settings {
     /// 30,000 ms.
     pub startup_timeout_ms: Option<u64>,
     /// The time limit for publishing a message. It starts again while the message waits behind others that the broker
-    /// confirms. Default: 5,000 ms, 8,000 ms on PostgreSQL, 9,000 ms on SQS, and 30,000 ms on Kafka.
+    /// confirms. Default: 5,000 ms, 8,000 ms on PostgreSQL, 9,000 ms on SQS, and 30,000 ms on Kafka and SQLite.
     pub publish_timeout_ms: Option<u64>,
     /// The time after which the messages of a crashed consumer are delivered again, on brokers with leases. Default:
     /// 30,000 ms, and 60,000 ms on SQS. On NATS, it applies only to new queues.

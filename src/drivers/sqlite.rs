@@ -8,6 +8,8 @@ mod database;
 mod driver;
 mod errors;
 mod exclusive;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod jobs;
 mod leases;
 mod message;

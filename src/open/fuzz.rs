@@ -63,6 +63,8 @@ fn read(url: &str) -> Result<()> {
         Some("rabbitmq") => read(crate::drivers::rabbitmq::DIALECT, crate::drivers::rabbitmq::fuzz::options),
         #[cfg(feature = "redis")]
         Some("redis") => read(Dialect::STANDARD, crate::drivers::redis::fuzz::options),
+        #[cfg(feature = "sqlite")]
+        Some("sqlite") => crate::drivers::sqlite::fuzz::options(url).map(drop),
         #[cfg(feature = "sqs")]
         Some("sqs") => read(Dialect::STANDARD, crate::drivers::sqs::fuzz::options),
         Some("memory") => read(Dialect::STANDARD, |endpoint| {
@@ -95,6 +97,7 @@ fn samples() -> Vec<Vec<u8>> {
         "bullmq://host/0?prefix=%7Bbull%7D&keep_completed=5&lease_ms=2000",
         "kafka://one,two:9093?group=billing&security.protocol=SASL_SSL&sasl.mechanism=plain&linger.ms=5",
         "nats://one,two?domain=hub&replicas=3&max_bytes=9&tls_first=true&inbox_prefix=a.b",
+        "sqlite://data/my%20queue.db?mode=rwc&cache=shared&dead_letter_max_messages=5",
         "sqs://eu-central-1?endpoint=http://localhost:4566/a",
     ];
     let middles = ["@", "/?", "#:", "&%", "\"\\", "@a/?b=", "é,"];

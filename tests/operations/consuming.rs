@@ -59,6 +59,7 @@ async fn all_but_kafka() -> Vec<Site> {
         Site::rabbitmq().await,
         Site::amqp10().await,
         Site::postgres().await,
+        Site::sqlite().await,
         Site::redis().await,
         Site::bullmq().await,
         Site::nats().await,
@@ -155,6 +156,11 @@ mod a_loop_that_ends_with_its_runtime_leaves_no_message_in_flight {
     #[tokio::test(flavor = "multi_thread")]
     async fn postgres() {
         end_a_loop_with_its_runtime(Site::postgres().await).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sqlite() {
+        end_a_loop_with_its_runtime(Site::sqlite().await).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -7,13 +7,14 @@ use windlass::{Broker, Message};
 
 use crate::program::Program;
 use crate::support::rabbit::Node;
+use crate::support::sqlite::File;
 use crate::support::{Server, bounded, redis, until_some};
 
 /// Creates a test on each broker for each of these cases, which take a [`Site`].
 macro_rules! on_each_broker {
     ($($case:ident),+ $(,)?) => {
         $(mod $case {
-            crate::sites::on_each_broker!(@ $case: rabbitmq, amqp10, postgres, redis, bullmq, nats, sqs);
+            crate::sites::on_each_broker!(@ $case: rabbitmq, amqp10, postgres, sqlite, redis, bullmq, nats, sqs);
             #[cfg(feature = "kafka")]
             crate::sites::on_each_broker!(@ $case: kafka);
         })+
@@ -31,7 +32,7 @@ pub(crate) struct Site {
     pub(crate) url: String,
     pub(crate) broker: Broker,
     pub(crate) program: Program,
-    /// `None` for a server that the tests share.
+    /// `None` for a server that the tests share, and for SQLite.
     pub(crate) server: Option<Server>,
 }
 
@@ -65,6 +66,10 @@ impl Site {
     pub(crate) async fn postgres() -> Self {
         let server = Server::start("POSTGRES_SERVER", &["-c", "fsync=off", "-c", "datestyle=SQL,DMY"]).await;
         Self::at(format!("postgres://postgres@127.0.0.1:{}/postgres", server.port()), Some(server)).await
+    }
+
+    pub(crate) async fn sqlite() -> Self {
+        Self::at(File::of_thread().url() + "?mode=rwc", None).await
     }
 
     pub(crate) async fn redis() -> Self {

@@ -135,6 +135,27 @@ async fn a_handler_acks_in_its_transaction() {
     }
 }
 
+#[cfg(feature = "cli")]
+#[tokio::test]
+async fn the_orders_of_the_quickstart_survive_its_kill_in_a_file() {
+    let file = crate::support::sqlite::File::new();
+    let run_until = async |last: &str| {
+        let mut quickstart = example("quickstart");
+        quickstart.arg("--manifest-path").arg(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"));
+        quickstart.env_remove("BROKER_URL").current_dir(file.folder()).stdout(Stdio::piped());
+        let mut quickstart = quickstart.spawn().unwrap();
+        let mut lines = BufReader::new(quickstart.stdout.take().unwrap()).lines();
+        while !bounded(last, lines.next_line()).await.unwrap().unwrap().contains(last) {}
+        let process = quickstart.id().unwrap();
+        quickstart.kill().await.unwrap();
+        process
+    };
+    let killed = run_until("gift attempt 1").await;
+    assert_eq!(file.open("").await.stats("orders.dlq").await.unwrap().ready, 1);
+    file.execute("UPDATE windlass_messages SET due_at = due_at - delay");
+    run_until(&format!("sofa-{killed} attempt 1: done")).await;
+}
+
 #[cfg(feature = "redis")]
 #[tokio::test]
 async fn the_quickstart_and_the_plain_loop_run_on_redis() {

@@ -56,7 +56,7 @@ impl Workshop {
     async fn check_program(&self) {
         run(&mut self.cargo("build --offline"));
         let mut shop = tokio::process::Command::new(target().join("debug/shop"));
-        let mut shop = shop.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut shop = shop.current_dir(&self.0).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(shop.stdout.take().unwrap()).lines();
         assert_eq!(bounded("the order", lines.next_line()).await.unwrap().unwrap(), "2 x lamp (attempt 1)");
         run(Command::new("kill").arg(shop.id().unwrap().to_string()));

@@ -7,7 +7,7 @@ use windlass::connection::Settings;
 
 use crate::support::{Logs, Ports, log_to};
 
-const SCHEMES: &str = "amqp amqps amqp10 amqps10 postgres postgresql redis rediss valkey valkeys redis+sentinel sqs \
+const SCHEMES: &str = "amqp amqps amqp10 amqps10 postgres postgresql redis rediss valkey valkeys redis+sentinel sqlite sqs \
                        kafka nats bullmq bullmqs bullmq+sentinel memory unknown";
 
 /// The words of passwords. The number is a valid port, and not one of the tests.

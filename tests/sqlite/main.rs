@@ -15,6 +15,7 @@ mod space;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
+mod topics;
 mod transactions;
 
 use windlass::{Broker, Error, ErrorKind, Result};

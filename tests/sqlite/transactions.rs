@@ -115,8 +115,7 @@ async fn only_the_claim_of_the_current_delivery_acks_and_only_once() {
         let consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(1).start().unwrap();
         (bounded("a claim", claimed.recv()).await.unwrap(), consumer)
     };
-    let (stale, first) = start().await;
-    first.pause();
+    let (stale, _first) = start().await;
     file.execute("UPDATE windlass_leases SET ends_at = 1");
     let (current, _second) = start().await;
     let is_accepted =

@@ -20,6 +20,7 @@ Exit codes:
 
 Broker URLs:
   amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  bullmq://  bullmqs://  nats://  sqs://REGION
+  sqlite://FILE
   kafka://HOST?group=NAME, if the program was built with `--features cli,kafka`
 
 Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FILE and WINDLASS_TLS_CA_FILE override
@@ -105,7 +106,7 @@ pub(crate) enum Command {
     Move(Move),
     /// Show queues and dead letters in a browser
     Dashboard(Serve),
-    /// Create or update the schema on PostgreSQL, while services keep running
+    /// Create or update the schema on PostgreSQL or SQLite, while services keep running
     Migrate,
 }
 

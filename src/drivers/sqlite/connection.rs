@@ -2,7 +2,7 @@
 
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -104,7 +104,10 @@ impl File {
     /// Turns on the write-ahead log. A file without queues stays as it is, unless the work creates them.
     fn prepare_for_writing(&mut self, access: Access) -> Outcome<()> {
         let Some((path, _)) = self.identities.first().cloned() else { return Ok(()) };
-        if schema::version(&self.connection)? == 0 && access != Access::Create {
+        if schema::version(&self.connection)? > 0 {
+            // SQLite opens a read-only file without an error, and even begins a transaction for writing.
+            self.run("DELETE FROM windlass_schema WHERE 0")?;
+        } else if access != Access::Create {
             return Err(Failure::NoSchema);
         }
         let mode: String = self.connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
@@ -149,7 +152,7 @@ impl File {
     pub(super) fn commit(&self) -> Outcome<()> {
         self.run("COMMIT").inspect_err(|_| self.roll_back()).map_err(|failure| match failure {
             Failure::Sqlite(error) if error.sqlite_error_code() == Some(ErrorCode::SystemIoFailure) => {
-                Failure::Uncertain(Arc::clone(&error))
+                Failure::Uncertain(error)
             }
             failure => failure,
         })

@@ -27,7 +27,7 @@ pub(super) enum Mode {
 }
 
 #[derive(Clone)]
-pub(super) struct Options {
+pub(crate) struct Options {
     /// Absolute, because the program may change its working directory.
     pub(super) path: PathBuf,
     pub(super) mode: Mode,
@@ -96,12 +96,8 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
-    use super::{Endpoint, Mode, Options, Result, Settings, encode_path};
-    use crate::drivers::common::url::Dialect;
-
-    fn read(url: &str) -> Result<Options> {
-        Options::read(Endpoint::new(encode_path(Settings::new(url))?, Dialect::STANDARD)?)
-    }
+    use super::Mode;
+    use crate::drivers::sqlite::fuzz::options as read;
 
     #[test]
     fn the_spellings_of_sqlx_are_read() {

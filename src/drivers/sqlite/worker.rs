@@ -134,7 +134,7 @@ impl Worker {
         if self.waiters.take_turn(SystemClock.now())
             && let Some(file) = &mut self.file
         {
-            match self.waiters.poll(&file.connection, now()) {
+            match file.check_place().and_then(|()| self.waiters.poll(&file.connection, now())) {
                 Ok(()) | Err(Failure::Busy) => {}
                 // Their fetches report the failure.
                 Err(_) => self.waiters.wake_all(),
