@@ -18,6 +18,7 @@ async fn only_the_first_queue_creates_the_file() {
     assert_fails(broker.publish("orders", "a").await, Unroutable, "`create_queue`");
     assert_fails(open(&format!("{}?mode=rw", file.url())).await, NotFound, "the file does not exist");
     assert_fails(open(&format!("{}/queue.db", file.url())).await, NotFound, "the folder does not exist");
+    assert_fails(open("sqlite://tests").await, Invalid, "names a folder");
     broker.broadcast("news", "a").await.unwrap();
     broker.delete_queue("orders").await.unwrap();
     assert!(!file.path().exists());

@@ -76,28 +76,34 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
     }
     // Only Linux has this list.
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    if let Some(kind) = file_system(&mounts, path).filter(|kind| REMOTE.contains(kind)) {
-        tracing::warn!(
-            target: LOG, %file, file_system = kind,
-            "the file is on a network, and is damaged if two machines open it; move it to a disk of this machine",
-        );
+    if let Some(risk) = risk_of_mount(&mounts, path) {
+        tracing::warn!(target: LOG, %file, "{risk}");
     }
 }
 
-/// Returns the type of the mount that has this path.
-fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
+fn risk_of_mount(mounts: &str, path: &Path) -> Option<&'static str> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         Some((fields.next()?.replace("\\040", " "), fields.next()?))
     });
-    let above = mounts.filter(|(folder, _)| path.starts_with(folder));
-    above.max_by_key(|(folder, _)| folder.len()).map(|(_, kind)| kind)
+    let (place, kind) =
+        mounts.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len())?;
+    if path == Path::new(&place) {
+        return Some(
+            "only the file is mounted, so its `-wal` file with the latest messages ends with the container; mount the folder",
+        );
+    }
+    REMOTE.contains(&kind).then_some(
+        "the file is on a network, and is damaged if two machines open it; move it to a disk of this machine",
+    )
 }
 
 #[test]
-fn the_closest_mount_has_the_file() {
-    let mounts = "/dev/vda / ext4 rw 0 0\nnas:/a /mnt/my\\040data nfs4 rw 0 0\n";
-    let kinds =
-        ["/mnt/my data/queue.db", "/mnt/my database.db"].map(|path| file_system(mounts, path.as_ref()));
-    assert_eq!(kinds, [Some("nfs4"), Some("ext4")]);
+fn a_remote_folder_and_a_single_mounted_file_are_risks() {
+    let mounts =
+        "/dev/vda / ext4 rw 0 0\nnas:/a /mnt/my\\040data nfs4 rw 0 0\n/dev/vdb /app/queue.db ext4 rw 0 0\n";
+    let risk = |path: &str| risk_of_mount(mounts, path.as_ref());
+    assert!(risk("/mnt/my data/queue.db").unwrap().contains("on a network"));
+    assert!(risk("/app/queue.db").unwrap().contains("mount the folder"));
+    assert_eq!(risk("/mnt/my database.db"), None);
 }

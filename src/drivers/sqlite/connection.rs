@@ -71,6 +71,9 @@ impl File {
                 return Err(Failure::NoFile);
             }
         }
+        if path.is_dir() {
+            return Err(Failure::IsFolder);
+        }
         let flags = match mode {
             Mode::ReadOnly => OpenFlags::SQLITE_OPEN_READ_ONLY,
             _ if may_create => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,

@@ -26,6 +26,7 @@ pub(super) enum Failure {
     Locked(Duration),
     /// The call has started, and not ended within this time.
     Hanging(Duration),
+    IsFolder,
     NoFolder,
     NoFile,
     NoSchema,
@@ -90,6 +91,7 @@ impl Failure {
             Self::Hanging(time) => {
                 error(unknown(ErrorKind::Timeout), &format!("the disk has not answered for {time:?}; check it"))
             }
+            Self::IsFolder => error(ErrorKind::Invalid, "the path names a folder; add the name of a file"),
             Self::NoFolder => error(ErrorKind::NotFound, "the folder does not exist; create it, or check the path"),
             Self::NoFile => error(
                 ErrorKind::NotFound,

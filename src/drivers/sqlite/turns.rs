@@ -33,13 +33,15 @@ impl Turns {
         self.used += time;
     }
 
-    /// Returns the rest of the gap, if one has just begun, and the worker was busy for most of the last period.
+    /// Returns the rest of the gap, if one has just begun, and the worker was busy for most of the time since the last one.
     pub(super) fn gap(&mut self, now_ms: i64) -> Option<Duration> {
         let (period, phase) = (now_ms.div_euclid(PERIOD_MS), now_ms.rem_euclid(PERIOD_MS));
-        if std::mem::replace(&mut self.period, period) == period {
+        let passed_ms =
+            std::mem::replace(&mut self.period, period).abs_diff(period) * PERIOD_MS.unsigned_abs();
+        if passed_ms == 0 {
             return None;
         }
-        let was_busy = std::mem::take(&mut self.used).as_millis() > PERIOD_MS as u128 / 2;
+        let was_busy = std::mem::take(&mut self.used) > Duration::from_millis(passed_ms / 2);
         // A long transaction may have used up a part of the gap.
         was_busy.then(|| Duration::from_millis((GAP_MS - phase).max(GAP_MS / 2).unsigned_abs()))
     }
@@ -62,7 +64,7 @@ fn only_a_busy_worker_leaves_a_gap() {
         turns.note_use(Duration::from_millis(used));
         turns.gap(now).map(|gap| gap.as_millis())
     };
-    let gaps =
-        [gap_after(100, 129), gap_after(0, 133), gap_after(0, 134), gap_after(60, 260), gap_after(99, 450)];
-    assert_eq!(gaps, [None, Some(17), None, None, Some(10)]);
+    let gaps = [(100, 129), (0, 133), (0, 134), (60, 260), (99, 450), (99, 1_300)]
+        .map(|(used, now)| gap_after(used, now));
+    assert_eq!(gaps, [None, Some(17), None, None, Some(10), None]);
 }
