@@ -20,6 +20,7 @@ mod pool;
 mod prepared;
 mod publisher;
 mod queues;
+mod registry;
 mod schema;
 mod server;
 mod session;

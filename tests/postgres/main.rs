@@ -19,12 +19,14 @@ mod processes;
 mod publishing;
 mod references;
 mod released;
+mod retention;
 mod schema;
 mod secured;
 mod stalls;
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;
+mod topics;
 mod transactions;
 mod work;
 

@@ -126,7 +126,7 @@ async fn the_triggers_lend_their_rights_to_no_other_table() {
     let (user, owner) = new_database("borrower").await;
     let (owner, user) = (migrate(&owner).await, connect(&user).await);
     owner.batch_execute(&format!("GRANT USAGE ON SCHEMA windlass TO borrower; {PUBLISH}")).await.unwrap();
-    for function in ["require_queue", "remove_queue"] {
+    for function in ["require_queue", "remove_queue", "free_name"] {
         let borrow = format!(
             "CREATE TEMP TABLE own AS SELECT 'orders' AS name;
             CREATE TRIGGER own AFTER DELETE ON own FOR EACH ROW EXECUTE FUNCTION windlass.{function}();

@@ -5,22 +5,26 @@ use std::time::Duration;
 
 use super::bookmark::Bookmark;
 use super::connection::{Connection, LIMIT};
-use super::driver::PostgresDriver;
+use super::driver::{Access, PostgresDriver};
 use super::head::Surveyor;
 use super::member::Watchers;
 use super::notifier::Notifier;
 use super::options::Options;
-use super::publisher::{NewRow, Publisher};
+use super::publisher::{Broadcaster, NewRow, Publisher};
+use super::registry::PostgresRegistry;
 use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
 use super::{browse, queues};
 use crate::broker::{Broker, ListedQueue, Migration, QueueStats, Visitor};
-use crate::clock::LONGEST_WAIT;
+use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::batcher::Batcher;
 use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::common::exclusive::{Owner, Owners};
+use crate::drivers::common::retention::{Retention, Trimmer};
 use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
 use crate::source::MessageSource;
 
 const LEASE: Duration = Duration::from_secs(30);
@@ -31,9 +35,12 @@ const COUNT_LIMIT: Duration = Duration::from_secs(60);
 struct PostgresBackend {
     /// For everything but the sources and `counting`.
     connection: Arc<Connection>,
-    /// For `stats`, which takes long if the queue has millions of messages, and for `migrate`, which waits for locks.
-    counting: Connection,
+    /// For `stats` and trimming, which take long if a queue has millions of messages, and for `migrate`, which waits for locks.
+    counting: Arc<Connection>,
     batcher: Batcher<Publisher>,
+    broadcasts: Batcher<Broadcaster>,
+    owners: Arc<Owners<PostgresRegistry>>,
+    retention: Retention,
     notifier: Arc<Notifier>,
     schema: Arc<SchemaCheck>,
     watchers: Arc<Watchers>,
@@ -48,6 +55,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     }
     let (limit, connections) =
         (options.endpoint.publish_timeout.unwrap_or(LIMIT), options.source_connections);
+    let retention = options.endpoint.retention;
     let server = Server::new(options);
     let connection = Arc::new(Connection::new(&server, "publish", Profile::new(LIMIT).with_indexes()));
     server.dialer.start(|| connection.session()).await?;
@@ -61,8 +69,11 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         waiters: Arc::clone(&server.waiters),
     };
     Ok(PostgresBackend {
+        owners: Owners::new(PostgresRegistry(Arc::clone(&connection)), Arc::new(SystemClock), lease),
         connection,
-        counting: Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes()),
+        counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
+        broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),
+        retention,
         batcher: Batcher::new(publisher, limit),
         notifier,
         schema,
@@ -72,28 +83,77 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     .into_broker())
 }
 
-impl BuiltinBackend for PostgresBackend {
-    const FACTS: BrokerFacts = BrokerFacts::POSTGRES;
-
-    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        let driver = PostgresDriver {
+impl PostgresBackend {
+    fn driver(&self, queue: &str, access: Access) -> PostgresDriver {
+        let (connection, dead_letters) = (Arc::clone(&self.counting), access.dead_letters.clone());
+        let trimmer = Trimmer::new(self.retention, queue, &access.dead_letters, move |request| {
+            let (connection, queue) = (Arc::clone(&connection), dead_letters.clone());
+            async move { queues::trim(&connection, &queue, request).await }
+        });
+        PostgresDriver {
             member: self.watchers.join(queue),
             queue: queue.to_owned(),
-            options: options.clone(),
             lease: self.lease,
-            bookmark: (options.dead_letters_of(queue) == queue).then(Bookmark::default),
+            bookmark: (access.dead_letters == queue).then(Bookmark::default),
+            access,
             schema: Arc::clone(&self.schema),
             surveyor: Surveyor::default(),
             empty_fetches: 0.into(),
             row_key: Mutex::default(),
             opener: Arc::downgrade(&self.connection),
-        };
-        let source = driver.open().await?;
-        Ok(source)
+            trimmer,
+            may_be_claimed: false.into(),
+        }
+    }
+
+    async fn open_exclusive(&self, owner: Owner<PostgresRegistry>) -> Result<Arc<dyn MessageSource>> {
+        let ownership = owner.ownership();
+        let access = Access { dead_letters: ownership.dead_letter_queue(), is_chosen: false, is_owner: true };
+        let driver = self.driver(&ownership.queue, access);
+        owner.open(driver).await
+    }
+}
+
+impl BuiltinBackend for PostgresBackend {
+    const FACTS: BrokerFacts = BrokerFacts::POSTGRES;
+
+    async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
+        let (dead_letters, is_chosen) = (options.dead_letters_of(queue), options.dead_letter_queue.is_some());
+        self.driver(queue, Access { dead_letters, is_chosen, is_owner: false }).open().await
     }
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
-        self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await
+        let published = self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
+        // The queue may have expired.
+        if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable) {
+            self.owners.sweep();
+        }
+        published
+    }
+
+    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        let send =
+            async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
+        match send(message.clone()).await {
+            Err(error) if queues::is_missing(&error) => {
+                // The first subscriber creates the schema.
+                if !schema::has_exclusive_queues(&self.connection, "broadcast").await? {
+                    return Ok(());
+                }
+                send(message).await?;
+            }
+            sent => sent?,
+        }
+        self.owners.sweep();
+        Ok(())
+    }
+
+    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(self.owners.subscribe(topic).await?).await
+    }
+
+    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(self.owners.claim(queue).await?).await
     }
 
     async fn create_queue(&self, queue: &str) -> Result<()> {
@@ -125,6 +185,7 @@ impl BuiltinBackend for PostgresBackend {
     }
 
     async fn close(&self) {
+        self.owners.close().await;
         self.notifier.close().await;
         self.connection.close().await;
         self.counting.close().await;

@@ -7,33 +7,37 @@ use tokio_postgres::types::Type;
 use super::bookmark;
 use super::connection::Connection;
 use super::message::read;
-use super::queues::{is_missing, name_missing};
+use super::queues::{is_missing, live_queues, name_missing};
 use crate::broker::{ListedQueue, QueueStats, Visitor};
 use crate::error::Result;
 use crate::queue::missing;
 
-const LIST: &str = "SELECT name FROM windlass.queues";
+const LIST: &str = concat!("SELECT name FROM ", live_queues!());
 
-const STATS: &str = "
+const STATS: &str = concat!(
+    "
 SELECT
     count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
     count(*) FILTER (WHERE due_at > now()) AS delayed,
     count(*) FILTER (WHERE leased_until > now()) AS in_flight
-FROM windlass.queues LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name";
+FROM ",
+    live_queues!(),
+    " LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name"
+);
 
 const OLDEST: &str = "
 SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FROM windlass.messages
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
 /// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes.
-const PAGE: &str = "
+const PAGE: &str = concat!("
 SELECT number, delivery, attempt, unsettled, id, body, properties::text, to_json(due_at) #>> '{}' AS position
-FROM windlass.queues LEFT JOIN (
+FROM ", live_queues!(), " LEFT JOIN (
     SELECT *, sum(octet_length(body)) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) AS bytes
     FROM windlass.messages
     WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND due_at <= now() AND leased_until <= now()
     ORDER BY due_at, number LIMIT $2
-) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number";
+) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number");
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     match connection.query("list queues", LIST, &[]).await {

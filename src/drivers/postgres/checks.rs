@@ -8,14 +8,15 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
+use super::driver::Access;
 use super::head::Head;
-use super::queues::name_missing;
+use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::common::exclusive::taken;
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;
-use crate::source::SourceOptions;
 
 /// The number of dead rows in one queue that deserves a warning.
 const TOO_MANY: u32 = 10_000;
@@ -44,7 +45,7 @@ const INSPECT: &str = concat!(
                 AND CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END
         )
     ) AS without_policy,
-    EXISTS (SELECT FROM windlass.queues WHERE name = $1) AS has_queue,
+    (SELECT is_exclusive FROM ", live_queues!(), " WHERE name = $1) AS is_exclusive,
     EXISTS (SELECT FROM windlass.queues WHERE name = $2) AS has_dead_letters,
     has_any_column_privilege('windlass.queues', 'INSERT') AS may_create"
 );
@@ -82,17 +83,14 @@ pub(super) struct Checks<'a> {
 
 impl Checks<'_> {
     /// Returns an error if a source could not receive or settle messages. Otherwise, returns the key for its statements.
-    pub(super) async fn check_access(
-        &self,
-        options: &SourceOptions,
-        findings: &mut Findings,
-    ) -> Result<RowKey> {
+    pub(super) async fn check_access(&self, access: &Access, findings: &mut Findings) -> Result<RowKey> {
         let Self { connection, look: Look { operation, is_first }, queue } = *self;
-        let dead_letters = options.dead_letters_of(queue);
-        let values = [(&queue as _, Type::TEXT), (&dead_letters as _, Type::TEXT)];
+        let Access { dead_letters, is_chosen, is_owner } = access;
+        let values = [(&queue as _, Type::TEXT), (dead_letters as _, Type::TEXT)];
         let rows = connection.query(operation, INSPECT, &values).await.map_err(name_missing(queue))?;
         let found = rows.first().ok_or_else(|| missing(operation, queue))?;
         let is = |column| found.get::<_, bool>(column);
+        let is_exclusive = found.get::<_, Option<bool>>("is_exclusive");
         let text = match (
             found.get::<_, &str>("missing_grants"),
             found.get::<_, Option<&str>>("without_policy"),
@@ -100,23 +98,26 @@ impl Checks<'_> {
             (_, Some(table)) => format!(
                 "row-level security hides the rows of `{table}`; run `CREATE POLICY windlass ON {table} TO <user> USING (true)`"
             ),
-            _ if !is("has_queue") => return Err(missing(operation, queue)),
+            _ if is_exclusive.is_none() => return Err(missing(operation, queue)),
+            _ if is_exclusive == Some(true) && !is_owner => {
+                return Err(taken(operation, queue).with_transient(!is_first));
+            }
             ("", _) if is("is_read_only") => {
                 "the server allows no writes; connect to the primary, and remove any `target_session_attrs`"
                     .to_owned()
             }
-            ("", _) if is("has_dead_letters") || is("may_create") && options.dead_letter_queue.is_none() => {
+            ("", _) if is("has_dead_letters") || is("may_create") && !is_chosen => {
                 return Ok(choose_key(found, findings));
             }
             // A source that is open goes on, because only its dead letters fail.
-            ("", _) if options.dead_letter_queue.is_none() || !is_first => {
+            ("", _) if !is_chosen || !is_first => {
                 let text = format!(
                     "dead letters stay in this queue until queue \"{dead_letters}\" exists; add it to `windlass.queues`"
                 );
                 findings.warn("dead-letter queue", text);
                 return Ok(choose_key(found, findings));
             }
-            ("", _) => return Err(missing(operation, &dead_letters)),
+            ("", _) => return Err(missing(operation, dead_letters)),
             (grants, _) => {
                 format!("this user may not consume; this needs `GRANT {grants} ON windlass.messages`")
             }

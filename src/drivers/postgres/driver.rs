@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
-use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -24,11 +24,12 @@ use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::common::retention::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
-use crate::source::{Capabilities, SourceOptions};
+use crate::source::Capabilities;
 
 /// The pauses before a locked message is tried again, in milliseconds. A dropped transaction needs a moment to roll
 /// back.
@@ -41,7 +42,7 @@ const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Durat
 pub(super) struct PostgresDriver {
     pub(super) member: Member,
     pub(super) queue: String,
-    pub(super) options: SourceOptions,
+    pub(super) access: Access,
     pub(super) lease: Duration,
     pub(super) schema: Arc<SchemaCheck>,
     /// Only for a dead-letter queue.
@@ -53,6 +54,18 @@ pub(super) struct PostgresDriver {
     pub(super) row_key: Mutex<RowKey>,
     /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
     pub(super) opener: Weak<Connection>,
+    pub(super) trimmer: Trimmer,
+    /// True after the queue was missing or claimed. A fetch must then first check that no other source owns the name.
+    pub(super) may_be_claimed: AtomicBool,
+}
+
+/// The relation of a source to its queue and its dead-letter queue.
+pub(super) struct Access {
+    pub(super) dead_letters: String,
+    /// True if the program has named the dead-letter queue, so that the source must not create it.
+    pub(super) is_chosen: bool,
+    /// True for the source of an exclusive queue.
+    pub(super) is_owner: bool,
 }
 
 /// The state of a delivery after a settlement.
@@ -109,6 +122,24 @@ impl PostgresDriver {
         Ok(rows)
     }
 
+    /// Leases and reads messages, unless another source has claimed the name of a deleted queue.
+    async fn take(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        if self.may_be_claimed.load(Relaxed) {
+            let (connection, look) =
+                (self.member.connection()?, Look { operation: "receive", is_first: false });
+            let checks = Checks { connection: &connection, look, queue: &self.queue };
+            Box::pin(checks.check_access(&self.access, &mut Findings::default())).await?;
+            self.may_be_claimed.store(false, Relaxed);
+        }
+        read("receive", &self.lease_next(max, bytes).await?, &self.queue)
+    }
+
+    fn note_error(&self, error: &Error) {
+        if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyClaimed) {
+            self.may_be_claimed.store(true, Relaxed);
+        }
+    }
+
     /// Returns the argument of [`SETTLE`] for one action.
     fn change(&self, token: &Token, action: &Action, claimed: bool) -> Result<Value> {
         Ok(match action {
@@ -128,7 +159,7 @@ impl PostgresDriver {
             Action::DeadLetter(message) => json!({
                 "delay": 0,
                 "attempt": 1,
-                "queue": self.options.dead_letters_of(&self.queue),
+                "queue": self.access.dead_letters,
                 "properties": properties(message)?,
             }),
         })
@@ -209,10 +240,10 @@ impl PostgresDriver {
 
     /// Creates the default dead-letter queue again. If that fails, or the user chose the queue, only dead letters fail.
     async fn settle_without_dead_letter_queue(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        let queue = self.options.dead_letters_of(&self.queue);
-        let mut error = missing("dead-letter", &queue);
-        if self.options.dead_letter_queue.is_none() {
-            match queues::insert(&*self.member.connection()?, &[&queue]).await {
+        let queue = &self.access.dead_letters;
+        let mut error = missing("dead-letter", queue);
+        if !self.access.is_chosen {
+            match queues::insert(&*self.member.connection()?, &[queue]).await {
                 Ok(()) => return self.settle_all(batch).await,
                 Err(cause) => error = error.with_source(cause),
             }
@@ -269,9 +300,9 @@ impl BuiltinDriver for PostgresDriver {
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         self.member.begin_fetch();
+        let taken = self.take(max, bytes).await.inspect_err(|error| self.note_error(error));
         // All errors are transient here. The source had its permissions when it opened, so they may return.
-        let rows = self.lease_next(max, bytes).await.map_err(|error| error.with_transient(true))?;
-        let messages = read("receive", &rows, &self.queue)?;
+        let messages = taken.map_err(|error| error.with_transient(true))?;
         self.surveyor.note_fetched(messages.len());
         let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
         self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);
@@ -286,12 +317,17 @@ impl BuiltinDriver for PostgresDriver {
         if batch.iter().any(|(_, action)| matches!(action, Action::Requeue)) {
             self.bookmark.iter().for_each(Bookmark::clear);
         }
-        match settled {
-            Err(error) if queues::is_missing(&error) && batch.iter().any(is_dead_letter) => {
+        let has_dead_letters = batch.iter().any(is_dead_letter);
+        let settled = match settled {
+            Err(error) if queues::is_missing(&error) && has_dead_letters => {
                 Box::pin(self.settle_without_dead_letter_queue(batch)).await
             }
             settled => settled,
+        };
+        if has_dead_letters && settled.is_ok() {
+            self.trimmer.wake();
         }
+        settled
     }
 
     async fn wait(&self) {
@@ -311,8 +347,9 @@ impl BuiltinDriver for PostgresDriver {
         };
         let checks = Checks { connection: &connection, look, queue: &self.queue };
         let mut findings = Findings::default();
-        let row_key = checks.check_access(&self.options, &mut findings).await?;
-        *self.row_key() = row_key;
+        let checked = checks.check_access(&self.access, &mut findings).await;
+        *self.row_key() = checked.inspect_err(|error| self.note_error(error))?;
+        self.trimmer.wake();
         if look.is_first || self.schema.take_turn() {
             self.schema.run(&connection).await;
         }
@@ -324,6 +361,7 @@ impl BuiltinDriver for PostgresDriver {
     }
 
     async fn close(&self) -> Result<()> {
+        self.trimmer.close().await;
         self.member.close().await;
         Ok(())
     }

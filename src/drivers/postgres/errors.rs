@@ -57,7 +57,8 @@ fn kind_of(code: &SqlState) -> (ErrorKind, bool) {
 /// Returns the grants on tables that an operation needs.
 fn grants(operation: &str) -> &'static str {
     match operation {
-        "publish" => "`GRANT INSERT ON windlass.messages`",
+        "publish" | "broadcast" => "`GRANT INSERT ON windlass.messages`",
+        "claim" | "subscribe" | "renew" | "close" => "`GRANT SELECT, INSERT, UPDATE ON windlass.queues`",
         "create queue" => "`GRANT INSERT ON windlass.queues` (only `SELECT` if the queues exist)",
         "delete queue" => {
             "`GRANT SELECT, DELETE ON windlass.queues` and `GRANT SELECT, UPDATE, DELETE ON windlass.messages`"
@@ -110,10 +111,18 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     if *refusal.code() == SqlState::UNIQUE_VIOLATION && refusal.constraint() == Some("messages_pkey") {
         return classified.with_message(LAGGING_SEQUENCE);
     }
+    if *refusal.code() == SqlState::OBJECT_IN_USE && refusal.constraint() == Some("queues_exclusive") {
+        return Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text);
+    }
     if *refusal.code() != SqlState::INSUFFICIENT_PRIVILEGE {
         return classified.with_message(text);
     }
     let text = match operation {
+        _ if text.contains("function subscribers") || text.contains("function remove_expired") => {
+            format!(
+                "{text}; this needs `GRANT EXECUTE ON FUNCTION windlass.subscribers, windlass.remove_expired`"
+            )
+        }
         "migrate" => {
             format!("{text}; connect as the role that owns the schema `windlass`, or that may create it")
         }

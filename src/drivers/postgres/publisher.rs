@@ -1,4 +1,4 @@
-//! Inserts messages in batches.
+//! Inserts messages in batches, for queues and for topics.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::message::properties;
 use super::notifier::Notifier;
+use super::queues::is_missing;
 use super::schema::SchemaCheck;
 use super::session::{Profile, Session};
 use super::waiters::Waiters;
@@ -24,10 +25,24 @@ const INSERT: &str = "
 INSERT INTO windlass.messages (queue, body, id, properties, due_at)
 SELECT unnest($1), unnest($2), unnest($3), unnest($4)::json, now() + make_interval(secs => unnest($5))";
 
+/// Copies each message for each subscriber of its topic `$1`, and returns their queues. Only positions are sorted, because
+/// the bodies can be large.
+const BROADCAST: &str = "
+WITH subscribers AS MATERIALIZED (
+    SELECT * FROM windlass.subscribers($1)
+), copies AS MATERIALIZED (
+    SELECT queue, position::int FROM unnest($1) WITH ORDINALITY AS message (topic, position)
+    JOIN subscribers USING (topic) ORDER BY position
+), inserted AS (
+    INSERT INTO windlass.messages (queue, body, id, properties, due_at)
+    SELECT queue, ($2)[position], ($3)[position], ($4)[position]::json, now() FROM copies
+)
+SELECT queue FROM subscribers";
+
 /// The server closes the connection at a larger request, and has no setting for that.
 const MAX_BYTES: usize = 1 << 30;
 
-/// A message for a queue.
+/// A message for a queue, or for a topic.
 pub(super) struct NewRow {
     queue: String,
     message: Message,
@@ -51,6 +66,7 @@ impl Item for NewRow {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Publisher {
     pub(super) connection: Arc<Connection>,
     pub(super) profile: Profile,
@@ -99,11 +115,7 @@ impl Outlet for Publisher {
             _ => error,
         })?;
         ready.into_iter().for_each(|queue| self.waiters.wake(queue));
-        if session.is_cancelled() {
-            let text = "another call has timed out, which may have ended the wait for a standby";
-            return Err(Error::new(ErrorKind::Timeout, "publish").with_message(text));
-        }
-        Ok(vec![Ok(()); rows.len()])
+        confirm("publish", session, rows)
     }
 
     /// A constraint, a trigger or a policy can cause any error for a single row.
@@ -114,4 +126,54 @@ impl Outlet for Publisher {
     fn abandon(&self, session: &Arc<Session>) {
         self.connection.abandon("publish", Arc::clone(session));
     }
+}
+
+/// Sends each batch in one transaction, so that all subscribers get a message, or none.
+pub(super) struct Broadcaster(pub(super) Publisher);
+
+impl Outlet for Broadcaster {
+    type Item = NewRow;
+    type Link = Arc<Session>;
+
+    /// Smaller than for a queue, because each subscriber multiplies the work.
+    const LIMITS: Limits = Limits { messages: 64, bytes: 64 << 10, batches: 4, first_capacity: 8 };
+
+    async fn connect(&self) -> Result<Arc<Session>> {
+        self.0.connect().await
+    }
+
+    async fn send(&self, session: &Arc<Session>, rows: &[NewRow]) -> Result<Vec<Result<()>>> {
+        let topics = Vec::from_iter(rows.iter().map(|row| &*row.queue));
+        let bodies = Vec::from_iter(rows.iter().map(|row| &**row.message.body()));
+        let ids = Vec::from_iter(rows.iter().map(|row| row.message.id()));
+        let properties = Vec::from_iter(rows.iter().map(|row| row.properties.as_deref()));
+        let values = [
+            (&topics as _, Type::TEXT_ARRAY),
+            (&bodies as _, Type::BYTEA_ARRAY),
+            (&ids as _, Type::TEXT_ARRAY),
+            (&properties as _, Type::TEXT_ARRAY),
+        ];
+        let found = Box::pin(session.run_frequent("broadcast", &self.0.profile, BROADCAST, &values)).await?;
+        let queues = BTreeSet::from_iter(found.iter().map(|row| row.get::<_, &str>(0)));
+        self.0.notifier.announce(session, &queues);
+        queues.into_iter().for_each(|queue| self.0.waiters.wake(queue));
+        confirm("broadcast", session, rows)
+    }
+
+    fn may_concern_some(error: &Error, _: &[NewRow]) -> bool {
+        !is_missing(error)
+    }
+
+    fn abandon(&self, session: &Arc<Session>) {
+        self.0.abandon(session);
+    }
+}
+
+/// Returns the results of a batch whose commit has succeeded.
+fn confirm(operation: &'static str, session: &Session, rows: &[NewRow]) -> Result<Vec<Result<()>>> {
+    if session.is_cancelled() {
+        let text = "another call has timed out, which may have ended the wait for a standby";
+        return Err(Error::new(ErrorKind::Timeout, operation).with_message(text));
+    }
+    Ok(vec![Ok(()); rows.len()])
 }

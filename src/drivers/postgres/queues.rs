@@ -1,17 +1,33 @@
-//! Creates and deletes queues.
+//! Creates, trims and deletes queues.
 
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
 use super::schema;
-use super::statements::{PURGE, RowKey, row_key_columns};
+use super::statements::{PURGE, RowKey, TRIM, row_key_columns};
+use crate::drivers::common::retention::{Trim, Trimmed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 
+/// Selects `name` and `is_exclusive` of the queues that have not expired.
+///
+/// Before version 3, the table has no `expires_at`. That name then means the outer column, so the statement still works.
+macro_rules! live_queues {
+    () => {
+        "(SELECT live.* FROM (SELECT NULL::timestamptz AS expires_at) AS before_version_3, LATERAL (
+            SELECT name, expires_at IS NOT NULL AS is_exclusive FROM windlass.queues WHERE coalesce(expires_at > now(), true)
+        ) AS live) AS queues"
+    };
+}
+pub(super) use live_queues;
+
 const INSERT: &str = "INSERT INTO windlass.queues SELECT unnest($1::text[]) ON CONFLICT DO NOTHING";
 
-const MISSING: &str = "SELECT FROM unnest($1::text[]) AS wanted
-WHERE NOT EXISTS (SELECT FROM windlass.queues WHERE name = wanted)";
+const MISSING: &str = concat!(
+    "SELECT FROM unnest($1::text[]) AS wanted WHERE NOT EXISTS (SELECT FROM ",
+    live_queues!(),
+    " WHERE name = wanted AND NOT is_exclusive)"
+);
 
 const ROW_KEY: &str = concat!("SELECT ", row_key_columns!());
 
@@ -23,7 +39,7 @@ pub(super) async fn create(connection: &Connection, queue: &str) -> Result<()> {
     let queues = [queue, &dead_letter_queue(queue)];
     match insert(connection, &queues).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            schema::create(connection).await?;
+            schema::create(connection, "create queue").await?;
             insert(connection, &queues).await
         }
         inserted => inserted,
@@ -43,10 +59,34 @@ pub(super) async fn insert(connection: &Connection, queues: &[&str]) -> Result<(
 
 pub(super) async fn delete(connection: &Connection, queue: &str) -> Result<()> {
     let values = [(&queue as _, Type::TEXT)];
-    let key =
-        connection.query("delete queue", ROW_KEY, &[]).await?.first().map_or(RowKey::Number, RowKey::of);
+    let key = row_key(connection, "delete queue").await?;
     while connection.query("delete queue", PURGE.by(key), &values).await?.len() == 10_000 {}
     connection.query("delete queue", DELETE, &values).await.map(drop)
+}
+
+/// Deletes one batch of the dead letters that exceed the limits.
+pub(super) async fn trim(
+    connection: &Connection,
+    queue: &str,
+    Trim { limits, batch }: Trim,
+) -> Result<Trimmed> {
+    const OPERATION: &str = "trim dead letters";
+    let (age, count) = (limits.max_age.map(|age| age.as_secs_f64()), limits.max_messages.map(i64::from));
+    let batch = i64::from(batch);
+    let values = [
+        (&queue as _, Type::TEXT),
+        (&age as _, Type::FLOAT8),
+        (&count as _, Type::INT8),
+        (&batch as _, Type::INT8),
+    ];
+    let key = row_key(connection, OPERATION).await?;
+    let rows = connection.query(OPERATION, TRIM.by(key), &values).await?;
+    let too_old = rows.iter().filter(|row| row.get(0)).count() as u64;
+    Ok(Trimmed { too_old, too_many: rows.len() as u64 - too_old })
+}
+
+async fn row_key(connection: &Connection, operation: &'static str) -> Result<RowKey> {
+    Ok(connection.query(operation, ROW_KEY, &[]).await?.first().map_or(RowKey::Number, RowKey::of))
 }
 
 /// Reports a missing schema as a missing queue, because the first queue creates the schema.

@@ -10,10 +10,10 @@ use super::connection::{Connection, LIMIT};
 use super::session::{Profile, Session};
 use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, after};
-use crate::error::{Chain, ErrorKind, Escaped, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The version that [`SCHEMA`] creates. Version 1 has no function `schema_version`.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// The time between two checks of a running broker.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -30,9 +30,9 @@ SELECT
         WHERE proname = 'schema_version' AND pronamespace = space.oid AND pronargs = 0
     ) AS version,
     (
-        SELECT count(*) >= 7 FROM pg_catalog.pg_trigger
+        SELECT count(*) FROM pg_catalog.pg_trigger
         WHERE tgrelid IN (messages.oid, queues.oid) AND tgname LIKE 'windlass\_%'
-    ) AS has_triggers,
+    ) AS triggers,
     EXISTS (
         SELECT FROM pg_catalog.pg_proc
         WHERE proname = 'publish' AND pronamespace = space.oid AND prosrc LIKE '%clock_timestamp%'
@@ -45,7 +45,8 @@ WHERE nspname = 'windlass'";
 #[derive(Clone, Copy, PartialEq)]
 enum Found {
     Missing,
-    Old,
+    /// The version that the tables and the functions have.
+    Old(u32),
     /// The script of version 1 has run after the migration.
     Replaced,
     /// [`VERSION`], or a later one.
@@ -56,17 +57,19 @@ impl Found {
     fn read(rows: &[Row]) -> Self {
         let Some(row) = rows.first() else { return Self::Missing };
         let version = row.get::<_, Option<i32>>("version").map_or(1, i32::unsigned_abs);
-        match version {
+        // Version 2 has 7 triggers, and version 3 has 8.
+        match (version, row.get::<_, i64>("triggers")) {
             _ if version > VERSION => Self::Current(version),
-            VERSION if row.get("has_triggers") && row.get("has_functions") => Self::Current(version),
-            VERSION if row.get("has_triggers") => Self::Replaced,
-            _ => Self::Old,
+            (..=1, _) | (_, ..=6) => Self::Old(1),
+            _ if !row.get::<_, bool>("has_functions") => Self::Replaced,
+            (VERSION, 8..) => Self::Current(version),
+            _ => Self::Old(2),
         }
     }
 
     fn warning(self) -> Option<&'static str> {
         match self {
-            Self::Old => Some("the schema `windlass` works, but is out of date"),
+            Self::Old(_) => Some("the schema `windlass` works, but is out of date"),
             Self::Replaced => {
                 Some("the script of an earlier version has replaced the functions of the schema `windlass`")
             }
@@ -76,7 +79,7 @@ impl Found {
 }
 
 /// Creates the schema. Leaves it as it is if another process was faster, which can be of an earlier version.
-pub(super) async fn create(connection: &Connection) -> Result<()> {
+pub(super) async fn create(connection: &Connection, operation: &'static str) -> Result<()> {
     let script = format!(
         "SELECT pg_advisory_xact_lock(hashtext('windlass'));
         SELECT FROM pg_catalog.pg_namespace LIMIT 0;
@@ -84,7 +87,7 @@ pub(super) async fn create(connection: &Connection) -> Result<()> {
             IF to_regclass('windlass.queues') IS NULL THEN EXECUTE $script${SCHEMA}$script$; END IF;
         END $create$"
     );
-    connection.execute("create queue", &script).await.map_err(|error| match error.kind() {
+    connection.execute(operation, &script).await.map_err(|error| match error.kind() {
         ErrorKind::Refused if !error.is_transient() => error.with_message(
             "the schema `windlass` or its tables are missing, and this user may not create them; run `windlass migrate` \
              or `postgres::SCHEMA` as the owner of the database",
@@ -93,12 +96,26 @@ pub(super) async fn create(connection: &Connection) -> Result<()> {
     })
 }
 
+/// Finds out why a statement for exclusive queues has missed a part of the schema. Returns false if there are no tables,
+/// true if they are up to date by now, and an error with the fix if they are old.
+pub(super) async fn has_exclusive_queues(connection: &Connection, operation: &'static str) -> Result<bool> {
+    let rows = connection.query(operation, INSPECT, &[]).await?;
+    let Some(row) = rows.first() else { return Ok(false) };
+    if row.get::<_, Option<i32>>("version") >= Some(3) && row.get::<_, i64>("triggers") >= 8 {
+        return Ok(true);
+    }
+    let text = "the schema `windlass` is too old for topics and claims; run `windlass migrate` or `Broker::migrate` as \
+                its owner, while your services keep running";
+    Err(Error::new(ErrorKind::Unsupported, operation).with_message(text))
+}
+
 /// Runs [`SCHEMA`], unless the schema is up to date. In that case, any user may call this.
 pub(super) async fn migrate(connection: &Connection) -> Result<Migration> {
     let from = match Found::read(&connection.query("migrate", INSPECT, &[]).await?) {
         Found::Current(version) => return Ok(Migration { from: version, to: version }),
         Found::Missing => 0,
-        Found::Old | Found::Replaced => 1,
+        Found::Old(version) => version,
+        Found::Replaced => 1,
     };
     connection.execute("migrate", SCHEMA).await?;
     Ok(Migration { from, to: VERSION })

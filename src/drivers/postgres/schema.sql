@@ -10,6 +10,7 @@ DECLARE
     callers_lock_timeout text := current_setting('lock_timeout');
     routine regprocedure;
     table_owner regrole;
+    reader text;
 BEGIN
     -- `IF NOT EXISTS` would need the permission to create schemas even if this one exists.
     IF to_regnamespace('windlass') IS NULL THEN
@@ -17,14 +18,15 @@ BEGIN
     END IF;
 
     IF to_regprocedure('windlass.schema_version()') IS NOT NULL THEN
-        IF windlass.schema_version() > 2 THEN
+        IF windlass.schema_version() > 3 THEN
             RETURN;
         END IF;
     END IF;
     PERFORM set_config('lock_timeout', '2s', true);
 
-    CREATE OR REPLACE FUNCTION windlass.schema_version() RETURNS int LANGUAGE sql AS 'SELECT 2';
+    CREATE OR REPLACE FUNCTION windlass.schema_version() RETURNS int LANGUAGE sql AS 'SELECT 3';
 
+    -- The last part of this script adds the columns of exclusive queues.
     CREATE TABLE IF NOT EXISTS windlass.queues (name text PRIMARY KEY);
 
     CREATE TABLE IF NOT EXISTS windlass.messages (
@@ -138,7 +140,11 @@ BEGIN
         END IF;
         FOREACH wanted IN ARRAY names LOOP
             PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(wanted) & 1023);
-            is_missing := NOT EXISTS (SELECT FROM windlass.queues WHERE name = wanted);
+            -- An expired queue counts as missing. A broadcast must not fail if a subscriber has left just now.
+            is_missing := NOT EXISTS (
+                SELECT FROM windlass.queues WHERE name = wanted
+                AND (owner IS NULL OR expires_at > now() OR topic IS NOT NULL AND expires_at > now() - interval '1 min')
+            );
             -- An old snapshot still shows a deleted queue, but the primary key does not. The error undoes this insert.
             IF NOT is_missing AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
                 INSERT INTO windlass.queues VALUES (wanted) ON CONFLICT DO NOTHING;
@@ -202,18 +208,93 @@ BEGIN
     END
     $$;
 
+    -- Frees the name of an expired queue for a new one. Refuses an ordinary queue in place of a live exclusive one, which
+    -- `ON CONFLICT DO NOTHING` would hide. Runs as the owner, because `INSERT` on the queues is enough to create one.
+    CREATE OR REPLACE FUNCTION windlass.free_name() RETURNS trigger LANGUAGE plpgsql
+    SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+    DECLARE
+        is_expired bool;
+    BEGIN
+        IF TG_RELID <> 'windlass.queues'::regclass THEN
+            RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.queues';
+        END IF;
+        SELECT expires_at <= now() INTO is_expired FROM windlass.queues WHERE name = NEW.name AND owner IS NOT NULL;
+        IF is_expired THEN
+            DELETE FROM windlass.queues WHERE name = NEW.name AND owner IS NOT NULL AND expires_at <= now();
+        ELSIF NOT is_expired AND NEW.owner IS NULL THEN
+            RAISE object_in_use USING
+                MESSAGE = format('a source has claimed queue "%s"; use another name, or wait until it has closed', NEW.name),
+                SCHEMA = 'windlass', TABLE = 'queues', CONSTRAINT = 'queues_exclusive';
+        END IF;
+        RETURN NEW;
+    END
+    $$;
+
+    -- Returns the live queues of these topics, which then exist until the transaction ends. Runs as the owner, because
+    -- publishers may not read the queues.
+    CREATE OR REPLACE FUNCTION windlass.subscribers(topics text[]) RETURNS TABLE (topic text, queue text) LANGUAGE plpgsql
+    SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+    DECLARE
+        names text[] := ARRAY(
+            SELECT name FROM windlass.queues
+            WHERE queues.topic = ANY(topics) AND owner IS NOT NULL AND expires_at > now()
+        );
+    BEGIN
+        PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(name) & 1023) FROM unnest(names) AS name;
+        -- A queue may have been deleted before it was locked.
+        RETURN QUERY SELECT queues.topic, name FROM windlass.queues WHERE name = ANY(names) AND queues.topic = ANY(topics);
+    END
+    $$;
+
+    -- Deletes a part of the expired queues, or of one of them. Returns true if another call may delete more. Skips all that
+    -- is locked, so it holds up no publisher. Runs as the owner, because publishers may be the only processes that remain.
+    CREATE OR REPLACE FUNCTION windlass.remove_expired(only_name text DEFAULT NULL) RETURNS bool LANGUAGE plpgsql
+    SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off AS $$
+    DECLARE
+        expired text;
+        deleted int;
+        messages_left int := 5000;
+        queues_left int := 32;
+    BEGIN
+        FOR expired IN
+            SELECT name FROM windlass.queues
+            WHERE owner IS NOT NULL AND expires_at <= now() AND (only_name IS NULL OR name = only_name)
+            FOR UPDATE SKIP LOCKED
+        LOOP
+            DELETE FROM windlass.messages WHERE queue = expired AND number = ANY(ARRAY(
+                SELECT number FROM windlass.messages WHERE queue = expired
+                ORDER BY due_at, number LIMIT messages_left FOR UPDATE SKIP LOCKED
+            ));
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+            messages_left := messages_left - deleted;
+            IF messages_left > 0 AND pg_try_advisory_xact_lock(hashtext('windlass'), hashtext(expired) & 1023) THEN
+                DELETE FROM windlass.queues
+                WHERE name = expired AND NOT EXISTS (SELECT FROM windlass.messages WHERE queue = expired);
+                queues_left := queues_left - FOUND::int;
+            END IF;
+            IF messages_left = 0 OR queues_left = 0 THEN
+                RETURN true;
+            END IF;
+        END LOOP;
+        RETURN false;
+    END
+    $$;
+
     -- If an administrator runs this script, the triggers must not get the rights of that role.
     SELECT relowner INTO table_owner FROM pg_class WHERE oid = 'windlass.messages'::regclass;
     FOR routine IN
         SELECT oid FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace AND proowner <> table_owner
-        AND proname IN ('schema_version', 'publish_value', 'require_queue', 'remove_queue', 'remove_all_queues')
+        AND proname IN (
+            'schema_version', 'publish_value', 'require_queue', 'remove_queue', 'remove_all_queues', 'free_name',
+            'subscribers', 'remove_expired'
+        )
     LOOP
         EXECUTE format('ALTER FUNCTION %s OWNER TO %s', routine, table_owner);
     END LOOP;
 
     -- Only this part locks the tables. It reads no message, so it takes the same time for any number of them.
     IF (
-        SELECT count(*) < 7 FROM pg_trigger
+        SELECT count(*) < 8 FROM pg_trigger
         WHERE tgrelid IN ('windlass.messages'::regclass, 'windlass.queues'::regclass) AND tgname LIKE 'windlass\_%'
     ) THEN
         -- Holds up no publisher or consumer, and waits long enough for autovacuum to give way.
@@ -236,6 +317,23 @@ BEGIN
         ALTER TABLE windlass.messages
             DROP CONSTRAINT IF EXISTS messages_queue_fkey, ALTER due_at SET DEFAULT clock_timestamp();
 
+        -- All three are NULL for an ordinary queue.
+        ALTER TABLE windlass.queues
+            -- A random text that identifies the only source of an exclusive queue.
+            ADD IF NOT EXISTS owner text,
+            -- The end of the owner's lease. From then on, the queue counts as missing, and any process may delete it.
+            ADD IF NOT EXISTS expires_at timestamptz,
+            -- The topic whose broadcasts the queue receives.
+            ADD IF NOT EXISTS topic text;
+        CREATE INDEX IF NOT EXISTS queues_exclusive ON windlass.queues (topic) WHERE owner IS NOT NULL;
+        -- A role that may read only the column `name` must now see whether a queue is exclusive.
+        FOR reader IN
+            SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_attribute, aclexplode(attacl)
+            WHERE attrelid = 'windlass.queues'::regclass AND attname = 'name' AND privilege_type = 'SELECT'
+        LOOP
+            EXECUTE format('GRANT SELECT (expires_at) ON windlass.queues TO %s', reader);
+        END LOOP;
+
         DROP TRIGGER IF EXISTS windlass_insert ON windlass.messages;
         CREATE TRIGGER windlass_insert AFTER INSERT ON windlass.messages REFERENCING NEW TABLE AS added
             FOR EACH STATEMENT EXECUTE FUNCTION windlass.require_queue();
@@ -243,6 +341,10 @@ BEGIN
         CREATE TRIGGER windlass_move AFTER UPDATE OF queue ON windlass.messages
             FOR EACH ROW WHEN (OLD.queue <> NEW.queue) EXECUTE FUNCTION windlass.require_queue();
 
+        -- The insert of `require_queue` only looks for a name.
+        DROP TRIGGER IF EXISTS windlass_before_insert ON windlass.queues;
+        CREATE TRIGGER windlass_before_insert BEFORE INSERT ON windlass.queues
+            FOR EACH ROW WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION windlass.free_name();
         DROP TRIGGER IF EXISTS windlass_before_delete ON windlass.queues;
         CREATE TRIGGER windlass_before_delete BEFORE DELETE ON windlass.queues
             FOR EACH ROW EXECUTE FUNCTION windlass.remove_queue();

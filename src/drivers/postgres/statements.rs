@@ -164,6 +164,28 @@ UNION ALL SELECT number, NULL FROM removed
 UNION ALL SELECT number, NULL FROM changed",
 );
 
+/// Deletes up to `$4` dead letters of the queue `$1` that are older than `$2` seconds, or beyond the newest `$3`. Either
+/// limit can be `NULL`. Returns a row for each, which is true if it was too old.
+///
+/// Dead-lettering sets `due_at`, so that is the time of the death. Both limits thus cut off a start of the same order.
+pub(super) static TRIM: Statement = Statement::new(
+    "
+WITH last AS MATERIALIZED (
+    (
+        SELECT due_at, number FROM ONLY windlass.messages WHERE queue = $1 AND $3 IS NOT NULL
+        ORDER BY due_at DESC, number DESC OFFSET $3 LIMIT 1
+    )
+    UNION ALL SELECT now() - make_interval(secs => $2), 0 WHERE $2 IS NOT NULL
+    ORDER BY due_at DESC, number DESC LIMIT 1
+), batch AS MATERIALIZED (
+    SELECT ctid AS place FROM ONLY windlass.messages
+    WHERE queue = $1 AND (due_at, number) <= ((SELECT due_at FROM last), (SELECT number FROM last)) AND leased_until <= now()
+    ORDER BY due_at, number LIMIT $4 FOR UPDATE SKIP LOCKED
+)
+DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch))
+RETURNING coalesce(due_at < now() - make_interval(secs => $2), false)",
+);
+
 /// Deletes up to 10,000 messages of the queue `$1`, so that no statement takes long. Returns a row for each.
 pub(super) static PURGE: Statement = Statement::new(
     "

@@ -1,0 +1,120 @@
+//! Stores the owners of exclusive queues in the columns of `windlass.queues`.
+//!
+//! An owner is a part of the row of its queue, so no statement of another program can leave it with a later queue.
+
+use std::sync::Arc;
+
+use tokio_postgres::types::Type;
+
+use super::connection::Connection;
+use super::pool::SETTLING;
+use super::queues::is_missing;
+use super::schema;
+use crate::drivers::common::exclusive::{Ownership, Registry};
+use crate::error::{Error, ErrorKind, Result};
+
+/// The condition that `$2` owns the live queue `$1`.
+macro_rules! is_owned {
+    () => {
+        "name = $1 AND owner = $2 AND expires_at > clock_timestamp()"
+    };
+}
+
+/// Returns a row if `$2` owns the queue afterwards. A trigger first deletes an expired queue with that name.
+const ACQUIRE: &str = concat!(
+    "
+WITH renewed AS (
+    UPDATE windlass.queues SET expires_at = clock_timestamp() + make_interval(secs => $3) WHERE ",
+    is_owned!(),
+    " RETURNING name
+), created AS (
+    INSERT INTO windlass.queues (name, owner, expires_at, topic)
+    SELECT $1, $2, clock_timestamp() + make_interval(secs => $3), $4 WHERE NOT EXISTS (SELECT FROM renewed)
+    ON CONFLICT DO NOTHING RETURNING name
+)
+SELECT FROM renewed UNION ALL SELECT FROM created"
+);
+
+const RENEW: &str = concat!(
+    "UPDATE windlass.queues SET expires_at = clock_timestamp() + make_interval(secs => $3) WHERE ",
+    is_owned!(),
+    " RETURNING true"
+);
+
+const IS_OWNER: &str = concat!("SELECT FROM windlass.queues WHERE ", is_owned!());
+
+/// Ends the lease. Unlike deleting the queue, this waits for no publisher, and takes the same time for any number of messages.
+const EXPIRE: &str =
+    "UPDATE windlass.queues SET expires_at = least(expires_at, now()) WHERE name = $1 AND owner = $2";
+
+const REMOVE_EXPIRED: &str = "SELECT windlass.remove_expired($1)";
+
+/// Uses the connection of the broker, so an exclusive queue needs none of its own.
+pub(super) struct PostgresRegistry(pub(super) Arc<Connection>);
+
+impl PostgresRegistry {
+    /// Runs a statement with the queue, the owner, the lease and the topic. Returns true if it has returned a row.
+    ///
+    /// A failover can undo it, which the next renewal notices like any other loss.
+    async fn run(&self, operation: &'static str, statement: &str, ownership: &Ownership) -> Result<bool> {
+        let (Ownership { queue, topic, owner, .. }, lease) = (ownership, ownership.lease.as_secs_f64());
+        let values = [
+            (queue as _, Type::TEXT),
+            (owner as _, Type::TEXT),
+            (&lease as _, Type::FLOAT8),
+            (topic as _, Type::TEXT),
+        ];
+        Ok(!self.0.query_with(operation, &SETTLING, statement, &values).await?.is_empty())
+    }
+
+    async fn remove(&self, operation: &'static str, only: Option<&str>) -> Result<()> {
+        let values = [(&only as _, Type::TEXT)];
+        let remove = || self.0.query_with(operation, &SETTLING, REMOVE_EXPIRED, &values);
+        while remove().await?.first().is_some_and(|row| row.get(0)) {}
+        Ok(())
+    }
+
+    async fn try_acquire(&self, ownership: &Ownership) -> Result<bool> {
+        // The trigger would delete all messages of an expired queue in one statement.
+        self.remove(ownership.operation(), Some(&ownership.queue)).await?;
+        self.run(ownership.operation(), ACQUIRE, ownership).await
+    }
+}
+
+/// Turns the error for a missing or old schema, which has no exclusive queues, into the default result.
+fn or_default<T: Default>(error: Error) -> Result<T> {
+    if is_missing(&error) { Ok(T::default()) } else { Err(error) }
+}
+
+impl Registry for PostgresRegistry {
+    async fn acquire(&self, ownership: &Ownership) -> Result<bool> {
+        match self.try_acquire(ownership).await {
+            // A missing column is `Invalid`.
+            Err(error) if is_missing(&error) || error.kind() == ErrorKind::Invalid => {
+                if !schema::has_exclusive_queues(&self.0, ownership.operation()).await? {
+                    schema::create(&self.0, ownership.operation()).await?;
+                }
+                self.try_acquire(ownership).await
+            }
+            acquired => acquired,
+        }
+    }
+
+    async fn renew(&self, ownership: &Ownership) -> Result<bool> {
+        self.run("renew", RENEW, ownership).await.or_else(or_default)
+    }
+
+    async fn is_owner(&self, ownership: &Ownership) -> Result<bool> {
+        self.run("renew", IS_OWNER, ownership).await.or_else(or_default)
+    }
+
+    /// If a publisher or a handler still uses the queue, its row stays as expired until the next sweep.
+    async fn release(&self, ownership: &Ownership) -> Result<()> {
+        self.run("close", EXPIRE, ownership).await.or_else(or_default)?;
+        self.remove("close", Some(&ownership.queue)).await.or_else(or_default)
+    }
+
+    async fn remove_expired(&self) -> Result<()> {
+        self.remove("remove expired queues", None).await.or_else(or_default)
+    }
+}
