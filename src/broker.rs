@@ -106,6 +106,7 @@ impl Broker {
     ///
     /// `NotFound` if the queue does not exist. `Unsupported` if it is of a kind that cannot work, such as a stream of
     /// RabbitMQ. `Refused` if the checks at the start find that a necessary permission is missing.
+    /// `AlreadyClaimed` if another source has [claimed](Self::claim) the queue.
     pub async fn source(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         self.source_with(queue, &SourceOptions::default()).await
     }
@@ -279,11 +280,12 @@ impl Broker {
 
     /// Publishes a message to all current subscribers of a topic. Succeeds if there are none.
     ///
-    /// Only on RabbitMQ over `amqp://`, and in memory.
+    /// The [guide](crate::guide::brokers#topics-and-exclusive-queues) says when a subscriber misses messages.
     ///
     /// # Errors
     ///
-    /// The errors of [`publish`](Self::publish), and `Unsupported` on other brokers.
+    /// The errors of [`publish`](Self::publish). `Unsupported` on Kafka, SQS and BullMQ, and on PostgreSQL until an old
+    /// schema is [migrated](Self::migrate).
     pub async fn broadcast(&self, topic: &str, message: impl Into<Message>) -> Result<()> {
         check_name("broadcast", topic)?;
         let backend = self.backend("broadcast")?;
@@ -302,8 +304,10 @@ impl Broker {
 
     /// Opens a source that receives every message that is broadcast to a topic from now on.
     ///
-    /// Its unsettled messages are deleted when it closes. On RabbitMQ, a lost connection deletes them, too, and the
-    /// source misses messages until it has reconnected.
+    /// Its unsettled messages are deleted when it closes. They are also deleted if it loses its connection on RabbitMQ, or
+    /// its lease on other brokers. The source then misses messages until it has subscribed again, which it does by itself.
+    ///
+    /// Dead letters go to `<topic>.dlq`, which all subscribers share.
     ///
     /// # Errors
     ///
@@ -316,8 +320,9 @@ impl Broker {
     /// Creates an exclusive queue, which only the returned source can consume. When the source closes, the queue is
     /// deleted with its messages.
     ///
-    /// On RabbitMQ, a lost connection deletes the queue, too, and the source creates it again. From RabbitMQ 4.2 on, this
-    /// may have to wait until all nodes of the cluster are up.
+    /// A lost connection on RabbitMQ deletes the queue, too, and so does an
+    /// [ended lease](crate::guide::brokers#topics-and-exclusive-queues) on other brokers. The source creates the queue again
+    /// as soon as the name is free. From RabbitMQ 4.2 on, this may have to wait until all nodes of the cluster are up.
     ///
     /// Each instance of a service can take the first free queue of several:
     ///
