@@ -1,4 +1,4 @@
-//! Exclusive queues for `claim` and `subscribe`, on brokers that have none of their own.
+//! Exclusive queues for `claim` and `subscribe`, on brokers that lack them.
 //!
 //! An exclusive queue is an ordinary queue with an owner and a lease. The broker stores both through [`Registry`], and
 //! [`Owners`] keeps them alive. The queue of a subscriber also has a topic.
@@ -107,7 +107,7 @@ pub(crate) fn taken(operation: &'static str, queue: &str) -> Error {
     Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text).with_context("queue", queue)
 }
 
-/// The exclusive queues of one connection. A backend has one, and needs no task of its own.
+/// The exclusive queues of one connection. A backend has one, and starts no task itself.
 ///
 /// To open a source, call [`claim`](Self::claim) or [`subscribe`](Self::subscribe), create the ordinary driver for
 /// [`Owner::ownership`], and pass it to [`Owner::open`].

@@ -49,7 +49,7 @@ const EXPIRE: &str =
 
 const REMOVE_EXPIRED: &str = "SELECT windlass.remove_expired($1)";
 
-/// Uses the connection of the broker, so an exclusive queue needs none of its own.
+/// Uses the connection of the broker, so an exclusive queue needs no separate one.
 pub(super) struct PostgresRegistry(pub(super) Arc<Connection>);
 
 impl PostgresRegistry {
