@@ -8,6 +8,7 @@ mod decode;
 mod description;
 mod driver;
 mod errors;
+mod exclusive;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod link;

@@ -22,7 +22,6 @@ mod profile;
 mod publisher;
 mod returns;
 mod subscription;
-mod wait;
 
 pub use config::Config;
 pub(crate) use config::DIALECT;

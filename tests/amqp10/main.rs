@@ -10,6 +10,7 @@ mod connection;
 #[cfg(feature = "json")]
 mod copies;
 mod dead_letters;
+mod exclusive;
 mod existing;
 mod faults;
 mod foreign;

@@ -10,6 +10,7 @@ use super::connection::Server;
 use super::description::{DeadLetterTarget, Description};
 use super::driver::Amqp10Driver;
 use super::errors::is_forbidden;
+use super::exclusive::{self, Claims, Exclusive};
 use super::management::Management;
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
@@ -17,15 +18,17 @@ use crate::broker::{QueueStats, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::common::amqp::{InOrder, refuse_reserved_name};
 use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
-use crate::drivers::common::driver::AsDriver;
+use crate::drivers::common::driver::{AsDriver, BuiltinDriver};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
 use crate::queue::dead_letter_queue;
 use crate::source::{MessageSource, SourceOptions};
 
 pub(super) struct Amqp10Backend {
     server: Arc<Server>,
     publisher: Arc<Publisher>,
+    claims: Arc<Claims>,
     /// The tasks that close the links of cancelled calls of `browse`.
     closing: TaskTracker,
 }
@@ -34,7 +37,7 @@ impl Amqp10Backend {
     pub(super) fn new(server: Server) -> Self {
         let server = Arc::new(server);
         let publisher = Arc::new(Publisher::new(Arc::clone(&server)));
-        Self { server, publisher, closing: TaskTracker::new() }
+        Self { server, publisher, claims: Arc::default(), closing: TaskTracker::new() }
     }
 
     fn manage(&self, operation: &'static str) -> Management<'_> {
@@ -47,6 +50,7 @@ impl Amqp10Backend {
             queue: queue.to_owned(),
             options: options.clone(),
             checks: Checks::default(),
+            claims: Arc::clone(&self.claims),
             closing: if purpose == Purpose::Browse { self.closing.clone() } else { TaskTracker::new() },
             purpose,
         })
@@ -54,6 +58,13 @@ impl Amqp10Backend {
 
     fn driver(&self, subscription: Arc<Subscription>) -> Amqp10Driver {
         Amqp10Driver::new(subscription, Arc::clone(&self.publisher))
+    }
+
+    async fn open_exclusive(&self, name: &str, exclusive: Exclusive) -> Result<Arc<dyn MessageSource>> {
+        let view = View { queue: name, options: &SourceOptions::default() };
+        let driver = self.driver(self.subscription(view, Purpose::Own(exclusive)));
+        driver.occupy().await?;
+        driver.open().await
     }
 }
 
@@ -97,7 +108,10 @@ impl BuiltinBackend for Amqp10Backend {
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {
-        self.manage("delete queue").delete(queue).await
+        match self.claims.take_link(queue) {
+            Some(link) => exclusive::delete(&self.server, "delete queue", link.close().await?, queue).await,
+            None => self.manage("delete queue").delete(queue).await,
+        }
     }
 
     async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
@@ -132,6 +146,27 @@ impl BuiltinBackend for Amqp10Backend {
 
     async fn unbind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
         self.manage("unbind").unbind(queue, exchange, pattern).await
+    }
+
+    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        match self.publisher.publish_to(topic, "", &message).await {
+            // The topic has no subscriber, or has never had one.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::Unroutable | ErrorKind::NotFound)
+                    && error.operation() == "publish" =>
+            {
+                Ok(())
+            }
+            published => published,
+        }
+    }
+
+    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(topic, Exclusive::Subscriber).await
+    }
+
+    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(queue, Exclusive::Claim).await
     }
 
     async fn close(&self) {

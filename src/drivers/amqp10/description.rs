@@ -40,8 +40,8 @@ pub(super) struct Description {
     /// Zero if the queue is slow.
     pub(super) count: Count,
     kind: String,
-    /// True if the queue is deleted with its last consumer or with its connection.
-    is_temporary: bool,
+    is_auto_delete: bool,
+    is_exclusive: bool,
     arguments: Headers,
 }
 
@@ -58,7 +58,8 @@ impl Description {
                 has_consumers: matches!(take("consumer_count"), Value::Uint(1..)),
             },
             kind: if let Value::String(kind) = take("type") { kind } else { "quorum".to_owned() },
-            is_temporary: [take("auto_delete"), take("exclusive")].contains(&Value::Bool(true)),
+            is_auto_delete: take("auto_delete") == Value::Bool(true),
+            is_exclusive: take("exclusive") == Value::Bool(true),
             arguments: match read_value(take("arguments")) {
                 HeaderValue::Table(arguments) => arguments,
                 _ => Headers::new(),
@@ -89,7 +90,13 @@ impl Description {
         let cause = match kind.as_str() {
             "quorum" => return Ok(()),
             "stream" => return Err(stream_refused(name)),
-            _ if self.is_temporary => "an auto-delete or exclusive queue".to_owned(),
+            _ if self.is_exclusive => {
+                let text = format!(
+                    "queue \"{name}\" is exclusive to another connection; use another name, or wait until that has closed"
+                );
+                return Err(Error::new(ErrorKind::AlreadyClaimed, "find queue").with_message(text));
+            }
+            _ if self.is_auto_delete => "an auto-delete queue".to_owned(),
             "classic" if options.dead_letters_of(name) == *name => return Ok(()),
             _ => format!("a {kind} queue, and only quorum queues can delay messages"),
         };

@@ -7,9 +7,10 @@ use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
 use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
 
-use super::connection::from_queue;
+use super::connection::{LOG, from_queue};
 use super::description::Description;
 use super::errors::{ALARM, in_alarm};
+use super::exclusive::{self, Exclusive, Retry, WaitQueues};
 use super::link::{Link, Token};
 use super::management::Management;
 use super::outcome;
@@ -20,7 +21,7 @@ use crate::drivers::common::backend::View;
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::engine::{Action, Findings, Look};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::missing;
 use crate::source::Capabilities;
@@ -31,6 +32,7 @@ pub(super) struct Amqp10Driver {
     receiver: Reconnecting<Receiver>,
     /// Held while the credit changes, because only one task can wait for the reply.
     changing: Mutex<()>,
+    wait_queues: WaitQueues,
 }
 
 impl Amqp10Driver {
@@ -38,7 +40,23 @@ impl Amqp10Driver {
         let shared = Arc::clone(&subscription);
         let receiver =
             Reconnecting::new(&subscription.server.dialer, move || Receiver::open(Arc::clone(&shared)));
-        Self { subscription, publisher, receiver, changing: Mutex::default() }
+        Self {
+            subscription,
+            publisher,
+            receiver,
+            changing: Mutex::default(),
+            wait_queues: WaitQueues::default(),
+        }
+    }
+
+    /// Creates an exclusive queue at once, so that the caller gets the error.
+    pub(super) async fn occupy(&self) -> Result<()> {
+        // The errors of a connect count as transient, but a missing permission or a name that is in use will last.
+        self.receiver.get().await.map(drop).map_err(|error| {
+            let lasts = error.is_for_missing_permission()
+                || matches!(error.kind(), ErrorKind::AlreadyClaimed | ErrorKind::Invalid);
+            if lasts { error.with_transient(false) } else { error }
+        })
     }
 
     fn connected(&self, operation: &'static str) -> Result<Arc<Receiver>> {
@@ -50,6 +68,18 @@ impl Amqp10Driver {
         let receiver = self.receiver.get().await.map_err(|error| error.with_transient(true))?;
         receiver.slot.set_released(false);
         Ok(receiver)
+    }
+
+    /// Closes the link, and deletes an exclusive queue.
+    async fn end(&self, link: Link, receiver: &Receiver) -> Result<()> {
+        let (session, Subscription { server, purpose, .. }) = (link.close().await?, &*self.subscription);
+        if let (Purpose::Own(_), Some(queue)) = (purpose, receiver.description.get())
+            && let Err(error) = exclusive::delete(server, "close", session, &queue.name).await
+        {
+            let error = Chain(&error);
+            tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(&error), "the queue ends with its connection instead");
+        }
+        Ok(())
     }
 }
 
@@ -68,10 +98,13 @@ impl Settling<'_> {
             Action::Remove => Accepted {}.into(),
             Action::Requeue => Released {}.into(),
             Action::Extend => return Ok(()),
-            Action::Retry { message, delay } => {
-                self.check_delays()?;
-                outcome::retry(token, message, *delay).into()
-            }
+            Action::Retry { message, delay } => match self.driver.subscription.purpose {
+                // This future is large.
+                Purpose::Own(exclusive) => {
+                    Box::pin(self.retry_as_copy(exclusive, token, message, *delay)).await?
+                }
+                _ => self.check_delays().map(|()| outcome::retry(token, message, *delay).into())?,
+            },
             // This future is large.
             Action::DeadLetter(message) => Box::pin(self.dead_letter(token, message)).await?,
         };
@@ -92,6 +125,45 @@ impl Settling<'_> {
         Err(Error::new(ErrorKind::Refused, "retry").with_message(text).with_transient(false))
     }
 
+    /// Stores the next attempt of a message from an exclusive queue. After `Refused`, the retry waits in the process.
+    async fn retry_as_copy(
+        &self,
+        exclusive: Exclusive,
+        token: &Token,
+        message: &Message,
+        delay: Duration,
+    ) -> Result<DeliveryState> {
+        let Amqp10Driver { subscription, publisher, wait_queues, .. } = self.driver;
+        let refused =
+            |error: Error| Error::new(ErrorKind::Refused, "retry").with_transient(false).with_source(error);
+        if token.returned.is_none() {
+            return Err(refused(unreadable("retry")));
+        }
+        self.check_copy("retry", token)?;
+        let name = &subscription.queue;
+        let queue = self.receiver.description.get().map_or(name, |description| &description.name);
+        let retry =
+            Retry { exclusive, name, queue, copy: &message.clone().with_unsettled_deliveries(0), delay };
+        match wait_queues.store(&subscription.server, publisher, retry).await {
+            // A requeue would repeat this attempt for ever.
+            Err(error) if error.kind() == ErrorKind::Invalid => Err(refused(error)),
+            stored => stored.map(|()| Accepted {}.into()),
+        }
+    }
+
+    /// Returns an error if a copy must not be published now.
+    fn check_copy(&self, operation: &'static str, token: &Token) -> Result<()> {
+        // The broker may have taken the message back, and delivers it again.
+        if !self.receiver.slot.with(|link| link.read_arrived().map(|()| link.holds(token)))? {
+            return Err(Error::new(ErrorKind::Stale, "settle"));
+        }
+        // The copy would wait for its time limit, and hold up the messages that could end the alarm.
+        if self.receiver.slot.with(|link| Ok(link.is_blocked()))? {
+            return Err(in_alarm(operation));
+        }
+        Ok(())
+    }
+
     /// Returns the outcome for a dead letter. Publishes a copy first, unless the broker moves it.
     async fn dead_letter(&self, token: &Token, message: &Message) -> Result<DeliveryState> {
         if self.is_moved.get_or_init(|| self.broker_moves_dead_letters()).await.clone()? {
@@ -99,17 +171,9 @@ impl Settling<'_> {
             return Ok(outcome::dead_letter(token, message).into());
         }
         if token.returned.is_none() {
-            let text = "the message cannot be read over AMQP 1.0; consume it with `amqp://`";
-            return Err(Error::new(ErrorKind::Unsupported, "dead-letter").with_message(text));
+            return Err(unreadable("dead-letter"));
         }
-        // The broker may have taken the message back, and delivers it again.
-        if !self.receiver.slot.with(|link| link.read_arrived().map(|()| link.holds(token)))? {
-            return Err(Error::new(ErrorKind::Stale, "settle"));
-        }
-        // The copy would wait for its time limit, and hold up the messages that could end the alarm.
-        if self.receiver.slot.with(|link| Ok(link.is_blocked()))? {
-            return Err(in_alarm("dead-letter"));
-        }
+        self.check_copy("dead-letter", token)?;
         self.publish_copy(&message.clone().with_attempt(1).with_unsettled_deliveries(0)).await?;
         Ok(Accepted {}.into())
     }
@@ -139,6 +203,11 @@ impl Settling<'_> {
     }
 }
 
+fn unreadable(operation: &'static str) -> Error {
+    let text = "the message cannot be read over AMQP 1.0; consume it with `amqp://`";
+    Error::new(ErrorKind::Unsupported, operation).with_message(text)
+}
+
 impl BuiltinDriver for Amqp10Driver {
     type Token = Token;
 
@@ -148,7 +217,9 @@ impl BuiltinDriver for Amqp10Driver {
 
     fn facts(&self) -> SourceFacts {
         let Subscription { server, checks, purpose, .. } = &*self.subscription;
-        let usual = SourceFacts::new("rabbitmq", Capabilities::new().with_retries_overtake(true));
+        // A copy goes to the end of its queue.
+        let retries_overtake = !matches!(purpose, Purpose::Own(_));
+        let usual = SourceFacts::new("rabbitmq", Capabilities::new().with_retries_overtake(retries_overtake));
         // Each pause or stop would delay all prefetched messages.
         let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
         SourceFacts {
@@ -238,9 +309,10 @@ impl BuiltinDriver for Amqp10Driver {
     }
 
     async fn close(&self) -> Result<()> {
-        let link = self.receiver.close().and_then(|receiver| receiver.slot.lock().take());
-        let closed = match link {
-            Some(link) => link.close().await,
+        let receiver = self.receiver.close();
+        let link = receiver.as_ref().and_then(|receiver| receiver.slot.lock().take());
+        let closed = match link.zip(receiver) {
+            Some((link, receiver)) => self.end(link, &receiver).await,
             None => Ok(()),
         };
         self.subscription.closing.close();

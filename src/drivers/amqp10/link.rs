@@ -337,13 +337,14 @@ impl Link {
     }
 
     /// Returns all unsettled messages to the queue. This does not count as an unsettled delivery.
-    pub(super) async fn close(mut self) -> Result<()> {
+    pub(super) async fn close(mut self) -> Result<Session> {
         let closed = async {
             poll_fn(|context| self.poll_flush(context)).await?;
             self.session.detach(0).await
         };
         within(&SystemClock, CLOSE_LIMIT, closed)
             .await
-            .ok_or_else(|| Error::new(ErrorKind::Timeout, "close"))?
+            .ok_or_else(|| Error::new(ErrorKind::Timeout, "close"))??;
+        Ok(self.session)
     }
 }

@@ -17,7 +17,7 @@ use super::errors::{ended, forbidden, in_alarm, is_forbidden, lost};
 use super::names;
 use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::amqp::{Count, Counter, count_reliably, unanswered};
+use crate::drivers::common::amqp::{Count, Counter, Wait, count_reliably, unanswered};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
@@ -46,6 +46,20 @@ pub(super) struct Management<'a> {
 impl<'a> Management<'a> {
     pub(super) fn new(server: &'a Server, operation: &'static str) -> Self {
         Self { server, operation, was_forbidden: false, session: None }
+    }
+
+    /// Sends the requests on the connection of a source, which has no link yet.
+    pub(super) fn on(server: &'a Server, operation: &'static str, session: Session) -> Result<Self> {
+        Ok(Self { session: Some(attach_to_node(session)?), ..Self::new(server, operation) })
+    }
+
+    /// Closes the links to the management node, and returns their session.
+    pub(super) async fn into_session(mut self) -> Result<Session> {
+        let mut session = self.session.take().ok_or_else(|| lost("the session has ended"))?;
+        for handle in [0, 1] {
+            in_time(self.operation, session.detach(handle)).await?;
+        }
+        Ok(session)
     }
 
     /// Returns true if a test of a permission has ended with [`Access::Forbidden`].
@@ -100,6 +114,43 @@ impl<'a> Management<'a> {
         }
     }
 
+    /// Creates a queue that ends with this connection. Returns `AlreadyClaimed` if any queue has the name.
+    pub(super) async fn declare_exclusive(&mut self, queue: &str) -> Result<Description> {
+        let arguments = map([("x-queue-type", "classic".into())]);
+        let body = map([("exclusive", true.into()), ("durable", false.into()), ("arguments", arguments)]);
+        let response = self.request("PUT", names::queue(queue), body).await?;
+        if response.status == "409" || response.is_locked() {
+            let text =
+                "a queue with this name exists; use another name, or wait until its owner has closed it";
+            return Err(Error::new(ErrorKind::AlreadyClaimed, self.operation).with_message(text));
+        }
+        Description::read(queue, response.body(self.operation)?)
+    }
+
+    /// Creates a wait queue. Succeeds if it exists with the arguments of another version.
+    pub(super) async fn declare_wait_queue(&mut self, wait: &Wait<'_>) -> Result<()> {
+        let arguments = map(wait.arguments(Value::Long, |text| text.into()));
+        let body = map([("durable", true.into()), ("arguments", arguments)]);
+        let response = self.request("PUT", names::queue(&wait.queue()), body).await?;
+        match response.body(self.operation) {
+            Err(error) if error.message().is_some_and(|text| text.contains("'x-delivery-limit'")) => Ok(()),
+            declared => declared.map(drop),
+        }
+    }
+
+    /// Creates the exchange of a topic, if it is missing.
+    pub(super) async fn declare_topic(&mut self, topic: &str) -> Result<()> {
+        let fanout = map([("type", "fanout".into()), ("durable", true.into())]);
+        let response = self.request("PUT", names::exchange(topic), fanout).await?;
+        if response.status == "409" {
+            let text = format!(
+                "exchange \"{topic}\" exists, and is not a durable fanout exchange; choose another topic, or use `bind`"
+            );
+            return Err(Error::new(ErrorKind::Refused, self.operation).with_message(text));
+        }
+        response.body(self.operation).map(drop)
+    }
+
     pub(super) async fn delete(&mut self, queue: &str) -> Result<()> {
         self.change("DELETE", names::queue(queue), Value::Null).await
     }
@@ -107,12 +158,7 @@ impl<'a> Management<'a> {
     /// Binds first, because that needs no permission to configure the exchange.
     pub(super) async fn bind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
         names::check_key(self.operation, pattern)?;
-        let binding = map([
-            ("source", exchange.into()),
-            ("destination_queue", queue.into()),
-            ("binding_key", pattern.into()),
-            ("arguments", map([])),
-        ]);
+        let binding = binding(queue, exchange, pattern);
         let response = self.request("POST", "/bindings".into(), binding.clone()).await?;
         let Err(refused) = response.body(self.operation) else { return Ok(()) };
         self.describe(queue).await?;
@@ -127,6 +173,10 @@ impl<'a> Management<'a> {
             created.body(self.operation)?;
         }
         self.change("POST", "/bindings".into(), binding).await
+    }
+
+    pub(super) async fn bind_existing(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        self.change("POST", "/bindings".into(), binding(queue, exchange, pattern)).await
     }
 
     pub(super) async fn unbind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
@@ -201,15 +251,19 @@ impl<'a> Management<'a> {
         if let Some(session) = self.session.take() {
             return Ok(session);
         }
-        let (mut session, _) = self.server.open().await?;
-        let requests = Attach { snd_settle_mode: SenderSettleMode::Settled, ..sending(0, Some(NODE.into())) };
-        for link in [requests, receiving(1, NODE.into())] {
-            let properties = Some([(Symbol::from("paired"), Value::Bool(true))].into_iter().collect());
-            session.queue(FrameBody::Attach(Attach { properties, ..link }))?;
-        }
-        session.queue_flow(1, 0, 100, false)?;
-        Ok(session)
+        attach_to_node(self.server.open().await?.0)
     }
+}
+
+/// Opens the links for requests and for responses.
+fn attach_to_node(mut session: Session) -> Result<Session> {
+    let requests = Attach { snd_settle_mode: SenderSettleMode::Settled, ..sending(0, Some(NODE.into())) };
+    for link in [requests, receiving(1, NODE.into())] {
+        let properties = Some([(Symbol::from("paired"), Value::Bool(true))].into_iter().collect());
+        session.queue(FrameBody::Attach(Attach { properties, ..link }))?;
+    }
+    session.queue_flow(1, 0, 100, false)?;
+    Ok(session)
 }
 
 impl Counter for Management<'_> {
@@ -247,10 +301,16 @@ impl Response {
         })
     }
 
+    /// Returns true if the request was about the exclusive queue of another connection.
+    fn is_locked(&self) -> bool {
+        matches!(&self.body, Value::String(text) if text.starts_with("cannot obtain exclusive access"))
+    }
+
     /// Returns the body of a success.
     fn body(self, operation: &'static str) -> Result<Value> {
         let kind = match self.status.as_str() {
             "200" | "201" | "204" => return Ok(self.body),
+            _ if self.is_locked() => ErrorKind::AlreadyClaimed,
             "404" => ErrorKind::NotFound,
             "503" => ErrorKind::Timeout,
             _ => ErrorKind::Refused,
@@ -258,6 +318,15 @@ impl Response {
         let text = if let Value::String(text) = self.body { text } else { format!("status {}", self.status) };
         Err(Error::new(kind, operation).with_message(text))
     }
+}
+
+fn binding(queue: &str, exchange: &str, pattern: &str) -> Value {
+    map([
+        ("source", exchange.into()),
+        ("destination_queue", queue.into()),
+        ("binding_key", pattern.into()),
+        ("arguments", map([])),
+    ])
 }
 
 fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {

@@ -58,6 +58,12 @@ impl Publisher {
             .map_err(|error| error.with_context("queue", queue))
     }
 
+    /// Publishes to a queue that serves the source `name`. Its queues share a connection, because they come and go.
+    pub(super) async fn publish_for(&self, name: &str, queue: &str, message: &Message) -> Result<()> {
+        let sent = self.send(&self.destination(&names::queue(name)), "", &names::queue(queue), message).await;
+        sent.map_err(|error| error.with_context("queue", queue))
+    }
+
     pub(super) async fn publish_to(&self, exchange: &str, key: &str, message: &Message) -> Result<()> {
         names::check_key("publish", key)?;
         let destination = self.destination(&names::exchange(exchange));

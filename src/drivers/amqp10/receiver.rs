@@ -12,9 +12,10 @@ use tokio::sync::Notify;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::checks::Checks;
-use super::connection::{LOG, Server, from_queue, report_end};
+use super::connection::{LOG, Server, from_queue, in_time, report_end};
 use super::description::Description;
 use super::errors::cut_off;
+use super::exclusive::{Claims, Exclusive};
 use super::link::Link;
 use super::management::Management;
 use super::options::ANSWER_LIMIT;
@@ -31,20 +32,24 @@ const ACK_DELAY: Duration = Duration::from_millis(1);
 /// The longest time between two reads. While all handlers are busy, no call notices that a message was taken back.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
-#[derive(PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Purpose {
     Consume,
     /// The connection lasts for one call, and reports no events.
     Browse,
+    /// Each connection creates the queue again.
+    Own(Exclusive),
 }
 
 /// The parts of a source that outlast its connections.
 pub(super) struct Subscription {
     pub(super) server: Arc<Server>,
+    /// For a subscriber, the name of the topic.
     pub(super) queue: String,
     pub(super) options: SourceOptions,
     pub(super) purpose: Purpose,
     pub(super) checks: Checks,
+    pub(super) claims: Arc<Claims>,
     /// The tasks that close links in the background.
     pub(super) closing: TaskTracker,
 }
@@ -61,6 +66,45 @@ impl Subscription {
             }
         })?;
         Ok((link, host))
+    }
+
+    /// Creates an exclusive queue on a new connection, and opens a link from it.
+    async fn occupy(&self, exclusive: Exclusive) -> Result<(Link, Address, Description)> {
+        let Self { server, queue, .. } = self;
+        let (session, host) = server.open().await?;
+        let created = exclusive.create(server, session, queue).await;
+        let (session, description) = created.inspect_err(|error| {
+            if error.kind() == ErrorKind::Timeout {
+                server.pass_over(&host);
+            }
+        })?;
+        let link = in_time("receive", Link::attach(session, &description.name, false)).await?;
+        Ok((link, host, description))
+    }
+
+    /// Opens a link, and describes its queue if the purpose needs that and the broker allows it.
+    async fn link(&self) -> Result<(Link, Address, Option<Description>)> {
+        let Self { server, queue, options, purpose, .. } = self;
+        let name_queue = |error: Error| {
+            if error.has_context("queue", queue) { error } else { error.with_context("queue", queue) }
+        };
+        match *purpose {
+            Purpose::Browse => self.attach().await.map(|(link, host)| (link, host, None)),
+            Purpose::Own(exclusive) => {
+                // This future is large.
+                let (link, host, description) = Box::pin(self.occupy(exclusive)).await.map_err(name_queue)?;
+                Ok((link, host, Some(description)))
+            }
+            Purpose::Consume => {
+                let mut node = Management::new(server, "receive");
+                // Both connections open at once, because each takes several round trips.
+                let ((link, host), ()) = try_join(self.attach(), node.connect().map_err(name_queue)).await?;
+                // Asks after attaching, because the link ends if the queue is deleted and created again.
+                let description = node.try_describe(queue).await?;
+                description.iter().try_for_each(|found| found.check_type(options))?;
+                Ok((link, host, description))
+            }
+        }
     }
 }
 
@@ -86,20 +130,10 @@ impl Drop for Receiver {
 
 impl Receiver {
     pub(super) async fn open(subscription: Arc<Subscription>) -> Result<Self> {
-        let Subscription { server, queue, options, purpose, closing, .. } = &*subscription;
-        let mut node = Management::new(server, "receive");
-        // Both connections open at once, because each takes several round trips.
-        let asking = async { if *purpose == Purpose::Consume { node.connect().await } else { Ok(()) } };
-        let asking = asking.map_err(|error| error.with_context("queue", queue));
-        let ((link, host), ()) = try_join(subscription.attach(), asking).await?;
+        let Subscription { server, purpose, closing, .. } = &*subscription;
+        let (link, host, description) = subscription.link().await?;
         let heartbeat = link.heartbeat().min(ANSWER_LIMIT); // it also shows if the queue answers
-        let (mut description, mut watch) = (None, None);
-        if *purpose == Purpose::Consume {
-            // Asks after attaching, because the link ends if the queue is deleted and created again.
-            description = node.try_describe(queue).await?;
-            description.iter().try_for_each(|found| found.check_type(options))?;
-            watch = Some(server.dialer.connected("consume", &host));
-        }
+        let watch = (*purpose != Purpose::Browse).then(|| server.dialer.connected("consume", &host));
         let slot = Arc::new(Slot {
             link: Mutex::new(Some(link)),
             queued: Notify::new(),
@@ -107,12 +141,16 @@ impl Receiver {
             closing: closing.clone(),
             runtime: Handle::current(),
         });
+        if *purpose == Purpose::Own(Exclusive::Claim) {
+            subscription.claims.add(&subscription.queue, &slot);
+        }
         let (shared, subscription) = (Arc::clone(&slot), Arc::clone(&subscription));
         let task = tokio::spawn(async move {
             tokio::select! {
-                _ = write_in_background(&shared, heartbeat) => {}
-                _ = leave_if_cut_off(&shared, &subscription, &host) => {}
-            }
+                            _ = write_in_background(&shared, heartbeat) => {}
+                            // An exclusive queue is on the node of its connection.
+            _ = leave_if_cut_off(&shared, &subscription, &host), if !matches!(subscription.purpose, Purpose::Own(_)) => {}
+                        }
         });
         let description = description.map(OnceLock::from).unwrap_or_default();
         Ok(Self { slot, description, _task: AbortOnDropHandle::new(task) })

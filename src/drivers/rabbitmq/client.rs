@@ -12,9 +12,8 @@ use super::errors::{classify, lacks_permission};
 use super::message::{short, table, text};
 use super::probes::Probes;
 use super::publisher::{Publisher, Target};
-use super::wait::Wait;
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::common::amqp::{Count, Counter, DELIVERY_LIMIT, count_reliably};
+use crate::drivers::common::amqp::{Count, Counter, DELIVERY_LIMIT, Wait, count_reliably};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -36,7 +35,10 @@ impl Client {
 
     /// Creates a queue if it is missing. It is a quorum queue, unless it is temporary.
     pub(super) async fn declare(&self, queue: &str, wait: Option<&Wait<'_>>) -> Result<()> {
-        let arguments = wait.map_or_else(|| table(standard_arguments()), Wait::arguments);
+        let arguments = match wait {
+            Some(wait) => table(wait.arguments(AMQPValue::LongLongInt, text)),
+            None => table(standard_arguments()),
+        };
         let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
         let name = short("the name of the queue", queue)?;
         let declare = async |channel: &Channel| channel.queue_declare(name, options, arguments).await;

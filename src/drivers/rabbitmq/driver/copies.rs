@@ -8,12 +8,12 @@ use tokio::sync::OnceCell;
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::amqp::Wait;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::errors::{alarm, is_at_queue_limit, lacks_permission};
 use crate::rabbitmq::publisher::Target;
 use crate::rabbitmq::subscription::Token;
-use crate::rabbitmq::wait::Wait;
 
 /// The time for which a refused command is not sent again.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);

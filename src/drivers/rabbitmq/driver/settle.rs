@@ -6,6 +6,7 @@ use futures::future::join_all;
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::amqp::Wait;
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Result};
@@ -13,7 +14,6 @@ use crate::message::Message;
 use crate::rabbitmq::client::count_until;
 use crate::rabbitmq::profile::{Tenure, is_requeued_as_copy};
 use crate::rabbitmq::subscription::{Subscription, Token};
-use crate::rabbitmq::wait::Wait;
 use crate::source::{Cause, DeadLetter};
 
 /// The number of requeues that a quorum queue takes at once and in order. From 32 on, its channel regroups them.

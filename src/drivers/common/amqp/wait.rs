@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-use lapin::types::{AMQPValue, FieldTable};
-
-use super::message::{table, text};
-
 /// A temporary wait queue is deleted after its delay and this time, in milliseconds.
 const UNUSED: u64 = 60_000;
 
@@ -13,7 +9,7 @@ const UNUSED: u64 = 60_000;
 const LONGEST_DELAY: u64 = 315_360_000_000 - UNUSED;
 
 /// A queue whose messages move to the queue `to` after `delay` milliseconds.
-pub(super) struct Wait<'a> {
+pub(crate) struct Wait<'a> {
     delay: u64,
     to: &'a str,
     /// Identifies the connection if `to` is deleted with it. Then this queue is deleted some time after its last use.
@@ -25,7 +21,7 @@ impl<'a> Wait<'a> {
     ///
     /// Each delay needs a separate queue, because a message expires only at the head of its queue. Rounding keeps the
     /// number of queues small.
-    pub(super) fn new(delay: Duration, to: &'a str, connection: Option<u64>) -> Self {
+    pub(crate) fn new(delay: Duration, to: &'a str, connection: Option<u64>) -> Self {
         let wanted = delay.as_micros().div_ceil(1_000).clamp(1, LONGEST_DELAY.into()) as u64;
         let units = [86_400_000, 3_600_000, 60_000, 1_000, 100, 10, 1];
         let unit = units.into_iter().find(|unit| *unit <= wanted).unwrap_or(1);
@@ -36,19 +32,20 @@ impl<'a> Wait<'a> {
         Self { delay: step.min(next_unit).min(LONGEST_DELAY), to, connection }
     }
 
-    pub(super) fn queue(&self) -> String {
+    pub(crate) fn queue(&self) -> String {
         match self.connection {
             Some(connection) => format!("{}.{connection}.wait.{}", self.to, self.delay),
             None => format!("{}.wait.{}", self.to, self.delay),
         }
     }
 
-    pub(super) fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         self.connection.is_some()
     }
 
-    pub(super) fn arguments(&self) -> FieldTable {
-        let number = |number: u64| AMQPValue::LongLongInt(i64::try_from(number).unwrap_or(i64::MAX));
+    /// Returns the arguments of the queue, as the values of a protocol.
+    pub(crate) fn arguments<T>(&self, long: fn(i64) -> T, text: fn(&str) -> T) -> Vec<(&'static str, T)> {
+        let number = |number: u64| long(i64::try_from(number).unwrap_or(i64::MAX));
         let mut arguments = vec![
             ("x-message-ttl", number(self.delay)),
             ("x-dead-letter-exchange", text("")),
@@ -66,7 +63,7 @@ impl<'a> Wait<'a> {
                 ("x-overflow", text("reject-publish")), // `at-least-once` needs it
             ]);
         }
-        table(arguments)
+        arguments
     }
 }
 

@@ -1,0 +1,142 @@
+//! The exclusive queues of `claim` and `subscribe`. RabbitMQ deletes each with the connection that has created it.
+//!
+//! They are classic queues, which cannot delay or change a message. So a retry is a copy, as over `amqp://`.
+
+use std::collections::HashMap;
+use std::sync::{self, Arc, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use uuid::Uuid;
+
+use super::connection::Server;
+use super::description::Description;
+use super::errors::is_forbidden;
+use super::link::Link;
+use super::management::Management;
+use super::publisher::Publisher;
+use super::receiver::Slot;
+use super::wire::Session;
+use crate::clock::{Clock, SystemClock, after};
+use crate::drivers::common::amqp::Wait;
+use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+
+/// The time for which retries share the result of declaring a wait queue, because each request needs a connection.
+const DECLARED_TIME: Duration = Duration::from_secs(1);
+
+/// The same for a missing permission, because the broker logs each refusal.
+const REFUSAL_TIME: Duration = Duration::from_secs(20);
+
+/// The use of an exclusive queue.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Exclusive {
+    Claim,
+    Subscriber,
+}
+
+impl Exclusive {
+    /// Creates the queue for the claim or the topic `name`. It belongs to the connection of `session`.
+    pub(super) async fn create(
+        self,
+        server: &Server,
+        session: Session,
+        name: &str,
+    ) -> Result<(Session, Description)> {
+        let operation = if self == Self::Claim { "claim" } else { "subscribe" };
+        let mut node = Management::on(server, operation, session)?;
+        if self == Self::Claim {
+            let queue = node.declare_exclusive(name).await?;
+            return Ok((node.into_session().await?, queue));
+        }
+        // A missing permission ends a session, so this has its own. The user can still bind to an existing exchange.
+        let refusal = match Management::new(server, operation).declare_topic(name).await {
+            Err(error) if is_forbidden(&error) => Some(error),
+            declared => declared.map(|()| None)?,
+        };
+        // Each connection takes a new name, because the broker may still keep the queue of the lost one.
+        let queue = format!("{name}.{}", &Uuid::new_v4().simple().to_string()[..12]);
+        let queue = node.declare_exclusive(&queue).await?;
+        node.bind_existing(&queue.name, name, "").await.map_err(|error| match refusal {
+            Some(refusal) if error.kind() == ErrorKind::Refused && !is_forbidden(&error) => refusal,
+            _ => error,
+        })?;
+        Ok((node.into_session().await?, queue))
+    }
+}
+
+/// Deletes an exclusive queue, so that its name is free when `close` returns. The end of the connection frees it later.
+pub(super) async fn delete(
+    server: &Server,
+    operation: &'static str,
+    session: Session,
+    queue: &str,
+) -> Result<()> {
+    // Only this connection can delete the queue, so no other queue has its name.
+    Management::on(server, operation, session)?.delete(queue).await
+}
+
+/// The links of the queues that a broker has claimed. RabbitMQ lets only their own connections delete them.
+#[derive(Default)]
+pub(super) struct Claims(sync::Mutex<HashMap<String, Weak<Slot>>>);
+
+impl Claims {
+    pub(super) fn add(&self, queue: &str, slot: &Arc<Slot>) {
+        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        claims.retain(|_, slot| slot.strong_count() > 0);
+        claims.insert(queue.to_owned(), Arc::downgrade(slot));
+    }
+
+    /// Takes the link of a queue from its source, which then connects again.
+    pub(super) fn take_link(&self, queue: &str) -> Option<Link> {
+        let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(queue)?.upgrade()?;
+        slot.lock().take()
+    }
+}
+
+/// The wait queues that a source has declared recently, each with the result and the time until which that stands.
+#[derive(Default)]
+pub(super) struct WaitQueues(Mutex<HashMap<String, (Result<()>, Instant)>>);
+
+/// The copy of a message, which returns to the exclusive `queue` of the claim or the topic `name` after a delay.
+pub(super) struct Retry<'a> {
+    pub(super) exclusive: Exclusive,
+    pub(super) name: &'a str,
+    pub(super) queue: &'a str,
+    pub(super) copy: &'a Message,
+    pub(super) delay: Duration,
+}
+
+impl WaitQueues {
+    pub(super) async fn store(&self, server: &Server, publisher: &Publisher, retry: Retry<'_>) -> Result<()> {
+        let Retry { exclusive, name, queue, copy, delay } = retry;
+        if delay.is_zero() {
+            return publisher.publish_for(name, queue, copy).await;
+        }
+        let wait = Wait::new(delay, queue, (exclusive == Exclusive::Subscriber).then_some(0));
+        let wait_queue = wait.queue();
+        // Declaring starts the time again after which the broker deletes a temporary queue.
+        if !wait.is_temporary() {
+            match publisher.publish_for(name, &wait_queue, copy).await {
+                Err(error) if error.kind() == ErrorKind::Unroutable => {}
+                published => return published,
+            }
+        }
+        self.declare(server, &wait).await?;
+        publisher.publish_for(name, &wait_queue, copy).await
+    }
+
+    async fn declare(&self, server: &Server, wait: &Wait<'_>) -> Result<()> {
+        // Held during the request, so that the retries of a batch share it.
+        let mut declared = self.0.lock().await;
+        let now = SystemClock.now();
+        declared.retain(|_, (_, end)| now < *end);
+        if let Some((result, _)) = declared.get(&wait.queue()) {
+            return result.clone();
+        }
+        let result = Management::new(server, "retry").declare_wait_queue(wait).await;
+        let time = if result.as_ref().is_err_and(is_forbidden) { REFUSAL_TIME } else { DECLARED_TIME };
+        declared.insert(wait.queue(), (result.clone(), after(SystemClock.now(), time)));
+        result
+    }
+}
