@@ -5,6 +5,7 @@ mod browse;
 mod checks;
 mod driver;
 mod dropped;
+mod exclusive;
 mod fields;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -15,6 +16,7 @@ mod names;
 mod publisher;
 mod queue;
 mod records;
+mod retention;
 mod scripts;
 mod token;
 

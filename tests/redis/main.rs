@@ -8,6 +8,7 @@ mod conformance;
 #[cfg(feature = "json")]
 mod copies;
 mod deleted_consumers;
+mod exclusive;
 mod faults;
 mod fields;
 mod groups;
@@ -18,6 +19,7 @@ mod mixed;
 mod operators;
 mod permissions;
 mod publishing;
+mod retention;
 mod sentinel;
 mod settings;
 mod stored;

@@ -27,6 +27,8 @@ async fn publishers_and_sources_follow_a_failover() {
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", stopped.plain, sentinel.port());
     let broker = windlass::open(&format!("redis+sentinel://worker:secret@{hosts}/shop/2")).await.unwrap();
     broker.create_queue("orders").await.unwrap();
+    let subscriber = broker.subscribe("news").await.unwrap();
+    broker.broadcast("news", "before").await.unwrap();
     broker.publish("orders", "before").await.unwrap();
     let source = broker.source("orders").await.unwrap();
     until("the replica has the message", async || run::<u32>(&new, "XLEN orders").await == 1).await;
@@ -41,6 +43,11 @@ async fn publishers_and_sources_follow_a_failover() {
     until("publishing works again", async || broker.publish("orders", "after").await.is_ok()).await;
     let first = until_some("a message arrives", async || source.receive().await.ok()).await;
     assert_eq!([first.message.body(), receive(&source).await.message.body()], ["before", "after"]);
+    broker.broadcast("news", "after").await.unwrap();
+    for body in ["before", "after"] {
+        let delivery = until_some("a broadcast arrives", async || subscriber.receive().await.ok()).await;
+        assert_eq!(delivery.message.body(), body);
+    }
 }
 
 /// During a planned failover, the old primary accepts messages that the new one never gets.

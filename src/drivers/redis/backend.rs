@@ -7,15 +7,18 @@ use redis::cmd;
 
 use super::checks::Checks;
 use super::driver::RedisDriver;
+use super::exclusive::RedisRegistry;
 use super::message::GROUP_HEADER;
 use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
-use super::{LOG, browse, scripts};
+use super::{LOG, browse, retention, scripts};
 use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::clock::SystemClock;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::dialer::log_events;
 use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::common::exclusive::{Owner, Owners};
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::is_denial;
 use crate::drivers::common::redis::options::Options;
@@ -30,7 +33,10 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let connection = Connection::new(&servers, "publish");
     let profile = Profile::read(&servers, &connection, &scripts::frequent(), Locks::None).await?;
     let publisher = Publisher::new(servers.options.endpoint.publish_timeout, profile.in_cluster);
-    Ok(RedisBackend { servers, connection, publisher, profile }.into_broker())
+    let registry =
+        RedisRegistry { connection: Connection::new(&servers, "claim"), in_cluster: profile.in_cluster };
+    let owners = Owners::new(registry, Arc::new(SystemClock), servers.options.lease);
+    Ok(RedisBackend { servers, connection, publisher, profile, owners }.into_broker())
 }
 
 struct RedisBackend {
@@ -38,6 +44,7 @@ struct RedisBackend {
     connection: Arc<Connection>,
     publisher: Publisher,
     profile: Profile,
+    owners: Arc<Owners<RedisRegistry>>,
 }
 
 impl RedisBackend {
@@ -51,7 +58,33 @@ impl RedisBackend {
             group: group.to_owned(),
             body: options.body.clone(),
             lease: self.servers.options.lease,
+            is_owner: false,
         }
+    }
+
+    /// Creates the driver for a source. `dead_letters` is the queue for its dead letters, which the options may have chosen.
+    fn driver(&self, queue: Queue, dead_letters: Queue, is_chosen: bool) -> RedisDriver {
+        // Large messages of publishers must not delay the consumer.
+        let connection = Connection::new(&self.servers, "consume");
+        let queue = Queue { connection: Arc::clone(&connection), ..queue };
+        let dead_letters = Queue { connection, ..dead_letters };
+        let chosen = is_chosen.then(|| dead_letters.clone());
+        let limits = self.servers.options.endpoint.retention;
+        let trimmer = retention::trimmer(
+            limits,
+            &queue.name,
+            Queue { group: DEFAULT_GROUP.to_owned(), ..dead_letters },
+        );
+        let (waiting, checks) = (Connection::new(&self.servers, "wait"), Checks::new(self.profile.watch()));
+        RedisDriver::new(queue, chosen, waiting, checks, trimmer, self.profile.in_cluster)
+    }
+
+    async fn open_exclusive(&self, owner: Owner<RedisRegistry>) -> Result<Arc<dyn MessageSource>> {
+        let (ownership, options) = (owner.ownership(), SourceOptions::default());
+        let queue = self.queue(&ownership.queue, self.owners.registry().stream(ownership), &options);
+        let dead_letters = self.own(&dead_letters_of(ownership.name(), DEFAULT_GROUP));
+        let queue = Queue { is_owner: true, dead_letters: dead_letters.stream.key.clone(), ..queue };
+        owner.open(self.driver(queue, dead_letters, false)).await
     }
 
     /// Returns a queue at the place where windlass creates it.
@@ -100,16 +133,12 @@ impl BuiltinBackend for RedisBackend {
     const FACTS: BrokerFacts = BrokerFacts { caveats: super::message::caveats, ..BrokerFacts::REDIS };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        // Large messages of publishers must not delay the consumer.
-        let connection = Connection::new(&self.servers, "consume");
-        let queue = Queue { connection: Arc::clone(&connection), ..self.find(queue, options).await? };
-        let chosen = match &options.dead_letter_queue {
-            Some(name) => Some(Queue { connection, ..self.find(name, options).await? }),
-            None => None,
+        let found = self.find(queue, options).await?;
+        let dead_letters = match &options.dead_letter_queue {
+            Some(name) => self.find(name, options).await?,
+            None => self.own(&dead_letters_of(queue, group(options))),
         };
-        let waiting = Connection::new(&self.servers, "wait");
-        let checks = Checks::new(self.profile.watch());
-        RedisDriver::new(queue, chosen, waiting, checks, self.profile.in_cluster).open().await
+        self.driver(found, dead_letters, options.dead_letter_queue.is_some()).open().await
     }
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
@@ -159,7 +188,21 @@ impl BuiltinBackend for RedisBackend {
         Ok(options.dead_letter_queue.clone().unwrap_or_else(|| dead_letters_of(queue, group(options))))
     }
 
+    async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
+        self.publisher.broadcast(&self.own(topic), &message).await
+    }
+
+    async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(self.owners.subscribe(topic).await?).await
+    }
+
+    async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        self.open_exclusive(self.owners.claim(queue).await?).await
+    }
+
     async fn close(&self) {
+        self.owners.close().await;
+        self.owners.registry().connection.close();
         self.connection.close()
     }
 }

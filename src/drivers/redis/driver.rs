@@ -23,6 +23,7 @@ use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_worth_repeating};
 use crate::drivers::common::redis::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::common::redis::lua::milliseconds;
+use crate::drivers::common::retention::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -46,6 +47,7 @@ pub(super) struct RedisDriver {
     chosen: Option<Queue>,
     group: Group,
     checks: Checks,
+    trimmer: Trimmer,
     /// True if the next fetch is likely to find entries, and unlikely to need a sweep.
     is_quiet: AtomicBool,
     /// Changes with each fetch, so that neither retries nor new entries hold up the others.
@@ -59,6 +61,7 @@ impl RedisDriver {
         chosen: Option<Queue>,
         waiting: Arc<Connection>,
         checks: Checks,
+        trimmer: Trimmer,
         in_cluster: bool,
     ) -> Self {
         if let Some(chosen) = &chosen
@@ -69,7 +72,9 @@ impl RedisDriver {
         Self {
             listener: Listener::new(waiting),
             outlook: Mutex::default(),
-            group: Group::new(chosen.is_none()),
+            // The first dead letter of an exclusive queue creates their queue.
+            group: Group::new(chosen.is_none() && !queue.is_owner),
+            trimmer,
             checks,
             queue,
             chosen,
@@ -85,8 +90,15 @@ impl RedisDriver {
 
     async fn read(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Arc<Token>)>> {
         let starts_with_retries = self.starts_with_retries.fetch_not(Ordering::Relaxed);
-        let fetch =
-            |script: &str| self.queue.script(script).arg(max).arg(bytes).arg(starts_with_retries).take();
+        let fetch = |script: &str| {
+            self.queue
+                .script(script)
+                .arg(max)
+                .arg(bytes)
+                .arg(starts_with_retries)
+                .arg(self.queue.is_owner)
+                .take()
+        };
         let mut quick = None;
         if self.is_quiet.load(Ordering::Relaxed) {
             quick = self.queue.run("receive", &fetch(&scripts::QUICK_FETCH)).await?;
@@ -304,11 +316,16 @@ impl BuiltinDriver for RedisDriver {
         let result = |step| if self.distant(step).is_some() { moved.next() } else { settled.next() };
         let results: Vec<_> = batch.iter().map_while(result).collect();
         results.iter().filter_map(|result| result.as_ref().err()).for_each(|error| self.checks.note(error));
+        if batch.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_))) {
+            self.trimmer.wake();
+        }
         Ok(results)
     }
 
     async fn look(&self, request: Look) -> Result<Findings> {
-        self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.group).await
+        let findings = self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.group).await?;
+        self.trimmer.wake();
+        Ok(findings)
     }
 
     async fn wait(&self) {
@@ -321,6 +338,7 @@ impl BuiltinDriver for RedisDriver {
     }
 
     async fn close(&self) -> Result<()> {
+        self.trimmer.close().await;
         self.listener.close();
         self.queue.connection.close();
         Ok(())

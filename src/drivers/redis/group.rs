@@ -62,7 +62,8 @@ impl Group {
             let start = if state.is_exclusive { &state.settled } else { &state.delivered };
             join.arg(state.is_exclusive)
                 .arg(self.creates_dead_letters)
-                .arg(start.as_deref().unwrap_or("0-0"));
+                .arg(start.as_deref().unwrap_or("0-0"))
+                .arg(queue.is_owner);
         }
         let joining = queue.run::<Joining>(operation, &join).await;
         let mut state = self.state();

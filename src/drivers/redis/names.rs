@@ -31,6 +31,25 @@ impl Stream {
         Self { key: key.to_owned(), prefix, is_derived: false }
     }
 
+    /// Returns the stream of a subscriber, whose `queue` starts with its topic. In a cluster, it has the slot of the
+    /// topic, so that one script can reach all subscribers.
+    pub(super) fn of_subscriber(queue: &str, topic: &str, in_cluster: bool) -> Self {
+        match queue.strip_prefix(topic).filter(|_| in_cluster) {
+            Some(suffix) => Self::at(&(Self::of(topic, true).prefix + suffix), true),
+            None => Self::at(queue, in_cluster),
+        }
+    }
+
+    /// Returns the key with the owner of an exclusive queue.
+    pub(super) fn owner(&self) -> String {
+        format!("{}.owner", self.prefix)
+    }
+
+    /// Returns the sorted set with the streams of the subscribers, for the topic with the name of this queue.
+    pub(super) fn subscribers(&self) -> String {
+        format!("{}.subscribers", self.prefix)
+    }
+
     /// Returns the key that says if windlass deletes acked entries.
     pub(super) fn trim(&self) -> String {
         format!("{}.trim", self.prefix)

@@ -35,12 +35,7 @@ impl Publisher {
 
     pub(super) async fn publish(&self, queue: &Queue, message: &Message, delay: Duration) -> Result<()> {
         let (restored, properties) = (restore(queue, message)?, json::write(message)?);
-        let mut fields = vec![(&b"id"[..], message.id().as_bytes()), (b"body", message.body())];
-        fields.extend(properties.as_ref().map(|properties| (&b"properties"[..], properties.as_bytes())));
-        let fields = restored.as_ref().map_or(fields, message::arguments);
-        let size = fields.iter().map(|(_, value)| value.len()).sum();
-        check_size("publish", size, MAX_ENTRY_BYTES, "send less, because a stream has no larger entries")
-            .map_err(|error| queue.explain(error))?;
+        let fields = fields(queue, message, restored.as_ref(), properties.as_deref())?;
         if !delay.is_zero() {
             return self.publish_after(queue, &fields, delay).await;
         }
@@ -57,6 +52,15 @@ impl Publisher {
         Ok(())
     }
 
+    /// Adds a message to the streams of all subscribers. `topic` is the queue with the name of the topic.
+    pub(super) async fn broadcast(&self, topic: &Queue, message: &Message) -> Result<()> {
+        let (restored, properties) = (message::restore(message)?, json::write(message)?);
+        let mut add = cmd("EVAL");
+        add.arg(&*scripts::BROADCAST).arg(1).arg(topic.stream.subscribers());
+        add.arg(fields(topic, message, restored.as_ref(), properties.as_deref())?);
+        self.add(topic, &add, false).await
+    }
+
     async fn publish_after(&self, queue: &Queue, fields: &[(&[u8], &[u8])], delay: Duration) -> Result<()> {
         let (stream, unique) = (&queue.stream, Uuid::new_v4().to_string());
         let script = |keys: &[String]| {
@@ -65,7 +69,7 @@ impl Publisher {
             add.arg(&unique).arg(milliseconds(delay)).arg(fields);
             add
         };
-        let command = script(&[stream.delayed(), stream.key.clone(), stream.signal()]);
+        let command = script(&[stream.delayed(), stream.key.clone(), stream.signal(), stream.owner()]);
         let addition = Addition { key: &stream.key, command: &command, may_repeat: false };
         match self.sender.send_with(&queue.connection, addition, false).await {
             // While the slot moves, each command can have only one key.
@@ -89,6 +93,22 @@ impl Publisher {
         let addition = Addition { key: &queue.stream.key, command, may_repeat };
         self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
     }
+}
+
+/// Returns the names and values for the entry of a message, unless they are too large.
+fn fields<'a>(
+    queue: &Queue,
+    message: &'a Message,
+    restored: Option<&'a Fields>,
+    properties: Option<&'a str>,
+) -> Result<Vec<(&'a [u8], &'a [u8])>> {
+    let mut fields = vec![(&b"id"[..], message.id().as_bytes()), (b"body", message.body())];
+    fields.extend(properties.map(|properties| (&b"properties"[..], properties.as_bytes())));
+    let fields = restored.map_or(fields, message::arguments);
+    let size = fields.iter().map(|(_, value)| value.len()).sum();
+    check_size("publish", size, MAX_ENTRY_BYTES, "send less, because a stream has no larger entries")
+        .map_err(|error| queue.explain(error))?;
+    Ok(fields)
 }
 
 /// Returns the fields for a message from another program. A dead letter needs those of windlass, too.

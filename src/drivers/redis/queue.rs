@@ -8,6 +8,7 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use super::names::{DEFAULT_GROUP, Stream};
 use super::{LOG, scripts};
+use crate::drivers::common::exclusive::taken;
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{Reply, is_denial, may_pass};
 use crate::drivers::common::redis::lua::milliseconds;
@@ -25,6 +26,8 @@ pub(super) struct Queue {
     pub(super) lease: Duration,
     /// The key to which the scripts move dead letters.
     pub(super) dead_letters: String,
+    /// True for the source that has claimed the queue, or subscribed with it.
+    pub(super) is_owner: bool,
 }
 
 impl Queue {
@@ -42,6 +45,7 @@ impl Queue {
             stream.signal(),
             stream.expired(group),
             stream.swept(group),
+            stream.owner(),
         ];
         let mut command = self.short_script(script, &keys);
         command.arg(milliseconds(self.lease)).arg(self.body == Body::Standard);
@@ -75,6 +79,11 @@ impl Queue {
             ErrorKind::NotFound if Reply::of(&error).is_some() => {
                 return missing(error.operation(), &self.name);
             }
+            _ if Reply::of(&error).is_some_and(|reply| reply.text().starts_with("CLAIMED ")) => {
+                // An open source continues when the owner has left.
+                let is_transient = !matches!(error.operation(), "open" | "create queue");
+                return taken(error.operation(), &self.name).with_transient(is_transient);
+            }
             _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
             _ => error,
         };
@@ -90,7 +99,7 @@ impl Queue {
 
     /// Creates the queue and its dead-letter queue if they are missing.
     pub(super) async fn create(&self) -> Result<()> {
-        let create = self.short_script(&scripts::CREATE, std::slice::from_ref(&self.dead_letters));
+        let create = self.short_script(&scripts::CREATE, &[self.dead_letters.clone(), self.stream.owner()]);
         let is_foreign = match self.run("create queue", &create).await {
             Err(error) if is_denial(&error) => return self.create_unchecked().await,
             created => created?,
@@ -126,7 +135,12 @@ impl Queue {
             groups => groups?,
         };
         let (stream, mut unlink) = (&self.stream, cmd("UNLINK"));
-        unlink.arg(&stream.key).arg(stream.trim()).arg(stream.delayed()).arg(stream.signal());
+        unlink
+            .arg(&stream.key)
+            .arg(stream.trim())
+            .arg(stream.delayed())
+            .arg(stream.signal())
+            .arg(stream.owner());
         for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
             unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));
             unlink.arg(stream.expired(group)).arg(stream.swept(group));

@@ -13,21 +13,24 @@ macro_rules! scripts {
 
 scripts! {
     ACK = "stream" "ack";
-    BROWSE = "stream" "now" "queue" "browse";
+    BROADCAST = "now" "broadcast";
+    BROWSE = "stream" "now" "claimed" "ids" "queue" "browse";
     COUNT = "count";
-    CREATE = "stream" "create";
-    FETCH = "stream" "now" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
-    JOIN = "stream" "now" "queue" "join";
-    OLDEST = "stream" "now" "queue" "oldest";
+    CREATE = "stream" "claimed" "create";
+    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
+    JOIN = "stream" "now" "claimed" "ids" "queue" "join";
+    OLDEST = "stream" "now" "claimed" "ids" "queue" "oldest";
     OWNER = "stream" "owner";
+    OWNERSHIP = "now" "ownership";
     PAGE = "page";
     PROBE = "probe";
-    PUBLISH_AFTER = "now" "signal" "publish_after";
+    PUBLISH_AFTER = "now" "signal" "claimed" "publish_after";
     PUBLISH_ONCE = "publish_once";
     QUICK_FETCH = "now" "read" "quick_fetch";
-    REPUBLISH = "stream" "queue" "republish";
-    SETTLE = "stream" "now" "queue" "signal" "settle";
-    STATS = "stream" "now" "queue" "stats";
+    REPUBLISH = "stream" "claimed" "ids" "queue" "republish";
+    RETENTION = "stream" "now" "ids" "retention";
+    SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "settle";
+    STATS = "stream" "now" "claimed" "ids" "queue" "stats";
 }
 
 /// Returns the long scripts that run for each message or batch.

@@ -1,5 +1,7 @@
 -- Creates a queue and its dead-letter queue, `KEYS[3]`. Returns true if the stream turns out to be another program's.
 
+if is_claimed(stream) then return CLAIMED end
+
 -- A publisher that starts first creates the stream. Then it has no group, and entries of the standard format.
 local function is_unclaimed()
   if next(groups) then return false end

@@ -114,6 +114,9 @@ end
 
 -- Ends the search, if this fetch has begun one. Returns the fields of `Dropped` in `dropped.rs`, or false.
 local function report_dropped()
-  if memo then attempt(write_memo) end
+  if memo then
+    attempt(write_memo)
+    expire_with_queue(stream, memo_key)
+  end
   return (restored > 0 or skipped or deleted or problem) and { restored, skipped, deleted, problem }
 end

@@ -1,10 +1,12 @@
 -- Creates the group on an existing stream. `ARGV[4]` is 1 if the stream was exclusive before it was lost. `ARGV[5]` is
--- 1 if the dead-letter queue may be created. A new group starts after the entry `ARGV[6]`.
+-- 1 if the dead-letter queue may be created. A new group starts after the entry `ARGV[6]`. `ARGV[7]` is 1 for the
+-- owner of an exclusive queue.
 --
 -- Returns `is_exclusive`, the start of the group if it is new, its last delivered entry and its number of pending ones,
 -- and the reasons for a warning: the stream turns out to be another program's, an unused default group prevents
 -- trimming, the dead-letter queue is missing, and the group is ahead of its stream.
 if not exists(stream) then return NO_STREAM end
+if ARGV[7] ~= '1' and is_claimed(stream) then return CLAIMED end
 
 -- Returns false if the stream has never reached this id, because it has replaced an earlier one.
 local function has_reached(id)

@@ -34,11 +34,6 @@ local function create(key, name)
   if not exists(key) then redis.call('XGROUP', 'CREATE', key, name, 0, 'MKSTREAM') end
 end
 
--- Returns a text with the order of the ids. Their parts are too large for the numbers of Lua.
-local function sortable(id)
-  return (string.gsub(id, '%d+', function(part) return string.rep('0', 20 - #part) .. part end))
-end
-
 -- Returns the streams from which the group receives.
 local function lanes() return { stream, exists(retries) and retries or nil } end
 
@@ -113,6 +108,7 @@ local function add(key, message) return redis.call('XADD', key, 'NOMKSTREAM', '*
 local function lane_for_copies()
   if is_exclusive then return stream end
   create(retries, group)
+  expire_with_queue(stream, retries)
   return retries
 end
 

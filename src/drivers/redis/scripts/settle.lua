@@ -9,10 +9,14 @@ local has_group = { [stream] = groups[group], [retries] = exists(retries) }
 
 -- Adds the next delivery of a message. Returns false if its stream does not exist.
 local function forward(action, id, delay, message)
-  if action == 'dead-letter' and dead_letters ~= stream then return add(dead_letters, message) end
+  if action == 'dead-letter' and dead_letters ~= stream then
+    if is_claimed(stream) then create(dead_letters, DEFAULT_GROUP) end
+    return add(dead_letters, message)
+  end
   if delay == '0' then return requeue(message) end
   local key = is_exclusive and group == DEFAULT_GROUP and delayed or own_delayed
   redis.call('ZADD', key, now + delay, cmsgpack.pack({ id, message }))
+  expire_with_queue(stream, key)
   announce(signal, key, now + delay)
   return true
 end
@@ -45,6 +49,7 @@ local function settle(action, is_retry, id, delay, changes, copy, is_held)
   elseif action == 'extend' then
     -- A trimmed entry cannot be claimed. So its copy is parked as a delayed message until the lease ends.
     redis.call('ZADD', own_delayed, now + lease, copy)
+    expire_with_queue(stream, own_delayed)
     remove(key, id)
     return success
   elseif action ~= 'remove' then

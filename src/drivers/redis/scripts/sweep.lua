@@ -1,6 +1,7 @@
 -- The start of a fetch. Restores dropped entries, requeues messages whose delay or lease is over, and trims
--- the stream.
+-- the stream. `ARGV[7]` is 1 for the owner of an exclusive queue.
 if not groups[group] then return NO_STREAM end
+if ARGV[7] ~= '1' and is_claimed(stream) then return CLAIMED end
 allow_writes()
 if not trim and not is_exclusive then record_owner() end
 
