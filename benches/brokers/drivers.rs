@@ -12,12 +12,16 @@ pub(crate) mod postgres;
 mod rabbitmq;
 #[cfg(any(feature = "bullmq", feature = "redis"))]
 mod redis;
+#[cfg(feature = "sqlite")]
+mod sqlite;
 #[cfg(feature = "sqs")]
 mod sqs;
 
 use std::ops::Range;
+use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
+use serde::{Deserialize, Serialize};
 use windlass::Broker;
 
 use crate::support::until;
@@ -26,8 +30,23 @@ use crate::traffic::Traffic;
 
 /// Starts a server. The argument is the port of its delay line.
 type Start = fn(u16) -> LocalBoxFuture<'static, Box<dyn Server>>;
-/// Connects to a port, for one queue.
-type Connect = fn(u16, String) -> LocalBoxFuture<'static, Box<dyn Plain>>;
+/// Connects to a server, for one queue.
+type Connect = fn(Address, String) -> LocalBoxFuture<'static, Box<dyn Plain>>;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Address {
+    /// The URL for windlass.
+    pub(crate) url: String,
+    /// The port in `url`, or 0 if it has none.
+    pub(crate) port: u16,
+}
+
+impl Address {
+    /// Returns the path of the database, if the broker is SQLite.
+    pub(crate) fn file(&self) -> Option<&str> {
+        self.url.strip_prefix("sqlite://")
+    }
+}
 
 pub(crate) struct Driver {
     pub(crate) name: &'static str,
@@ -40,9 +59,18 @@ pub(crate) struct Driver {
     pub(crate) max_rate: usize,
 }
 
+impl Driver {
+    /// Returns true if the broker can be at this round trip from its client.
+    pub(crate) fn can_be_at(&self, distance: Duration) -> bool {
+        distance.is_zero() || !matches!(self.name, "memory" | "sqlite")
+    }
+}
+
 /// RabbitMQ comes last, because its drivers share a node that runs until the end.
 pub(crate) const DRIVERS: &[Driver] = &[
     Driver { name: "memory", start: None, connect: None, peers: &[], max_rate: 300_000 },
+    #[cfg(feature = "sqlite")]
+    sqlite::DRIVER,
     #[cfg(feature = "postgres")]
     postgres::DRIVER,
     #[cfg(feature = "redis")]
@@ -63,7 +91,7 @@ pub(crate) const DRIVERS: &[Driver] = &[
     amqp10::DRIVER,
 ];
 
-/// A running server on the loopback interface.
+/// A running server on the loopback interface, or the folder for the files of SQLite.
 pub(crate) trait Server {
     fn port(&self) -> u16;
 
@@ -82,6 +110,9 @@ pub(crate) trait Server {
     fn delete<'a>(&'a self, broker: &'a Broker, queue: &'a str) -> LocalBoxFuture<'a, ()> {
         Box::pin(delete(broker, queue))
     }
+
+    /// Frees what a turn has left behind, once all its clients are closed.
+    fn clean_up(&self) {}
 
     /// Returns the number of requests so far and their name, if the server counts them.
     fn requests(&self) -> LocalBoxFuture<'_, Option<(u64, &'static str)>> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use windlass::Broker;
 
 use crate::consumer;
-use crate::drivers::{DRIVERS, Driver, Plain};
+use crate::drivers::{Address, DRIVERS, Driver, Plain};
 use crate::meter::Measurement;
 use crate::traffic::Traffic;
 #[cfg(feature = "postgres")]
@@ -25,6 +25,8 @@ pub(crate) enum Task {
     /// Publishes this many messages at once.
     Burst(usize),
     Latency(latency::Pace),
+    /// Publishes for the task `Latency` of another process.
+    PublishOnDemand,
     /// Waits for one message on each of this many queues.
     Idle(usize),
     /// Opens several queues, one after the other.
@@ -68,13 +70,11 @@ impl Task {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) driver: String,
     pub(crate) is_plain: bool,
-    pub(crate) url: String,
-    /// The port in `url`.
-    pub(crate) port: u16,
+    pub(crate) address: Address,
     pub(crate) queue: String,
     pub(crate) task: Task,
 }
@@ -86,6 +86,7 @@ impl Job {
             Task::Publish(publishing, time) => publish::run(self, publishing, time).boxed_local(),
             Task::Burst(count) => publish::run_burst(self, count).boxed_local(),
             Task::Latency(pace) => latency::run(self, pace).boxed_local(),
+            Task::PublishOnDemand => latency::publish_on_demand(self).boxed_local(),
             Task::Idle(queues) => idle::run(self, queues).boxed_local(),
             #[cfg(feature = "kafka")]
             Task::Start => crate::workloads::clients::run_start(self).boxed_local(),
@@ -111,7 +112,7 @@ impl Job {
 
     /// Connects with windlass. The memory broker is in this process, so its queue is filled here.
     pub(crate) async fn open(&self) -> Broker {
-        let broker = windlass::open(&self.url).await.unwrap();
+        let broker = windlass::open(&self.address.url).await.unwrap();
         if self.driver().start.is_none() {
             let traffic = self.task.traffic();
             broker.create_queue(&self.queue).await.unwrap();
@@ -122,6 +123,7 @@ impl Job {
 
     /// Connects with the plain client.
     pub(crate) async fn connect(&self, queue: &str) -> Box<dyn Plain> {
-        self.driver().connect.expect("the broker has a plain client")(self.port, queue.to_owned()).await
+        let connect = self.driver().connect.expect("the broker has a plain client");
+        connect(self.address.clone(), queue.to_owned()).await
     }
 }

@@ -42,8 +42,7 @@ use stage::{Host, Stage};
 /// Runs the selected workloads on one broker. Returns the number of failed ones.
 async fn measure(driver: &'static Driver, options: &Options) -> usize {
     let mut runs = Vec::new();
-    for &distance in options.distances.iter().filter(|distance| driver.start.is_some() || distance.is_zero())
-    {
+    for &distance in options.distances.iter().filter(|distance| driver.can_be_at(**distance)) {
         let workloads = options.workloads.iter().filter(|workload| (workload.runs_on)(driver.name));
         runs.extend(workloads.map(|workload| (distance, workload)));
     }

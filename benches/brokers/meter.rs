@@ -25,6 +25,8 @@ pub(crate) struct Measurement {
     pub(crate) seconds_to_first: f64,
     /// Seconds for each message: its latency, or the start of its handler under a rate limit.
     pub(crate) samples: Vec<f64>,
+    /// Seconds for each message, from the confirmation of its publish to its handler, which can come first.
+    pub(crate) after_confirmation: Vec<f64>,
 }
 
 impl Measurement {

@@ -15,7 +15,8 @@ const FLAGS: &str = "flags:
   --seconds=S     sets the length of a turn for rates and latency; default: 1
   --quick         runs one small turn, to check that the bench works
   --alone         omits the plain client
-  --peers         adds graphile-worker and River on postgres, and BullMQ on redis and bullmq
+  --peers         adds apalis on sqlite, postgres and redis, graphile-worker and River on postgres, and
+                  BullMQ on redis and bullmq
   --together      runs all brokers at once, for workloads that mostly wait";
 
 #[derive(Default)]
@@ -69,7 +70,7 @@ impl Options {
         let distances = select(&DISTANCES, filters, |distance| distance.0, |_| true);
         self.distances = distances.iter().map(|distance| distance.1).collect();
         let has_work = |driver: &&Driver| {
-            (driver.start.is_some() || self.distances.contains(&Duration::ZERO))
+            self.distances.iter().any(|distance| driver.can_be_at(*distance))
                 && self.workloads.iter().any(|workload| (workload.runs_on)(driver.name))
         };
         if self.drivers.iter().any(has_work) {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use windlass::clock::{SystemClock, within};
 
@@ -55,13 +55,13 @@ impl Side {
         command.args(words);
         if let Self::Peer(name) = self {
             let (task, amount, rest) = peer_task(job.task);
-            command.args([*name, task]);
-            command
-                .args([job.port.into(), direct_port.into(), amount, rest].map(|number| number.to_string()));
+            let place = |port: u16| job.address.file().map_or_else(|| port.to_string(), str::to_owned);
+            command.args([*name, task]).args([job.address.port, direct_port].map(place));
+            command.args([amount, rest].map(|number| number.to_string()));
         } else {
             command.args([job::FLAG, &serde_json::to_string(job).unwrap()]);
         }
-        let spawned = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn();
         let mut process = spawned.unwrap_or_else(|error| panic!("cannot start {}: {error}", self.name()));
         Client { output: BufReader::new(process.stdout.take().unwrap()).lines(), process }
     }
@@ -74,7 +74,7 @@ fn peer_task(task: Task) -> (&'static str, u128, u128) {
         Task::Publish(Publishing::Single, time) => ("single", time.as_millis(), 0),
         Task::Publish(Publishing::Concurrent, time) => ("concurrent", time.as_millis(), 0),
         Task::Publish(Publishing::Bulk, time) => ("bulk", time.as_millis(), 0),
-        Task::Latency(Pace { time, rest }) => ("latency", time.as_millis(), rest.as_millis()),
+        Task::Latency(Pace { time, rest, .. }) => ("latency", time.as_millis(), rest.as_millis()),
         _ => panic!("peers do not have this task"),
     }
 }
@@ -97,13 +97,19 @@ impl Client {
         self.process.id().expect("the client runs")
     }
 
+    pub(crate) async fn send_line(&mut self, line: &str) {
+        let input = self.process.stdin.as_mut().unwrap();
+        input.write_all(format!("{line}\n").as_bytes()).await.unwrap();
+    }
+
     /// Returns the next line of the output, or `None` at its end.
     pub(crate) async fn next_line(&mut self) -> Option<String> {
         within(&SystemClock, TURN_LIMIT, self.output.next_line()).await.expect("the turn ends").unwrap()
     }
 
-    /// Waits until the client has ended. Returns the remaining lines of its output.
+    /// Ends the input of the client, and waits until the client has ended. Returns the remaining lines of its output.
     pub(crate) async fn output(mut self) -> Vec<String> {
+        drop(self.process.stdin.take());
         let mut lines = Vec::new();
         while let Some(line) = self.next_line().await {
             lines.push(line);

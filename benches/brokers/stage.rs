@@ -6,7 +6,7 @@ use std::time::Duration;
 use windlass::Broker;
 
 use crate::delay_line::DelayLine;
-use crate::drivers::{Driver, Server};
+use crate::drivers::{Address, Driver, Server};
 use crate::job::{Job, Task};
 use crate::meter::Measurement;
 use crate::options::Options;
@@ -97,7 +97,9 @@ impl<'a> Stage<'a> {
         let job = self.job(side, task);
         let Some(host) = self.host else { return side.spawn(&job, 0).finish().await };
         if let Side::Peer(_) = side {
-            return side.spawn(&job, host.server.port()).finish().await;
+            let measurement = side.spawn(&job, host.server.port()).finish().await;
+            host.server.clean_up();
+            return measurement;
         }
         let broker = host.open(&job.queue).await;
         host.server.create(&broker, &job.queue, task.traffic()).await;
@@ -109,6 +111,7 @@ impl<'a> Stage<'a> {
         }
         host.server.delete(&broker, &job.queue).await;
         broker.close().await.unwrap();
+        host.server.clean_up();
         measurement
     }
 
@@ -122,6 +125,7 @@ impl<'a> Stage<'a> {
                 if task.is_counted() || !self.round_trip.is_zero() { line.port() } else { server.port() };
             (server.url(port, &queue), port)
         });
-        Job { driver: self.driver.name.into(), is_plain: *side == Side::Plain, url, port, queue, task }
+        let address = Address { url, port };
+        Job { driver: self.driver.name.into(), is_plain: *side == Side::Plain, address, queue, task }
     }
 }

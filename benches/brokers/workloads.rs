@@ -66,7 +66,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "latency",
-        summary: "from the publish call to the handler, on a quiet queue",
+        summary: "from the publish call to the handler, on a quiet queue; on SQLite also between processes",
         runs_on: |_| true,
         measure: |stage| Box::pin(latency::measure(stage)),
     },
@@ -92,7 +92,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "backlog",
-        summary: "time per message and peak memory, for a backlog and for ten times as much",
+        summary: "time per message and peak memory, for a backlog and for ten times as much; on SQLite 100,000",
         runs_on: |_| true,
         measure: |stage| Box::pin(backlog::measure(stage)),
     },

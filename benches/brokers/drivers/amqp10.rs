@@ -20,7 +20,7 @@ use crate::traffic::{Traffic, body};
 pub(super) const DRIVER: Driver = Driver {
     name: "amqp10",
     start: Some(|_| Box::pin(rabbitmq::start("amqp10", QueueType::Quorum))),
-    connect: Some(|port, queue| Box::pin(connect(port, queue))),
+    connect: Some(|address, queue| Box::pin(connect(address.port, queue))),
     ..rabbitmq::QUORUM
 };
 

@@ -21,7 +21,7 @@ use crate::traffic::{Traffic, body};
 pub(super) const DRIVER: Driver = Driver {
     name: "kafka",
     start: Some(|line| Box::pin(start(line))),
-    connect: Some(|port, topic| Box::pin(connect(port, topic))),
+    connect: Some(|address, topic| Box::pin(connect(address.port, topic))),
     peers: &[],
     max_rate: 400_000,
 };

@@ -16,7 +16,7 @@ use crate::traffic::{Traffic, body};
 pub(super) const DRIVER: Driver = Driver {
     name: "nats",
     start: Some(|_| Box::pin(start())),
-    connect: Some(|port, queue| Box::pin(connect(port, queue))),
+    connect: Some(|address, queue| Box::pin(connect(address.port, queue))),
     peers: &[],
     max_rate: 100_000,
 };

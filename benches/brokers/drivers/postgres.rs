@@ -17,8 +17,8 @@ use crate::traffic::{Traffic, body};
 pub(super) const DRIVER: Driver = Driver {
     name: "postgres",
     start: Some(|_| Box::pin(start())),
-    connect: Some(|port, queue| Box::pin(Table::connect(port, queue))),
-    peers: &["graphile-worker", "river"],
+    connect: Some(|address, queue| Box::pin(Table::connect(address.port, queue))),
+    peers: &["apalis-postgres", "graphile-worker", "river"],
     max_rate: 100_000,
 };
 

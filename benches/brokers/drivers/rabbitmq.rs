@@ -19,7 +19,7 @@ use crate::traffic::{Traffic, body};
 pub(super) const QUORUM: Driver = Driver {
     name: "rabbitmq",
     start: Some(|_| Box::pin(start("amqp", QueueType::Quorum))),
-    connect: Some(|port, queue| Box::pin(connect(port, queue))),
+    connect: Some(|address, queue| Box::pin(connect(address.port, queue))),
     peers: &[],
     max_rate: 50_000,
 };

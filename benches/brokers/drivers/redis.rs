@@ -17,8 +17,8 @@ use crate::traffic::{Traffic, body};
 pub(super) const STREAMS: Driver = Driver {
     name: "redis",
     start: Some(|_| Box::pin(start("redis"))),
-    connect: Some(|port, queue| Box::pin(Stream::connect(port, queue))),
-    peers: &["bullmq"],
+    connect: Some(|address, queue| Box::pin(Stream::connect(address.port, queue))),
+    peers: &["apalis-redis", "bullmq"],
     max_rate: 100_000,
 };
 

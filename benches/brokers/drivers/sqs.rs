@@ -18,7 +18,7 @@ use crate::traffic::{Traffic, body};
 pub(super) const DRIVER: Driver = Driver {
     name: "sqs",
     start: Some(|_| Box::pin(start())),
-    connect: Some(|port, queue| Box::pin(connect(port, queue))),
+    connect: Some(|address, queue| Box::pin(connect(address.port, queue))),
     peers: &[],
     max_rate: 10_000,
 };

@@ -63,7 +63,7 @@ pub(super) async fn measure(stage: &Stage<'_>) {
 }
 
 pub(crate) async fn run(job: &Job, past: Past, work: Work) -> Measurement {
-    let ((owner, _), broker) = (connect(job.port).await, job.open().await);
+    let ((owner, _), broker) = (connect(job.address.port).await, job.open().await);
     let execute = async |sql: &str| owner.batch_execute(sql).await.unwrap();
     let fill = async |traffic: Traffic| traffic.publish(&broker, &job.queue, traffic.backlog()).await;
     let pass = async |small| {

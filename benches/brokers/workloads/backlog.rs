@@ -13,7 +13,12 @@ use crate::traffic::{Handler, Keys, Traffic};
 pub(super) async fn measure(stage: &Stage<'_>) {
     let (sides, mut entries) = (stage.sides(), Vec::new());
     for side in &sides {
-        let short = drain::fit(stage, side, drain::uniform(stage)).await;
+        let short = if stage.driver.name == "sqlite" && !stage.options.is_quick {
+            // The size of the file matters, because the cache of SQLite is in the measured process.
+            Traffic { small: 100_000, ..Traffic::EMPTY }
+        } else {
+            drain::fit(stage, side, drain::uniform(stage)).await
+        };
         let long = Traffic { small: short.small * 10, ..short };
         entries.extend([short, long].map(|traffic| (side.clone(), Task::Consume(traffic))));
     }

@@ -44,10 +44,11 @@ pub(super) async fn measure(stage: &Stage<'_>) {
 }
 
 pub(crate) async fn run(job: &Job, traffic: Traffic, is_batched: bool) -> Measurement {
-    let (client, _) = connect(job.port).await;
+    let (client, _) = connect(job.address.port).await;
     client.batch_execute(TABLE).await.unwrap();
     let rows = if is_batched { "SELECT unnest($1::bytea[])" } else { "VALUES ($1)" };
-    let pool = Pool::new(job.port, traffic.workers, &format!("INSERT INTO readings (body) {rows}")).await;
+    let pool =
+        Pool::new(job.address.port, traffic.workers, &format!("INSERT INTO readings (body) {rows}")).await;
     let (broker, tally) = (job.open().await, Tally::new(traffic.small));
     let (source, meter) = (broker.source(&job.queue).await.unwrap(), Meter::start());
     let consumer = if is_batched {

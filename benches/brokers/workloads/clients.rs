@@ -8,6 +8,7 @@ use windlass::overview::Overview;
 
 use super::idle::{names, settling_time};
 use crate::delay_line::{Counts, DelayLine};
+use crate::drivers::Address;
 use crate::drivers::kafka::listeners;
 use crate::job::{Job, Task};
 use crate::meter::{Measurement, Meter, count_threads};
@@ -42,7 +43,7 @@ pub(super) async fn measure_start(stage: &Stage<'_>) {
         let url = |hosts: &str| format!("kafka://{hosts}?group={}", job.queue);
         let (broker, queues) =
             (windlass::open(&url(&cluster.hosts())).await.unwrap(), names(&job, STARTED_QUEUES));
-        let job = Job { url: url(&hosts), port: lines[0].port(), ..job };
+        let job = Job { address: Address { url: url(&hosts), port: lines[0].port() }, ..job };
         let publish_to_each = async |first: usize| {
             let numbered = queues.iter().zip(first..);
             try_join_all(numbered.map(|(queue, number)| broker.publish(queue, body(number)))).await.unwrap();
@@ -51,7 +52,7 @@ pub(super) async fn measure_start(stage: &Stage<'_>) {
         publish_to_each(0).await;
 
         let before = total(|counts| counts.opened_connections);
-        let mut client = side.spawn(&job, job.port);
+        let mut client = side.spawn(&job, job.address.port);
         let seconds: f64 = client.next_line().await.expect("the client starts").parse().unwrap();
         let opened = total(|counts| counts.opened_connections) - before;
         report::line(
@@ -107,7 +108,7 @@ pub(crate) async fn run_start(job: &Job) -> Measurement {
 /// Reads all topics with one consumer.
 async fn consume_plainly(job: &Job, topics: &[String], tally: &Tally) {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", format!("127.0.0.1:{}", job.port));
+    config.set("bootstrap.servers", format!("127.0.0.1:{}", job.address.port));
     config.set("group.id", &job.queue).set("auto.offset.reset", "earliest");
     let consumer: StreamConsumer = config.create().unwrap();
     consumer.subscribe(&Vec::from_iter(topics.iter().map(String::as_str))).unwrap();

@@ -6,6 +6,7 @@ use futures::future::{join_all, try_join_all};
 use windlass::clock::{Clock, SystemClock};
 
 use crate::consumer;
+use crate::drivers::Address;
 use crate::job::{Job, Task};
 use crate::meter::{Measurement, Meter};
 use crate::report;
@@ -34,8 +35,9 @@ pub(super) async fn measure(stage: &Stage<'_>) {
             // A consumer that has stopped working would be cheap, too.
             for (number, queue) in queues.iter().enumerate() {
                 if side == Side::Plain {
-                    let connect = stage.driver.connect.unwrap();
-                    connect(host.server.port(), queue.clone()).await.publish_and_wake(number).await;
+                    let (connect, port) = (stage.driver.connect.unwrap(), host.server.port());
+                    let direct = Address { url: host.server.url(port, &job.queue), port };
+                    connect(direct, queue.clone()).await.publish_and_wake(number).await;
                 } else {
                     broker.publish(queue, body(number)).await.unwrap();
                 }
@@ -46,6 +48,7 @@ pub(super) async fn measure(stage: &Stage<'_>) {
                 host.server.delete(&broker, queue).await;
             }
             broker.close().await.unwrap();
+            host.server.clean_up();
         }
     }
 }
@@ -68,6 +71,10 @@ async fn observe(stage: &Stage<'_>, host: &Host, process: u32) -> String {
     let meter = Meter::start_for(process);
     SystemClock.sleep(window).await;
     let (Measurement { seconds, cpu_seconds, megabytes, .. }, after) = (meter.read(0), host.line.counts());
+    let load = format!("{:>7.3} % CPU {megabytes:>4.0} MB", cpu_seconds / seconds * 100.0);
+    if stage.driver.name == "sqlite" {
+        return load;
+    }
     let per_second = |before: u64, after: u64| (after - before) as f64 / seconds;
     let requests = match requests.zip(host.server.requests().await) {
         Some(((before, unit), (after, _))) => format!("{:>7.2} {unit}/s", per_second(before, after)),
@@ -77,9 +84,8 @@ async fn observe(stage: &Stage<'_>, host: &Host, process: u32) -> String {
         None => String::new(),
     };
     format!(
-        "{:>4} connections {:>7.3} % CPU {megabytes:>4.0} MB {:>7.2} packets/s {:>7.0} bytes/s {requests}",
+        "{:>4} connections {load} {:>7.2} packets/s {:>7.0} bytes/s {requests}",
         after.open_connections,
-        cpu_seconds / seconds * 100.0,
         per_second(before.packets, after.packets),
         per_second(before.bytes, after.bytes),
     )
