@@ -59,7 +59,7 @@ async fn busy_brokers_leave_room_for_the_writes_of_the_application() {
     let ((file, broker), is_done) = (set_up().await, Arc::new(AtomicBool::new(false)));
     file.execute("CREATE TABLE shipments (item)");
     let mut floods = tokio::task::JoinSet::new();
-    for broker in [broker.clone(), file.open("").await].iter().cycle().take(2_000).cloned() {
+    for broker in [broker.clone(), file.open("").await].into_iter().cycle().take(2_000) {
         let is_done = Arc::clone(&is_done);
         floods.spawn(async move {
             while !is_done.load(Ordering::Relaxed) {
