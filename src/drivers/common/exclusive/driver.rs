@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::heartbeat::Term;
+use super::heartbeat::{CALL_LIMIT, Term};
 use super::{LOG, Owner, Registry};
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
@@ -40,7 +40,8 @@ impl<R: Registry, D: BuiltinDriver> ExclusiveDriver<R, D> {
     /// The lease alone is not enough, because `delete_queue` frees the name at once. It decides only if the broker fails.
     async fn is_still_owner(&self, term: &Term) -> bool {
         let heartbeat = &self.owner.heartbeat;
-        heartbeat.owners.registry.is_owner(&term.ownership).await.unwrap_or_else(|error| {
+        let asked = heartbeat.owners.registry.is_owner(&term.ownership);
+        heartbeat.owners.limit("receive", CALL_LIMIT, asked).await.unwrap_or_else(|error| {
             let (queue, error) = (self.queue_name(), Chain(&error));
             tracing::debug!(target: LOG, queue, error = %Escaped(&error), "could not check the owner of the queue");
             heartbeat.held().is_some_and(|held| held.number == term.number)

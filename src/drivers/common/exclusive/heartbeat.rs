@@ -11,8 +11,8 @@ use super::{LOG, Owners, Ownership, RELEASE_LIMIT, Registry, random, taken};
 use crate::clock::after;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
-/// The time limit for acquiring or renewing. It is shorter than that of the engine for a fetch.
-const CALL_LIMIT: Duration = Duration::from_secs(9);
+/// The time limit for acquiring, renewing or checking a lease. It is shorter than that of the engine for a fetch.
+pub(super) const CALL_LIMIT: Duration = Duration::from_secs(9);
 
 /// The longest pause after a call that has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
