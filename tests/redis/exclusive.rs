@@ -12,7 +12,7 @@ use crate::permissions::{rules, user};
 use crate::support::redis::cluster;
 use crate::support::topic_cases::topic_tests;
 use crate::support::{Logs, Proxy, Server, bounded, log_to, receive, until, until_some};
-use crate::{ack_next, after, plain, run, start, url, with_queue};
+use crate::{ack_next, after, assert_works, plain, run, start, url, with_queue};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -177,4 +177,49 @@ async fn topics_and_claims_work_in_a_cluster() {
         let is_expected = |key: &String| key.ends_with(".dlq") || key.contains(".delayed.");
         assert!(!keys.is_empty() && keys.iter().all(is_expected), "{keys:?}");
     }
+}
+
+#[tokio::test]
+async fn no_subscriber_misses_a_confirmed_broadcast_while_its_slot_moves() {
+    let (_ports, servers) = cluster().await;
+    let broker = windlass::open(&url(&servers[0])).await.unwrap();
+    let (old, new) = (plain(&servers[0]).await, plain(&servers[1]).await);
+    let sources = [broker.subscribe("orders").await.unwrap(), broker.subscribe("orders").await.unwrap()];
+    let slot: u16 = run(&old, "CLUSTER KEYSLOT orders").await;
+    let (old_id, new_id): (String, String) =
+        (run(&old, "CLUSTER MYID").await, run(&new, "CLUSTER MYID").await);
+    let move_key = async |key: &str| {
+        run::<()>(&old, &format!("MIGRATE 127.0.0.1 {} {key} 0 60000", servers[1].port())).await;
+    };
+    run::<()>(&new, &format!("CLUSTER SETSLOT {slot} IMPORTING {old_id}")).await;
+    run::<()>(&old, &format!("CLUSTER SETSLOT {slot} MIGRATING {new_id}")).await;
+    broker.broadcast("orders", "before").await.unwrap();
+    let streams: Vec<String> = run(&old, "ZRANGE {orders}.subscribers 0 -1").await;
+    for key in [&streams[0], "{orders}.subscribers"] {
+        move_key(key).await;
+        let error = broker.broadcast("orders", "refused").await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Refused && error.is_transient(), "{error}");
+    }
+    for key in keys(&old).await {
+        move_key(&key).await;
+    }
+    for redis in [&new, &old] {
+        run::<()>(redis, &format!("CLUSTER SETSLOT {slot} NODE {new_id}")).await;
+    }
+    broker.broadcast("orders", "after").await.unwrap();
+    for source in &sources {
+        assert_eq!([ack_next(source).await.body(), ack_next(source).await.body()], ["before", "after"]);
+    }
+}
+
+#[tokio::test]
+async fn only_an_exclusive_queue_warns_of_a_policy_for_keys_that_expire() {
+    let (server, logs) =
+        (start(&["--maxmemory", "1gb", "--maxmemory-policy", "volatile-lru"]).await, Logs::default());
+    let _guard = log_to(logs.clone());
+    let broker = windlass::open(&url(&server)).await.unwrap();
+    assert_works(&broker, "orders").await;
+    assert_eq!(logs.count("WARN"), 0, "{}", logs.text());
+    broker.subscribe("news").await.unwrap();
+    assert_eq!(logs.count("may delete the queues of subscribers"), 1, "{}", logs.text());
 }

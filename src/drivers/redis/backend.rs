@@ -75,7 +75,8 @@ impl RedisBackend {
             &queue.name,
             Queue { group: DEFAULT_GROUP.to_owned(), ..dead_letters },
         );
-        let (waiting, checks) = (Connection::new(&self.servers, "wait"), Checks::new(self.profile.watch()));
+        let risks = if queue.is_owner { self.profile.watch_exclusive() } else { self.profile.watch() };
+        let (waiting, checks) = (Connection::new(&self.servers, "wait"), Checks::new(risks));
         RedisDriver::new(queue, chosen, waiting, checks, trimmer, self.profile.in_cluster)
     }
 

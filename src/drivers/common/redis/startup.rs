@@ -22,6 +22,9 @@ pub(crate) enum Locks {
     None,
     /// Keys with a time to live, which more policies evict.
     Expire,
+    /// All keys of the queue have a time to live.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    ExclusiveQueue,
 }
 
 /// The facts about a server.
@@ -60,6 +63,12 @@ impl Profile {
         RiskWatch { logged, locks: self.locks }
     }
 
+    /// Like [`watch`](Self::watch), for the source of an exclusive queue, which has a further risk.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    pub(crate) fn watch_exclusive(&self) -> RiskWatch {
+        RiskWatch { locks: Locks::ExclusiveQueue, ..self.watch() }
+    }
+
     fn warn_of_risks(&self) {
         let Some(info) = &self.info else { return };
         for (_, text) in risks(info, self.locks) {
@@ -95,6 +104,10 @@ fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
     if locks == Locks::Expire && has_memory_limit(info) && evicts(info, "volatile") {
         let text = "Redis may delete locks to free memory, so that jobs run twice; set `maxmemory-policy noeviction`";
         risks.push(("eviction of locks", text));
+    }
+    if locks == Locks::ExclusiveQueue && has_memory_limit(info) && evicts(info, "volatile") {
+        let text = "Redis may delete the queues of subscribers and claims to free memory; set `maxmemory-policy noeviction`";
+        risks.push(("eviction of exclusive queues", text));
     }
     risks
 }
