@@ -154,7 +154,7 @@ impl Trimmer {
         let Some(task) = self.task.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         // After the time limit, the next source of the queue deletes the rest.
         if let Some(Err(error)) = within(&SystemClock, CLOSE_LIMIT, task).await {
-            tracing::warn!(target: LOG, %error, "the task that applies the limits for dead letters has failed");
+            tracing::warn!(target: LOG, error = %Escaped(&error), "the task that applies the limits for dead letters has failed");
         }
     }
 }
