@@ -3,6 +3,7 @@
 mod backend;
 mod browse;
 mod checks;
+mod clock;
 mod connection;
 mod database;
 mod driver;
@@ -18,6 +19,7 @@ mod publisher;
 mod queues;
 mod retention;
 mod schema;
+mod space;
 mod transaction;
 mod turns;
 mod waiters;

@@ -4,6 +4,7 @@ use tokio_postgres::Client;
 use windlass::Message;
 use windlass::source::Nack;
 
+use crate::support::stored::{AT, dead_letter_properties};
 use crate::support::{Logs, log_to, receive, until};
 use crate::{connect, migrate, new_database, released};
 
@@ -84,4 +85,16 @@ async fn the_dead_letters_of_a_topic_have_the_same_limits() {
         subscriber.nack(receive(&subscriber).await.receipt, Nack::dead_letter("test")).await.unwrap();
     }
     until_left(&client, "news.dlq", &["b"]).await;
+}
+
+#[tokio::test]
+async fn a_dead_letter_that_was_moved_keeps_its_age() {
+    let (_, url) = new_database("moved").await;
+    let client = migrate(&url).await;
+    let insert = "INSERT INTO windlass.messages (queue, body, id, properties) VALUES
+        ('orders.dlq', 'a', 'young', '{\"headers\": {\"a\": \"\\u0000\"}}'), ('orders.dlq', 'a', 'old', $1::text::json)";
+    client.execute(insert, &[&dead_letter_properties("orders", 3, AT)]).await.unwrap();
+    let broker = windlass::open(&format!("{url}?dead_letter_max_age_days=30")).await.unwrap();
+    let _source = broker.source("orders").await.unwrap();
+    until_left(&client, "orders.dlq", &["young"]).await;
 }

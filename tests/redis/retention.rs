@@ -100,11 +100,11 @@ async fn other_groups_and_the_streams_of_other_programs_lose_nothing() {
     let ((server, _), logs) = (with_queue().await, Logs::default());
     let (redis, _guard) = (plain(&server).await, log_to(logs.clone()));
     let broker = limited(&server, "messages=1").await;
-    fill(&redis, "failed", 3).await;
+    fill(&redis, "failed.dlq", 3).await;
     let _chosen =
-        broker.source_with("orders", &SourceOptions::default().with_dead_letter_queue("failed")).await;
+        broker.source_with("orders", &SourceOptions::default().with_dead_letter_queue("failed.dlq")).await;
     until("it warns", async || logs.count("do not apply to the stream of another program") == 1).await;
-    assert_eq!(bodies(&redis, "failed").await.len(), 3);
+    assert_eq!(bodies(&redis, "failed.dlq").await.len(), 3);
 
     fill(&redis, "{orders}.dlq", 4).await;
     run::<()>(&redis, "XGROUP CREATE {orders}.dlq alerts 0").await;

@@ -8,7 +8,7 @@ use windlass::{ErrorKind, Message};
 
 use crate::support::broker_cases::broker_tests;
 use crate::support::imitation_cases::imitation_tests;
-use crate::support::{Logs, log_to, receive};
+use crate::support::receive;
 use crate::{File, assert_fails, ids, set_up};
 
 broker_tests! { File::of_thread().open(""); }
@@ -56,21 +56,6 @@ async fn a_long_queue_is_counted_and_browsed_in_parts() {
     broker.delete_queue("orders").await.unwrap();
     let left = "SELECT (SELECT count(*) FROM windlass_messages) + (SELECT count(*) FROM windlass_leases)";
     assert_eq!(file.select::<i64>(left), 0);
-}
-
-#[tokio::test]
-async fn messages_do_not_wait_for_a_clock_that_was_set_back() {
-    let ((file, broker), logs) = (set_up().await, Logs::default());
-    let _guard = log_to(logs.clone());
-    for id in ["a", "b"] {
-        broker.publish("orders", Message::new("").with_id(id)).await.unwrap();
-    }
-    broker.publish_after("orders", "later", Duration::from_secs(3_600)).await.unwrap();
-    file.execute("UPDATE windlass_messages SET due_at = due_at + 86400000");
-    let source = broker.source("orders").await.unwrap();
-    assert_eq!([receive(&source).await.message.id(), receive(&source).await.message.id()], ["a", "b"]);
-    assert_eq!(broker.stats("orders").await.unwrap().delayed, Some(1));
-    assert_eq!(logs.count("the clock was set back"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod broker;
+mod clock;
 mod conformance;
 mod copies;
 mod dead_letters;

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
-use windlass::Broker;
+use windlass::{Broker, ErrorKind};
 
-use crate::support::receive;
-use crate::{File, ids, set_up};
+use crate::support::ledger::Ledger;
+use crate::support::{is_empty, receive, until};
+use crate::{File, assert_fails, ids, set_up};
 
 const MIB: u64 = 1 << 20;
 
@@ -68,6 +69,52 @@ async fn the_log_shrinks_when_the_transaction_of_an_application_ends() {
     application.execute_batch("BEGIN; SELECT count(*) FROM windlass_queues").unwrap();
     assert!(pass_through(&file, &broker, 20).await > 20 * MIB);
     application.execute_batch("COMMIT").unwrap();
-    pass_through(&file, &broker, 20).await;
-    assert!(file.size("-wal") < 12 * MIB, "{} bytes", file.size("-wal"));
+    until("the log is short", async || file.size("-wal") <= 8 * MIB).await;
+}
+
+#[tokio::test]
+async fn an_idle_broker_runs_the_checkpoints_of_an_application() {
+    let (file, first) = set_up().await;
+    first.close().await.unwrap();
+    let (application, _idle) = (file.connect(), file.open("").await);
+    application.execute_batch("PRAGMA wal_autocheckpoint = 0").unwrap();
+    for _ in 0..2 {
+        let publish = "INSERT INTO windlass_publish (queue, body) VALUES ('orders', zeroblob(12000000))";
+        application.execute_batch(publish).unwrap();
+        until("the log is short", async || file.size("-wal") <= 8 * MIB).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by the next test"]
+async fn child_that_fills_its_volume() {
+    let broker = windlass::open("sqlite://queue.db").await.unwrap();
+    broker.create_queue("orders").await.unwrap();
+    for size in [10_000, 100, 10_000] {
+        let publishes = stream::iter(0..).map(|number| broker.publish("orders", format!("{number:size$}")));
+        let mut refused = publishes.buffered(64).filter(|result| std::future::ready(result.is_err()));
+        assert_fails(refused.next().await.unwrap(), ErrorKind::Refused, "the disk is full");
+        drop(refused);
+        assert!(broker.stats("orders").await.unwrap().ready > 1_000);
+        let consumer = Ledger::default().consume(&broker, "orders").await;
+        until("the queue is empty", || is_empty(&broker, "orders")).await;
+        consumer.stop().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "mounts a volume, which needs user namespaces; `tests/run long` runs it"]
+async fn a_queue_that_has_filled_its_volume_can_be_emptied() {
+    let (file, mut child) = (File::new(), tokio::process::Command::new("unshare"));
+    child.args([
+        "--map-root-user",
+        "--mount",
+        "sh",
+        "-c",
+        r#"mount -t tmpfs -o size=40m none "$0" && cd "$0" && "$@""#,
+    ]);
+    child.arg(file.folder()).arg(std::env::current_exe().unwrap());
+    let output =
+        child.args(["--exact", "--ignored", "space::child_that_fills_its_volume"]).output().await.unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
 }

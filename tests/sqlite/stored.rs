@@ -10,7 +10,7 @@ use crate::{File, set_up};
 
 const VERSION_1: &str = "
 CREATE TABLE windlass_schema (version INTEGER PRIMARY KEY);
-CREATE TABLE windlass_queues (name TEXT NOT NULL PRIMARY KEY, owner TEXT, expires_at INTEGER, topic TEXT);
+CREATE TABLE windlass_queues (name TEXT NOT NULL PRIMARY KEY, owner TEXT, lease INTEGER, expires_at INTEGER, topic TEXT);
 CREATE TABLE windlass_messages (
     number INTEGER PRIMARY KEY AUTOINCREMENT, queue TEXT NOT NULL, due_at INTEGER NOT NULL,
     delay INTEGER NOT NULL DEFAULT 0, attempt INTEGER NOT NULL DEFAULT 1, id TEXT NOT NULL, properties TEXT, body BLOB NOT NULL

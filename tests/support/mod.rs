@@ -63,4 +63,4 @@ pub(crate) use ports::Ports;
 pub(crate) use proxy::{Direction, Proxy};
 #[cfg(unix)]
 pub(crate) use server::Server;
-pub(crate) use wait::{LIMIT, bounded, drive, receive, until, until_at_most, until_some};
+pub(crate) use wait::{LIMIT, bounded, drive, is_empty, receive, until, until_at_most, until_some};

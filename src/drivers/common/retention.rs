@@ -133,6 +133,15 @@ impl Trimmer {
         if limits.is_unlimited() || queue == dead_letters || is_dead_letter_queue(queue) {
             return Self::default();
         }
+        // On Redis, the name of a group can follow.
+        if !is_dead_letter_queue(dead_letters) && !dead_letters.contains(".dlq@") {
+            tracing::warn!(
+                target: LOG, queue = dead_letters,
+                "the limits for dead letters do not apply to this queue, because it may have other messages; choose a \
+                 name that ends with `.dlq`",
+            );
+            return Self::default();
+        }
         let signals = Arc::<Signals>::default();
         let task = Task {
             limits,

@@ -164,27 +164,38 @@ UNION ALL SELECT number, NULL FROM removed
 UNION ALL SELECT number, NULL FROM changed",
 );
 
+/// Tests if a dead letter is older than `$2` seconds. The operators for JSON would fail at a `\u0000` in any header.
+macro_rules! is_too_old {
+    () => {
+        r#"($2 IS NOT NULL AND extract(epoch FROM now()) - $2 > coalesce(
+    substring(properties::text FROM '"windlass-dead-lettered-at":[{]"[$]timestamp":([0-9]{1,12})[}]')::float8,
+    extract(epoch FROM due_at)::float8
+))"#
+    };
+}
+
 /// Deletes up to `$4` dead letters of the queue `$1` that are older than `$2` seconds, or beyond the newest `$3`. Either
 /// limit can be `NULL`. Returns a row for each, which is true if it was too old.
 ///
-/// Dead-lettering sets `due_at`, so that is the time of the death. Both limits thus cut off a start of the same order.
-pub(super) static TRIM: Statement = Statement::new(
+/// Looks only at the oldest ones. Their age comes from their header, because a redrive moves the dead letters that it keeps.
+pub(super) static TRIM: Statement = Statement::new(concat!(
     "
 WITH last AS MATERIALIZED (
-    (
-        SELECT due_at, number FROM ONLY windlass.messages WHERE queue = $1 AND $3 IS NOT NULL
-        ORDER BY due_at DESC, number DESC OFFSET $3 LIMIT 1
-    )
-    UNION ALL SELECT now() - make_interval(secs => $2), 0 WHERE $2 IS NOT NULL
-    ORDER BY due_at DESC, number DESC LIMIT 1
+    SELECT due_at, number FROM ONLY windlass.messages WHERE queue = $1 AND $3 IS NOT NULL
+    ORDER BY due_at DESC, number DESC OFFSET $3 LIMIT 1
+), head AS MATERIALIZED (
+    SELECT due_at FROM ONLY windlass.messages WHERE queue = $1 ORDER BY due_at, number OFFSET 2 * $4 LIMIT 1
 ), batch AS MATERIALIZED (
     SELECT ctid AS place FROM ONLY windlass.messages
-    WHERE queue = $1 AND (due_at, number) <= ((SELECT due_at FROM last), (SELECT number FROM last)) AND leased_until <= now()
+    WHERE queue = $1 AND due_at <= coalesce((SELECT due_at FROM head), 'infinity') AND leased_until <= now()
+        AND ((due_at, number) <= ((SELECT due_at FROM last), (SELECT number FROM last)) OR ",
+    is_too_old!(),
+    ")
     ORDER BY due_at, number LIMIT $4 FOR UPDATE SKIP LOCKED
 )
-DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch))
-RETURNING coalesce(due_at < now() - make_interval(secs => $2), false)",
-);
+DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch)) RETURNING ",
+    is_too_old!()
+));
 
 /// Deletes up to 10,000 messages of the queue `$1`, so that no statement takes long. Returns a row for each.
 pub(super) static PURGE: Statement = Statement::new(

@@ -4,32 +4,13 @@ use std::path::Path;
 
 use super::errors::{Failure, Outcome};
 use super::leases::Source;
-use super::transaction::{Transaction, millis};
-use super::{LOG, wal};
+use super::transaction::Transaction;
+use super::{LOG, clock, wal};
 use crate::engine::{Findings, Look};
 use crate::error::Escaped;
 
 /// The file systems on which the locks of SQLite do not reach other machines.
 const REMOTE: [&str; 8] = ["9p", "ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
-
-/// Finds a message that was stored more than 5 s after the time `?2`, among the next delayed ones.
-const FROM_THE_FUTURE: &str = "
-SELECT 1 FROM (
-    SELECT due_at, delay FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 AND due_at > ?2
-    ORDER BY due_at LIMIT 1000
-) WHERE due_at - delay > ?2 + 5000";
-
-/// Lets the leases of those messages end within the time `?3`.
-const SHORTEN_LEASES: &str = "
-UPDATE windlass_leases SET ends_at = ?2 + ?3 WHERE ends_at > ?2 + ?3 AND EXISTS (
-    SELECT 1 FROM windlass_messages AS message NOT INDEXED
-    WHERE message.number = windlass_leases.number AND queue = ?1 AND due_at - delay > ?2
-)";
-
-/// Starts the delays of those messages again.
-const RESTART_DELAYS: &str = "
-UPDATE windlass_messages INDEXED BY windlass_messages_due SET due_at = ?2 + delay
-WHERE queue = ?1 AND due_at > ?2 AND due_at - delay > ?2";
 
 pub(super) fn look(transaction: &mut Transaction<'_>, source: &Source, look: Look) -> Outcome<Findings> {
     let (Source { queue, dead_letters, .. }, mut findings) = (source, Findings::default());
@@ -43,33 +24,17 @@ pub(super) fn look(transaction: &mut Transaction<'_>, source: &Source, look: Loo
             format!("the dead-letter queue {dead_letters:?} is missing; create it again"),
         );
     }
-    let lease = millis(source.lease);
-    let moved = follow_clock(transaction, queue, lease)? + follow_clock(transaction, dead_letters, lease)?;
-    if moved > 0 {
-        findings
-            .warn("clock", format!("the clock was set back, so the delays of {moved} messages start again"));
-    }
+    // A fetch looks only at the first delayed messages.
+    clock::follow(transaction, queue, 1_000)?;
+    clock::follow(transaction, dead_letters, 1)?;
     Ok(findings)
-}
-
-/// Repairs the times of a queue after the clock was set back, as on a machine that starts without the time. Otherwise, its
-/// messages would wait until the clock has caught up. Returns the number of changed messages.
-fn follow_clock(transaction: &mut Transaction<'_>, queue: &str, lease: i64) -> Outcome<usize> {
-    let now = transaction.now;
-    if !transaction.prepare(FROM_THE_FUTURE)?.exists((queue, now))? {
-        return Ok(0);
-    }
-    transaction.execute(SHORTEN_LEASES, (queue, now, lease))?;
-    transaction.waiters.expect(queue, now);
-    transaction.execute(RESTART_DELAYS, (queue, now))
 }
 
 /// `is_shared` is true if the file also has the tables of an application.
 pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
-    let file = Escaped(path.display());
     if is_shared && wal::has_reset_race(rusqlite::version_number()) {
         tracing::warn!(
-            target: LOG, %file, version = rusqlite::version(),
+            target: LOG, file = %Escaped(path.display()), version = rusqlite::version(),
             "in this version of SQLite, a checkpoint of another connection can lose commits; upgrade `libsqlite3-sys` to \
              SQLite 3.51.3, or set `PRAGMA wal_autocheckpoint = 0` on the other connections",
         );
@@ -77,7 +42,7 @@ pub(super) fn warn_about_file(path: &Path, is_shared: bool) {
     // Only Linux has this list.
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     if let Some(risk) = risk_of_mount(&mounts, path) {
-        tracing::warn!(target: LOG, %file, "{risk}");
+        tracing::warn!(target: LOG, file = %Escaped(path.display()), "{}", Escaped(risk));
     }
 }
 

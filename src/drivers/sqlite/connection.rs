@@ -21,7 +21,6 @@ pub(super) struct File {
     wal: Option<Wal>,
     /// The file that was opened, and then its log. Empty in memory.
     identities: Vec<(PathBuf, Option<Identity>)>,
-    is_writable: bool,
     /// True if commits wait for the disk.
     is_durable: bool,
     has_moved: bool,
@@ -79,11 +78,11 @@ impl File {
             _ if may_create => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,
             _ => OpenFlags::SQLITE_OPEN_READ_WRITE,
         };
-        let (connection, is_writable) = (connect(path, flags)?, *mode == Mode::Memory);
+        let connection = connect(path, flags)?;
         // SQLite keeps the log beside the target of a link.
-        let real = (!is_writable).then(|| path.canonicalize().unwrap_or_else(|_| path.clone()));
+        let real = (*mode != Mode::Memory).then(|| path.canonicalize().unwrap_or_else(|_| path.clone()));
         let identities = real.into_iter().map(|path| (path.clone(), identity_of(&path))).collect();
-        Ok(Self { connection, wal: None, identities, is_writable, is_durable: true, has_moved: false })
+        Ok(Self { connection, wal: None, identities, is_durable: true, has_moved: false })
     }
 
     /// Fails if the path no longer leads to the open file. Its commits would then be lost silently.
@@ -104,9 +103,11 @@ impl File {
         if self.has_moved { Err(Failure::Moved) } else { Ok(()) }
     }
 
-    /// Turns on the write-ahead log. A file without queues stays as it is, unless the work creates them.
+    /// Turns on the write-ahead log, once. A file without queues stays as it is, unless the work creates them.
     fn prepare_for_writing(&mut self, access: Access) -> Outcome<()> {
-        let Some((path, _)) = self.identities.first().cloned() else { return Ok(()) };
+        let Some((path, _)) = self.identities.first().filter(|_| self.wal.is_none()).cloned() else {
+            return Ok(());
+        };
         if schema::version(&self.connection)? > 0 {
             // SQLite opens a read-only file without an error, and even begins a transaction for writing.
             self.run("DELETE FROM windlass_schema WHERE 0")?;
@@ -123,7 +124,6 @@ impl File {
         self.wal =
             Some(Wal::new(&self.connection, connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE)?, &log)?);
         self.identities.push((log.clone(), identity_of(&log)));
-        self.is_writable = true;
         checks::warn_about_file(&path, is_shared);
         Ok(())
     }
@@ -135,9 +135,7 @@ impl File {
         if access == Access::Read {
             self.run("BEGIN")?;
         } else {
-            if !self.is_writable {
-                self.prepare_for_writing(access)?;
-            }
+            self.prepare_for_writing(access)?;
             if self.is_durable != (access >= Access::Durable) {
                 let level = if self.is_durable { "NORMAL" } else { "FULL" };
                 self.connection.execute_batch(&format!("PRAGMA synchronous = {level}"))?;
@@ -177,14 +175,22 @@ impl File {
 
     /// Moves the log into the file, if it is long or the disk is full.
     pub(super) fn checkpoint(&mut self, is_disk_full: bool) {
-        let Some(size) = self.wal.as_mut().and_then(|wal| wal.size_if_due(is_disk_full)) else { return };
-        let done = self.run("BEGIN IMMEDIATE").and_then(|()| {
-            let done = self.wal.as_mut().map_or(Ok(()), |wal| wal.checkpoint(size));
-            self.roll_back();
-            done
-        });
-        if let (Some(wal), Err(failure)) = (&mut self.wal, done) {
-            wal.note_failure(size, failure);
+        if let Some(wal) = &mut self.wal {
+            wal.shorten(&self.connection, is_disk_full);
+        }
+    }
+
+    /// Like [`checkpoint`](Self::checkpoint), also if this connection has never written.
+    pub(super) fn checkpoint_for_others(&mut self) {
+        let is_long = |(path, _): &(PathBuf, _)| wal::size(&wal::path_of(path)) > wal::LIMIT;
+        if !self.identities.first().is_some_and(is_long) {
+            return;
+        }
+        let prepared = self.check_place().and_then(|()| self.prepare_for_writing(Access::Write));
+        match prepared {
+            Ok(()) => self.checkpoint(false),
+            // The file has no queues, is locked, or belongs to another user. Its writers report what matters.
+            Err(failure) => tracing::debug!(target: LOG, ?failure, "cannot shorten the write-ahead log"),
         }
     }
 

@@ -13,7 +13,7 @@ use super::jobs::{Access, Jobs, Ticket, Work};
 use super::options::{LOCK_LIMIT, Options};
 use super::transaction::Transaction;
 use super::worker::Worker;
-use crate::clock::{SystemClock, within};
+use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
@@ -93,15 +93,18 @@ impl Database {
     ) -> Outcome<T> {
         let (reply, mut result) = oneshot::channel();
         let work = Box::new(Replying { work, output: None, reply });
-        let (ticket, mut commits) = self.jobs.push(access, work).ok_or(Failure::Closed)?;
-        let (mut waiting, mut has_started) = (Waiting { jobs: &self.jobs, ticket: Some(ticket) }, false);
+        let ticket = self.jobs.push(access, work).ok_or(Failure::Closed)?;
+        let mut waiting = Waiting { jobs: &self.jobs, ticket: Some(ticket) };
+        let (mut left, mut has_started) = (limit, false);
         loop {
-            if let Some(result) = within(&SystemClock, limit, &mut result).await {
+            if let Some(result) = within(&SystemClock, left, &mut result).await {
                 waiting.ticket = None;
                 return result.unwrap_or(Err(Failure::Closed));
             }
-            // The limit starts again while earlier jobs are committed, so a burst does not exceed it.
-            if std::mem::replace(&mut commits, self.jobs.commits()) != commits {
+            // The limit counts from the last commit, so a burst does not exceed it.
+            let end = self.jobs.committed_at().map(|at| after(at, limit));
+            left = end.map_or(Duration::ZERO, |end| end.saturating_duration_since(SystemClock.now()));
+            if !left.is_zero() {
                 continue;
             }
             if self.jobs.withdraw(ticket) {
@@ -110,6 +113,7 @@ impl Database {
             if std::mem::replace(&mut has_started, true) {
                 return Err(Failure::Hanging(limit));
             }
+            left = limit;
         }
     }
 

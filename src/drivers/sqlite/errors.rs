@@ -32,6 +32,7 @@ pub(super) enum Failure {
     NoSchema,
     NewerSchema(u32),
     NoWal,
+    NoRoom,
     Moved,
     Closed,
 }
@@ -105,6 +106,10 @@ impl Failure {
             Self::NoWal => error(
                 ErrorKind::Unsupported,
                 "the file cannot have a write-ahead log; move it to a disk of this machine",
+            ),
+            Self::NoRoom => error(
+                ErrorKind::Refused,
+                "the disk is full, except for the space that consumers need; free some space, or consume messages",
             ),
             Self::Moved => error(
                 ErrorKind::Other,

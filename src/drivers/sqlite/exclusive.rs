@@ -8,12 +8,11 @@ use super::database::{Call, Database};
 use super::errors::Outcome;
 use super::jobs::Access;
 use super::transaction::{Transaction, millis};
-use super::{queues, schema};
+use super::{clock, queues, schema};
 use crate::drivers::common::exclusive::{Ownership, Registry};
 use crate::error::Result;
 
-const ACQUIRE: &str =
-    "INSERT OR IGNORE INTO windlass_queues (name, owner, expires_at, topic) VALUES (?1, ?2, ?3, ?4)";
+const ACQUIRE: &str = "INSERT OR IGNORE INTO windlass_queues (name, owner, lease, expires_at, topic) VALUES (?1, ?2, ?3, ?4 + ?3, ?5)";
 const RENEW: &str =
     "UPDATE windlass_queues SET expires_at = ?4 WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
 const IS_OWNER: &str = "SELECT 1 FROM windlass_queues WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
@@ -32,8 +31,9 @@ impl Registry for SqliteRegistry {
         let acquired = self.0.run(call, move |transaction| {
             let Ownership { queue, topic, owner, lease } = &ownership;
             schema::create(transaction.connection)?;
+            clock::follow_for_owners(transaction)?;
             queues::delete_if_expired(transaction, queue)?;
-            transaction.execute(ACQUIRE, (queue, owner, transaction.now + millis(*lease), topic))?;
+            transaction.execute(ACQUIRE, (queue, owner, millis(*lease), transaction.now, topic))?;
             renew(transaction, &ownership)
         });
         acquired.await
@@ -66,6 +66,7 @@ impl Registry for SqliteRegistry {
 
     async fn remove_expired(&self) -> Result<()> {
         let step = |transaction: &mut Transaction<'_>| {
+            clock::follow_for_owners(transaction)?;
             let expired =
                 transaction.prepare(EXPIRED)?.query_row([transaction.now], |row| row.get::<_, String>(0));
             expired.optional()?.map(|queue| queues::delete_step(transaction, &queue)).transpose()

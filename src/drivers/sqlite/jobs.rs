@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::errors::Outcome;
 use super::transaction::Transaction;
@@ -50,7 +50,7 @@ struct State {
     reads: BTreeMap<Ticket, Job>,
     writes: BTreeMap<Ticket, Job>,
     next_ticket: Ticket,
-    commits: u64,
+    committed_at: Option<Instant>,
     is_worker_waiting: bool,
     is_closed: bool,
 }
@@ -71,20 +71,20 @@ impl Jobs {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the ticket of the new job and the number of commits so far, or `None` after [`close`](Self::close).
-    pub(super) fn push(&self, access: Access, work: Box<dyn Work>) -> Option<(Ticket, u64)> {
+    /// Returns the ticket of the new job, or `None` after [`close`](Self::close).
+    pub(super) fn push(&self, access: Access, work: Box<dyn Work>) -> Option<Ticket> {
         let mut state = self.lock();
         if state.is_closed {
             return None;
         }
-        let (ticket, commits) = (state.next_ticket, state.commits);
+        let ticket = state.next_ticket;
         state.next_ticket += 1;
         state.insert(Job { ticket, access, runs_alone: false, work });
         if std::mem::take(&mut state.is_worker_waiting) {
             drop(state);
             self.arrived.notify_one();
         }
-        Some((ticket, commits))
+        Some(ticket)
     }
 
     /// Returns a job to its place in the order.
@@ -110,12 +110,12 @@ impl Jobs {
         self.lock().writes.first_entry().filter(|first| fits(first.get())).map(|first| first.remove())
     }
 
-    pub(super) fn commits(&self) -> u64 {
-        self.lock().commits
+    pub(super) fn committed_at(&self) -> Option<Instant> {
+        self.lock().committed_at
     }
 
-    pub(super) fn count_commit(&self) {
-        self.lock().commits += 1;
+    pub(super) fn note_commit(&self, now: Instant) {
+        self.lock().committed_at = Some(now);
     }
 
     /// Waits until there is a job, or for this time. Returns false if no job will ever come.

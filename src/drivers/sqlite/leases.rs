@@ -121,6 +121,7 @@ impl Source {
     ) -> Outcome<Vec<Stored>> {
         let (queue, now) = (&*self.queue, transaction.now);
         self.check_queue(transaction, "receive")?;
+        transaction.follow_clock(queue)?;
         let (mut found, mut bytes) = (Vec::new(), 0);
         let mut select = transaction.prepare(READY)?;
         let mut rows = select.query((queue, now))?;

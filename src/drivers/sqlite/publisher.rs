@@ -15,6 +15,9 @@ const INSERT: &str = "INSERT INTO windlass_messages (queue, due_at, delay, id, p
 
 const SUBSCRIBERS: &str = "SELECT name FROM windlass_queues WHERE topic = ?1 AND expires_at > ?2";
 
+/// The space that a message needs besides its content, roughly.
+const ROW_BYTES: usize = 128;
+
 struct NewRow {
     message: Message,
     properties: Option<String>,
@@ -26,11 +29,17 @@ impl NewRow {
         Ok(Self { properties: json::write(&message)?, message, delay: millis(delay) })
     }
 
-    fn insert(&self, transaction: &mut Transaction<'_>, queue: &str) -> Outcome<()> {
+    /// Adds a copy to each queue, or to none.
+    fn insert(&self, transaction: &mut Transaction<'_>, queues: &[String]) -> Outcome<()> {
         let Self { message, properties, delay } = self;
-        let due_at = transaction.now + delay;
-        transaction.execute(INSERT, (queue, due_at, delay, message.id(), properties, &**message.body()))?;
-        transaction.waiters.expect(queue, due_at);
+        transaction.reserve(queues.len().saturating_mul(message.size() + ROW_BYTES))?;
+        for queue in queues {
+            transaction.follow_clock(queue)?;
+            let due_at = transaction.now + delay;
+            transaction
+                .execute(INSERT, (queue, due_at, delay, message.id(), properties, &**message.body()))?;
+            transaction.waiters.expect(queue, due_at);
+        }
         Ok(())
     }
 }
@@ -39,7 +48,10 @@ pub(super) async fn publish(database: &Database, limit: Duration, request: Publi
     let row = NewRow::new(request.message, request.delay.unwrap_or_default())?;
     let (call, queue) = (Call { limit, ..Call::new("publish", Access::Durable) }, request.queue.to_owned());
     let inserted = database.run_if_created(call, move |transaction| {
-        transaction.has_queue(&queue)?.then(|| row.insert(transaction, &queue)).transpose()
+        transaction
+            .has_queue(&queue)?
+            .then(|| row.insert(transaction, std::slice::from_ref(&queue)))
+            .transpose()
     });
     inserted.await?.flatten().ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))
 }
@@ -55,8 +67,8 @@ pub(super) async fn broadcast(
     let call = Call { limit, ..Call::new("broadcast", Access::Durable) };
     let inserted = database.run_if_created(call, move |transaction| {
         let mut select = transaction.prepare(SUBSCRIBERS)?;
-        let mut queues = select.query_map((&topic, transaction.now), |row| row.get::<_, String>(0))?;
-        queues.try_for_each(|queue| row.insert(transaction, &queue?))
+        let queues = select.query_map((&topic, transaction.now), |row| row.get::<_, String>(0))?;
+        row.insert(transaction, &queues.collect::<Result<Vec<_>, _>>()?)
     });
     inserted.await.map(drop)
 }

@@ -1,40 +1,47 @@
 //! Deletes the dead letters that exceed the limits.
 
-use rusqlite::OptionalExtension;
-
 use super::errors::Outcome;
 use super::transaction::{Transaction, millis};
 use crate::drivers::common::retention::{Trim, Trimmed};
 
-/// Finds the newest message that is not among the newest `?2`.
-const FIRST_SURPLUS: &str = "
-SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1
-ORDER BY due_at DESC, number DESC LIMIT 1 OFFSET ?2";
-
-/// Deletes up to `?5` messages up to the position `?2`, `?3` that have no lease at the time `?4`.
-const DELETE: &str = "
+/// Deletes up to `?4` messages that have no lease at the time `?2`, and died before `?3`. Looks only at the oldest ones.
+///
+/// `due_at` is no proof of a death, because a redrive moves the dead letters that it keeps, and the clock can step.
+const TOO_OLD: &str = r#"
 DELETE FROM windlass_messages WHERE number IN (
-    SELECT number FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
-    WHERE queue = ?1 AND due_at <= ?2 AND (due_at < ?2 OR number <= ?3) AND coalesce(ends_at, 0) <= ?4
-    ORDER BY due_at, number LIMIT ?5
+    SELECT number FROM (
+        SELECT number, due_at, CASE WHEN json_valid(properties)
+            THEN json_extract(properties, '$.headers."windlass-dead-lettered-at"."$timestamp"') END AS died_at
+        FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
+        WHERE queue = ?1 AND coalesce(ends_at, 0) <= ?2 ORDER BY due_at, number LIMIT 2 * ?4
+    ) WHERE CASE typeof(died_at) WHEN 'integer' THEN died_at * 1000 ELSE due_at END < ?3 LIMIT ?4
+)"#;
+
+/// Deletes up to `?4` messages that have no lease at the time `?2`, and are not among the newest `?3`.
+const TOO_MANY: &str = "
+DELETE FROM windlass_messages WHERE number IN (
+    SELECT message.number FROM (
+        SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1
+        ORDER BY due_at DESC, number DESC LIMIT 1 OFFSET ?3
+    ) AS last
+    CROSS JOIN windlass_messages AS message INDEXED BY windlass_messages_due
+    LEFT JOIN windlass_leases AS lease ON lease.number = message.number
+    WHERE queue = ?1 AND coalesce(ends_at, 0) <= ?2
+        AND message.due_at <= last.due_at AND (message.due_at < last.due_at OR message.number <= last.number)
+    ORDER BY message.due_at, message.number LIMIT ?4
 )";
 
-/// The `due_at` of a dead letter is the time of its death.
 pub(super) fn trim(
     transaction: &Transaction<'_>,
     queue: &str,
     Trim { limits, batch }: Trim,
 ) -> Outcome<Trimmed> {
-    let mut left = i64::from(batch);
-    let mut delete_up_to = |position: Option<(i64, i64)>| -> Outcome<u64> {
-        let Some((due_at, number)) = position else { return Ok(0) };
-        let deleted = transaction.execute(DELETE, (queue, due_at, number, transaction.now, left))?;
-        left -= deleted as i64;
-        Ok(deleted as u64)
+    let delete = |statement, limit: Option<i64>, batch: u64| match limit {
+        Some(limit) => transaction.execute(statement, (queue, transaction.now, limit, batch.cast_signed())),
+        None => Ok(0),
     };
-    let too_old = delete_up_to(limits.max_age.map(|age| (transaction.now - millis(age), i64::MAX)))?;
-    let mut select = transaction.prepare(FIRST_SURPLUS)?;
-    let surplus =
-        limits.max_messages.map(|kept| select.query_row((queue, kept), |row| row.try_into()).optional());
-    Ok(Trimmed { too_old, too_many: delete_up_to(surplus.transpose()?.flatten())? })
+    let too_old =
+        delete(TOO_OLD, limits.max_age.map(|age| transaction.now - millis(age)), batch.into())? as u64;
+    let too_many = delete(TOO_MANY, limits.max_messages.map(i64::from), u64::from(batch) - too_old)? as u64;
+    Ok(Trimmed { too_old, too_many })
 }

@@ -8,8 +8,9 @@ INSERT OR IGNORE INTO windlass_schema VALUES (1);
 
 CREATE TABLE IF NOT EXISTS windlass_queues (
     name TEXT NOT NULL PRIMARY KEY,
-    -- Only an exclusive queue has an owner. The queue ends at `expires_at`, unless its owner renews it.
+    -- Only an exclusive queue has an owner. The queue ends at `expires_at`, unless its owner renews it for another lease.
     owner TEXT,
+    lease INTEGER,
     expires_at INTEGER,
     -- The topic whose messages an exclusive queue gets.
     topic TEXT

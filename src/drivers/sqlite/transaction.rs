@@ -5,7 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use rusqlite::{CachedStatement, Connection, Params};
 
 use super::errors::{Failure, Outcome};
+use super::options::Options;
 use super::waiters::Waiters;
+use super::{clock, space};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 
 /// Returns the time as the tables store it.
@@ -23,15 +25,20 @@ pub(super) fn millis(time: Duration) -> i64 {
 pub(super) struct Transaction<'a> {
     pub(super) connection: &'a Connection,
     pub(super) waiters: &'a mut Waiters,
+    pub(super) options: &'a Options,
     /// The start of the current job.
     pub(super) now: i64,
     /// A queue that is known to exist, so that a burst of publishes looks it up once.
     known_queue: Option<String>,
+    /// The last queue whose times were compared with the clock.
+    timed_queue: Option<String>,
+    /// The number of bytes that new messages may still have, once it is known.
+    room: Option<u64>,
 }
 
 impl<'a> Transaction<'a> {
-    pub(super) fn new(connection: &'a Connection, waiters: &'a mut Waiters) -> Self {
-        Self { connection, waiters, now: now(), known_queue: None }
+    pub(super) fn new(connection: &'a Connection, waiters: &'a mut Waiters, options: &'a Options) -> Self {
+        Self { connection, waiters, options, now: now(), known_queue: None, timed_queue: None, room: None }
     }
 
     pub(super) fn prepare(&self, statement: &str) -> Outcome<CachedStatement<'a>> {
@@ -63,6 +70,27 @@ impl<'a> Transaction<'a> {
 
     pub(super) fn check_queue(&mut self, operation: &'static str, queue: &str) -> Outcome<()> {
         if self.has_queue(queue)? { Ok(()) } else { Err(Failure::missing_queue(operation, queue)) }
+    }
+
+    /// Must come before each change that depends on the order of a queue.
+    pub(super) fn follow_clock(&mut self, queue: &str) -> Outcome<()> {
+        if self.timed_queue.as_deref() != Some(queue) {
+            clock::follow(self, queue, 8)?;
+            self.timed_queue = Some(queue.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Fails if new messages of this size would leave no space for their consumers.
+    pub(super) fn reserve(&mut self, bytes: usize) -> Outcome<()> {
+        let room = match self.room {
+            Some(room) => room,
+            None => space::room(self.connection, self.options)?,
+        };
+        let left = room.checked_sub(bytes as u64);
+        self.room = Some(left.unwrap_or(room));
+        left.map(drop)
+            .ok_or_else(|| Failure::Rejected(Failure::NoRoom.explain("publish", &self.options.path)))
     }
 
     /// Deletes a queue with its messages, and wakes its sources so that they report it.

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use tokio::sync::Notify;
 
+use super::clock::TOLERANCE_MS;
 use super::errors::Outcome;
-use crate::clock::{LONGEST_WAIT, after};
+use crate::clock::after;
 
 /// The time between two checks for the commits of other connections. SQLite has no notifications.
 const POLL: Duration = Duration::from_millis(15);
@@ -49,11 +50,12 @@ pub(super) struct Waiters {
     /// The `data_version` at the last poll. Each commit of another connection changes it.
     version: Option<i64>,
     polled_at: Option<Instant>,
+    woken_at: i64,
 }
 
 impl Waiters {
     pub(super) fn new() -> Self {
-        Self { queues: HashMap::new(), earliest: NEVER, version: None, polled_at: None }
+        Self { queues: HashMap::new(), earliest: NEVER, version: None, polled_at: None, woken_at: 0 }
     }
 
     pub(super) fn add(
@@ -83,17 +85,23 @@ impl Waiters {
 
     /// Wakes the sources whose time has come.
     pub(super) fn wake(&mut self, now: i64) {
-        if self.earliest > now {
-            return;
+        // After a step of the clock, each fetch repairs the times of its queue.
+        if std::mem::replace(&mut self.woken_at, now) > now + TOLERANCE_MS {
+            self.wake_all();
+        } else if self.earliest <= now {
+            self.wake_until(now);
         }
-        for (_, waiting) in self.queues.extract_if(|_, waiting| waiting.ready_at <= now) {
+    }
+
+    fn wake_until(&mut self, time: i64) {
+        for (_, waiting) in self.queues.extract_if(|_, waiting| waiting.ready_at <= time) {
             waiting.sources.iter().filter_map(Weak::upgrade).for_each(|source| source.notify_one());
         }
         self.earliest = self.queues.values().map(|waiting| waiting.ready_at).min().unwrap_or(NEVER);
     }
 
     pub(super) fn wake_all(&mut self) {
-        self.wake(NEVER);
+        self.wake_until(NEVER);
     }
 
     /// Returns true if it is time to [`poll`](Self::poll). Forgets sources that were dropped.
@@ -126,7 +134,7 @@ impl Waiters {
     /// Returns the time until the next poll or wake-up.
     pub(super) fn rest(&self, instant: Instant, now: i64) -> Duration {
         if self.queues.is_empty() {
-            return LONGEST_WAIT;
+            return Duration::MAX;
         }
         let poll = self
             .polled_at

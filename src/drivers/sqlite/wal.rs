@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rusqlite::Connection;
+use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use super::LOG;
 use super::errors::{Failure, Outcome};
@@ -19,13 +19,13 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped};
 
 /// The size above which the log is copied. SQLite cuts it back to this size when it starts again.
-const LIMIT: u64 = 8 << 20;
+pub(super) const LIMIT: u64 = 8 << 20;
 
 /// The time for which a checkpoint waits for readers, if they have kept the log from starting again.
 const PATIENCE: Duration = Duration::from_millis(40);
 
-/// The longest time between two checkpoints while the log is too long, and transactions go on.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two checkpoints while the log is too long.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The size from which a warning names the cause. It is repeated each time that the size has doubled.
 const ALARMING: u64 = 8 * LIMIT;
@@ -34,6 +34,11 @@ pub(super) fn path_of(database: &Path) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
     path.push("-wal");
     path.into()
+}
+
+/// A missing log is empty.
+pub(super) fn size(log: &Path) -> u64 {
+    log.metadata().map_or(0, |found| found.len())
 }
 
 /// Returns true if the checkpoints of other connections can lose commits in this version of SQLite.
@@ -47,49 +52,76 @@ pub(super) struct Wal {
     /// The size and the time at the last checkpoint, unless the log has started again since then.
     last: Option<(u64, Instant)>,
     warn_at: u64,
+    has_failed: bool,
 }
 
 impl Wal {
     pub(super) fn new(writer: &Connection, connection: Connection, path: &Path) -> Outcome<Self> {
         writer
             .execute_batch(&format!("PRAGMA wal_autocheckpoint = 0; PRAGMA journal_size_limit = {LIMIT}"))?;
-        Ok(Self { connection, path: path.to_owned(), last: None, warn_at: ALARMING })
+        Ok(Self { connection, path: path.to_owned(), last: None, warn_at: ALARMING, has_failed: false })
     }
 
-    /// Returns the size of the log, if it needs a checkpoint. A log that starts again needs no new space on a full disk.
-    pub(super) fn size_if_due(&mut self, is_disk_full: bool) -> Option<u64> {
-        let size = self.path.metadata().ok()?.len();
+    /// Runs a checkpoint if one is due. A log that starts again needs no new space on a full disk.
+    pub(super) fn shorten(&mut self, writer: &Connection, is_disk_full: bool) {
+        let size = size(&self.path);
         if self.last.take_if(|(earlier, _)| size < *earlier).is_some() {
             self.warn_at = ALARMING;
         }
         let is_new = |(earlier, at): (u64, Instant)| {
             size > earlier + earlier / 4 || after(at, INTERVAL) <= SystemClock.now()
         };
-        (is_disk_full || size > LIMIT && self.last.is_none_or(is_new)).then_some(size)
+        if !is_disk_full && (size <= LIMIT || !self.last.is_none_or(is_new)) {
+            return;
+        }
+        match self.restart(writer, size) {
+            Ok(()) => self.has_failed = false,
+            // The next turn tries again.
+            Err(Failure::Busy) => {}
+            Err(failure) if !std::mem::replace(&mut self.has_failed, true) => {
+                let error = failure.explain("checkpoint", &self.path);
+                tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "cannot shorten the write-ahead log");
+            }
+            Err(failure) => {
+                tracing::debug!(target: LOG, ?failure, "still cannot shorten the write-ahead log")
+            }
+        }
     }
 
-    /// Copies the log into the file. The caller holds the write lock.
-    pub(super) fn checkpoint(&mut self, size: u64) -> Outcome<()> {
-        let is_repeated = self.last.replace((size, SystemClock.now())).is_some();
-        let end = after(SystemClock.now(), if is_repeated { PATIENCE } else { Duration::ZERO });
+    fn restart(&mut self, writer: &Connection, size: u64) -> Outcome<()> {
+        let lock = Transaction::new_unchecked(writer, TransactionBehavior::Immediate)?;
+        let is_copied = self.checkpoint(size)?;
+        lock.rollback()?;
+        // The next write starts the log again. That of another client would not cut it back.
+        if is_copied {
+            writer.execute("REPLACE INTO windlass_schema SELECT max(version) FROM windlass_schema", [])?;
+        }
+        Ok(())
+    }
+
+    /// Copies the log into the file. Returns false if readers prevent that. The caller holds the write lock.
+    fn checkpoint(&mut self, size: u64) -> Outcome<bool> {
+        let has_grown =
+            self.last.replace((size, SystemClock.now())).is_some_and(|(earlier, _)| size > earlier);
+        let end = after(SystemClock.now(), if has_grown { PATIENCE } else { Duration::ZERO });
         while !self.copy()? {
             if SystemClock.now() >= end {
-                if is_repeated && size >= self.warn_at {
+                if has_grown && size >= self.warn_at {
                     self.warn_at = 2 * size;
                     tracing::warn!(
                         target: LOG, file = %Escaped(self.path.display()), megabytes = size >> 20,
                         "the write-ahead log grows, because another connection keeps a transaction open; end it",
                     );
                 }
-                return Ok(());
+                return Ok(false);
             }
             pause(PATIENCE / 20);
         }
         // Readers that began before the copy was complete still use the log. Later ones read only the file.
-        if is_repeated {
+        if has_grown {
             pause(PATIENCE / 2);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns true if the whole log is copied.
@@ -98,15 +130,6 @@ impl Wal {
         let (busy, frames, copied) =
             self.connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], counts)?;
         Ok(busy == 0 && frames == copied)
-    }
-
-    pub(super) fn note_failure(&mut self, size: u64, failure: Failure) {
-        // After `Busy`, the next transaction tries again.
-        if !matches!(failure, Failure::Busy) && size > LIMIT && size >= self.warn_at / 8 {
-            self.warn_at = 16 * size;
-            let error = failure.explain("checkpoint", &self.path);
-            tracing::warn!(target: LOG, error = %Escaped(Chain(&error)), "cannot shorten the write-ahead log");
-        }
     }
 }
 

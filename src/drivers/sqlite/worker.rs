@@ -8,11 +8,11 @@ use rusqlite::ErrorCode;
 use super::connection::File;
 use super::errors::{Failure, Outcome};
 use super::jobs::{Access, Job, Jobs};
-use super::options::Options;
-use super::schema;
+use super::options::{Mode, Options};
 use super::transaction::{Transaction, now};
 use super::turns::{LONGEST_TRANSACTION, Turns, pause};
 use super::waiters::Waiters;
+use super::{schema, wal};
 use crate::clock::{Clock, SystemClock, after};
 
 pub(super) struct Worker {
@@ -22,6 +22,7 @@ pub(super) struct Worker {
     file: Option<File>,
     waiters: Waiters,
     turns: Turns,
+    next_look_at_log: Instant,
 }
 
 /// Another connection has the lock, so the jobs are still waiting.
@@ -29,11 +30,12 @@ struct Blocked;
 
 impl Worker {
     pub(super) fn new(options: Options, jobs: Arc<Jobs>) -> Self {
-        Self { options, jobs, file: None, waiters: Waiters::new(), turns: Turns::default() }
+        let (waiters, turns) = (Waiters::new(), Turns::default());
+        Self { options, jobs, file: None, waiters, turns, next_look_at_log: SystemClock.now() }
     }
 
     pub(super) fn run(mut self) {
-        while self.jobs.wait(self.waiters.rest(SystemClock.now(), now())) {
+        while self.jobs.wait(self.waiters.rest(SystemClock.now(), now()).min(wal::INTERVAL)) {
             let read = self.read_all();
             self.leave_gap();
             let started = SystemClock.now();
@@ -44,6 +46,7 @@ impl Worker {
             }
             self.turns.note_use(SystemClock.now().saturating_duration_since(started));
             self.poll();
+            self.watch_log(started);
         }
         if let Some(file) = self.file.take() {
             file.close();
@@ -64,7 +67,8 @@ impl Worker {
         let mut result = Ok(());
         for mut job in self.jobs.take_reads() {
             let outcome = Self::begin(&mut self.file, &self.options, Access::Read).and_then(|file| {
-                let outcome = job.work.run(&mut Transaction::new(&file.connection, &mut self.waiters));
+                let outcome =
+                    job.work.run(&mut Transaction::new(&file.connection, &mut self.waiters, &self.options));
                 file.roll_back();
                 outcome
             });
@@ -93,7 +97,7 @@ impl Worker {
             }
         };
         let mut taken = Vec::new();
-        let mut transaction = Transaction::new(&file.connection, &mut self.waiters);
+        let mut transaction = Transaction::new(&file.connection, &mut self.waiters, &self.options);
         let end = after(started, LONGEST_TRANSACTION);
         let outcome = fill(&self.jobs, &mut transaction, access, end, &mut taken)
             .inspect_err(|_| file.roll_back())
@@ -101,7 +105,7 @@ impl Worker {
         self.waiters.wake(now());
         let is_disk_full = outcome.as_ref().is_err_and(|failure| failure.code() == Some(ErrorCode::DiskFull));
         if outcome.is_ok() {
-            self.jobs.count_commit();
+            self.jobs.note_commit(SystemClock.now());
         }
         // A failure may be that of one job. On a full disk, a checkpoint may make room.
         let is_repeated = |job: &Job, count| match &outcome {
@@ -118,6 +122,16 @@ impl Worker {
         }
         file.checkpoint(is_disk_full);
         Ok(())
+    }
+
+    /// Runs the checkpoints that the commits of an application need.
+    fn watch_log(&mut self, instant: Instant) {
+        if instant >= self.next_look_at_log {
+            self.next_look_at_log = after(instant, wal::INTERVAL);
+            if let Some(file) = self.file.as_mut().filter(|_| self.options.mode != Mode::ReadOnly) {
+                file.checkpoint_for_others();
+            }
+        }
     }
 
     /// Lets the application write, if the file is its database.

@@ -1,8 +1,8 @@
 //! Passes once through a dead-letter queue with a source.
 //!
 //! A requeued dead letter would arrive again at once. So those that stay are held, and the oldest of them make room by
-//! moving to the end of the queue. Those of other queues are held for as long as possible, because they have other
-//! readers.
+//! moving to the end of the queue. At last, the others follow them, so that a limit still deletes the oldest first. Those of
+//! other queues are held for as long as possible, because they have other readers.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -125,7 +125,8 @@ impl<'a> Pass<'a> {
     /// Returns a held dead letter that must move to the end of the queue now.
     pub(super) fn take_overdue(&mut self) -> Option<Delivery> {
         let is_late = after(self.held.front()?.since, self.max_held_time()) <= self.clock.now();
-        if !is_late && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
+        let follows_older = self.is_complete() && !self.moved.is_empty();
+        if !is_late && !follows_older && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
             return None;
         }
         let Held { mut delivery, fingerprint: mut moved, .. } = self.held.pop_front()?;
