@@ -3,6 +3,7 @@
 //! See `Config` in <https://docs.rs/apalis-sqlite>, <https://docs.rs/apalis-postgres> and <https://docs.rs/apalis-redis>.
 
 use std::ops::Range;
+use std::task::Poll;
 use std::time::Duration;
 
 use apalis::prelude::{BackendExt, TaskSink, WorkerBuilder, WorkerBuilderExt, WorkerContext};
@@ -10,6 +11,7 @@ use apalis_postgres::PostgresStorage;
 use apalis_redis::{ConnectionManager, RedisStorage};
 use apalis_sqlite::SqliteStorage;
 use apalis_sqlite::callback::HookCallbackListener;
+use futures::{Stream, stream};
 use redis::AsyncCommands;
 use serde::{Deserialize, Serialize};
 use sqlx::postgres::{PgPool, PgPoolOptions};
@@ -22,7 +24,8 @@ const WORKERS: usize = 16;
 const BATCH_SIZE: usize = 1_000;
 /// As for River and graphile-worker.
 const POOL_SIZE: u32 = 25;
-/// As for River. On Redis, a push notifies no worker, so this interval decides the latency.
+/// As for River. On Redis, a push notifies no worker, so this interval decides the latency. On the others, a
+/// worker can miss a notification that arrives during a fetch.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Creates the settings of a backend. Without `lock_tasks`, the start of a job costs no write. `persist_results` stays on,
@@ -132,7 +135,7 @@ impl Queue {
         let builder = WorkerBuilder::new(format!("worker-{}", fastrand::u64(..)));
         macro_rules! run {
             ($storage:expr) => {{
-                let backend = $storage.poll_with_interval(POLL_INTERVAL);
+                let backend = $storage.poll_with_stream(ticks());
                 builder.backend(backend).concurrency(WORKERS).build(handle).run().await.unwrap()
             }};
         }
@@ -206,6 +209,16 @@ impl Queue {
         };
         count.try_into().unwrap()
     }
+}
+
+/// Wakes a worker at each interval. `poll_with_interval` of apalis 1.0.0 loses its timer if a tick meets the end of an
+/// empty fetch, and the worker then sleeps for up to 30 s.
+fn ticks() -> impl Stream<Item = ()> + Unpin + Send + Sync {
+    let mut interval = tokio::time::interval(POLL_INTERVAL);
+    stream::poll_fn(move |context| {
+        while interval.poll_tick(context).is_ready() {}
+        Poll::Pending
+    })
 }
 
 /// Returns a pool with the cache that `setup` chooses. It has one connection, because further ones would sleep on the lock.
