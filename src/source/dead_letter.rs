@@ -8,13 +8,14 @@ const DETAIL: &str = "windlass-cause-detail";
 const KIND: &str = "windlass-cause-kind";
 const ATTEMPTS: &str = "windlass-attempts";
 const QUEUE: &str = "windlass-origin-queue";
+const TOPIC: &str = "windlass-origin-topic";
 const AT: &str = "windlass-dead-lettered-at";
 const PENDING: &str = "windlass-dead-letter-pending";
 
 /// The record on a dead-lettered message: why, after how many attempts, from which queue, and when.
 ///
 /// It is stored in the headers `windlass-cause`, `windlass-cause-detail`, `windlass-cause-kind`, `windlass-attempts`,
-/// `windlass-origin-queue` and `windlass-dead-lettered-at`.
+/// `windlass-origin-queue` and `windlass-dead-lettered-at`. The dead letter of a subscriber also has `windlass-origin-topic`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct DeadLetter {
@@ -30,7 +31,10 @@ pub struct DeadLetter {
 
 impl DeadLetter {
     /// The headers of the record, and the mark of [`mark_pending`](Self::mark_pending).
-    pub(crate) const HEADERS: [&str; 7] = [CAUSE, DETAIL, KIND, ATTEMPTS, QUEUE, AT, PENDING];
+    pub(crate) const HEADERS: [&str; 8] = [CAUSE, DETAIL, KIND, ATTEMPTS, QUEUE, TOPIC, AT, PENDING];
+
+    /// The header that tells the dead letters of a topic from those of a queue with the same name.
+    pub(crate) const TOPIC: &str = TOPIC;
 
     /// The header with the detail of the cause, which a record can lack.
     #[cfg(any(feature = "rabbitmq", feature = "sqs"))]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use windlass::dead_letters::DeadLetters;
 use windlass::memory::MemoryBroker;
 use windlass::source::{DeadLetter, Health, Nack};
 use windlass::{Broker, ErrorKind, Message, MessageSource, Result};
@@ -323,6 +324,11 @@ pub(crate) async fn subscribers_share_the_dead_letter_queue_of_their_topic(site:
     for letter in dead_letters(&broker, "rumors.dlq", 2).await {
         assert_eq!((letter.id(), &*DeadLetter::of(&letter).unwrap().queue), ("a", topic));
     }
+    broker.create_queue(topic).await.unwrap();
+    let error = DeadLetters::new(&broker, topic).redrive().await.unwrap_err();
+    assert!(error.to_string().contains("cannot be redriven"), "{error}");
+    assert_eq!(broker.stats(topic).await.unwrap().ready, 0);
+    dead_letters(&broker, "rumors.dlq", 2).await;
 }
 
 pub(crate) async fn broadcasts_succeed_while_subscribers_come_and_go(site: &Site) {

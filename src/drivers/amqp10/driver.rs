@@ -220,6 +220,8 @@ impl BuiltinDriver for Amqp10Driver {
         // A copy goes to the end of its queue.
         let retries_overtake = !matches!(purpose, Purpose::Own(_));
         let usual = SourceFacts::new("rabbitmq", Capabilities::new().with_retries_overtake(retries_overtake));
+        let usual =
+            SourceFacts { is_subscriber: matches!(purpose, Purpose::Own(Exclusive::Subscriber)), ..usual };
         // Each pause or stop would delay all prefetched messages.
         let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
         SourceFacts {

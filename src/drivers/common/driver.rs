@@ -12,7 +12,7 @@ use crate::clock::SystemClock;
 use crate::engine::{Action, Driver, Engine, Findings, Look, Looking, Lookout};
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, MessageSource, Prefetch, Settlement};
+use crate::source::{Capabilities, DeadLetter, MessageSource, Prefetch, Settlement};
 
 /// The facts about a source. The methods of [`Driver`] with the same names describe them.
 #[derive(Clone, Copy)]
@@ -31,6 +31,8 @@ pub(crate) struct SourceFacts {
     pub(crate) looks: bool,
     /// The number of connections that the broker has lost so far. When it grows, the engine looks again.
     pub(crate) lost_connections: u64,
+    /// True if [`queue_name`](BuiltinDriver::queue_name) is that of a topic.
+    pub(crate) is_subscriber: bool,
 }
 
 impl SourceFacts {
@@ -46,6 +48,7 @@ impl SourceFacts {
             is_worth_repeating: |_| false,
             looks: false,
             lost_connections: 0,
+            is_subscriber: false,
         }
     }
 }
@@ -155,8 +158,17 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
         if needs_order && !facts.fetches_keep_order { 1 } else { facts.concurrent_fetches }
     }
 
-    fn settle(&self, batch: &[(D::Token, Action)]) -> impl Future<Output = Result<Vec<Result<()>>>> + Send {
-        self.0.settle(batch)
+    async fn settle(&self, batch: &[(D::Token, Action)]) -> Result<Vec<Result<()>>> {
+        let has_dead_letters = batch.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_)));
+        let name_topic = |(token, action): (D::Token, Action)| match action {
+            Action::DeadLetter(letter) => {
+                (token, Action::DeadLetter(letter.with_header(DeadLetter::TOPIC, self.queue_name())))
+            }
+            other => (token, other),
+        };
+        let named = (has_dead_letters && self.0.facts().is_subscriber)
+            .then(|| Vec::from_iter(batch.iter().cloned().map(name_topic)));
+        self.0.settle(named.as_deref().unwrap_or(batch)).await
     }
 
     fn note_settlement(&self, token: &D::Token, attempt: u32, settlement: &Settlement) {

@@ -117,6 +117,7 @@ impl BuiltinDriver for MemoryDriver {
         SourceFacts {
             // `wait` misses nothing, so there is no need to poll.
             poll_interval: LONGEST_WAIT,
+            is_subscriber: self.name != self.queue,
             ..SourceFacts::new(
                 "memory",
                 Capabilities::new()

@@ -152,7 +152,8 @@ impl BuiltinDriver for RabbitDriver {
     }
 
     fn facts(&self) -> SourceFacts {
-        let facts = SourceFacts::new("rabbitmq", Capabilities::new());
+        let is_subscriber = matches!(self.access, Access::Subscribed(_));
+        let facts = SourceFacts { is_subscriber, ..SourceFacts::new("rabbitmq", Capabilities::new()) };
         SourceFacts {
             // Each stop would delay all prefetched messages.
             prefetch_time: if self.setup().profile.delays_requeues() {

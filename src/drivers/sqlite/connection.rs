@@ -186,8 +186,7 @@ impl File {
         if !self.identities.first().is_some_and(is_long) {
             return;
         }
-        let prepared = self.check_place().and_then(|()| self.prepare_for_writing(Access::Write));
-        match prepared {
+        match self.prepare_for_writing(Access::Write) {
             Ok(()) => self.checkpoint(false),
             // The file has no queues, is locked, or belongs to another user. Its writers report what matters.
             Err(failure) => tracing::debug!(target: LOG, ?failure, "cannot shorten the write-ahead log"),

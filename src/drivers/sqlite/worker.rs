@@ -22,7 +22,7 @@ pub(super) struct Worker {
     file: Option<File>,
     waiters: Waiters,
     turns: Turns,
-    next_look_at_log: Instant,
+    next_watch: Instant,
 }
 
 /// Another connection has the lock, so the jobs are still waiting.
@@ -31,7 +31,7 @@ struct Blocked;
 impl Worker {
     pub(super) fn new(options: Options, jobs: Arc<Jobs>) -> Self {
         let (waiters, turns) = (Waiters::new(), Turns::default());
-        Self { options, jobs, file: None, waiters, turns, next_look_at_log: SystemClock.now() }
+        Self { options, jobs, file: None, waiters, turns, next_watch: SystemClock.now() }
     }
 
     pub(super) fn run(mut self) {
@@ -46,7 +46,7 @@ impl Worker {
             }
             self.turns.note_use(SystemClock.now().saturating_duration_since(started));
             self.poll();
-            self.watch_log(started);
+            self.watch_file(started);
         }
         if let Some(file) = self.file.take() {
             file.close();
@@ -124,13 +124,15 @@ impl Worker {
         Ok(())
     }
 
-    /// Runs the checkpoints that the commits of an application need.
-    fn watch_log(&mut self, instant: Instant) {
-        if instant >= self.next_look_at_log {
-            self.next_look_at_log = after(instant, wal::INTERVAL);
-            if let Some(file) = self.file.as_mut().filter(|_| self.options.mode != Mode::ReadOnly) {
-                file.checkpoint_for_others();
-            }
+    /// Notices a file that has moved, and runs the checkpoints that the commits of an application need.
+    fn watch_file(&mut self, instant: Instant) {
+        let Some(file) = self.file.as_mut().filter(|_| instant >= self.next_watch) else { return };
+        self.next_watch = after(instant, wal::INTERVAL);
+        match file.check_place() {
+            Ok(()) if self.options.mode == Mode::ReadOnly => {}
+            Ok(()) => file.checkpoint_for_others(),
+            // Their fetches report the failure.
+            Err(_) => self.waiters.wake_all(),
         }
     }
 
@@ -146,9 +148,9 @@ impl Worker {
     /// Wakes the sources that can get a message.
     fn poll(&mut self) {
         if self.waiters.take_turn(SystemClock.now())
-            && let Some(file) = &mut self.file
+            && let Some(file) = &self.file
         {
-            match file.check_place().and_then(|()| self.waiters.poll(&file.connection, now())) {
+            match self.waiters.poll(&file.connection, now()) {
                 Ok(()) | Err(Failure::Busy) => {}
                 // Their fetches report the failure.
                 Err(_) => self.waiters.wake_all(),

@@ -2,7 +2,7 @@
 
 use super::Location;
 use crate::broker::Broker;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::source::{DeadLetter, Delivery, MessageSource, SourceOptions};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +28,13 @@ impl Actor<'_> {
         let (Self { broker, queue, options, location, source }, Delivery { message, receipt }) =
             (self, delivery);
         match action {
+            // A queue with the name of the topic has never had this message.
+            Action::Redrive if message.headers().get(DeadLetter::TOPIC).is_some() => {
+                return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
+                    "the dead letters of the topic \"{queue}\" cannot be redriven; export and purge those with the header `{}`",
+                    DeadLetter::TOPIC
+                )));
+            }
             Action::Redrive => {
                 let headers = DeadLetter::remove_from(message.headers());
                 let published = broker.republish(queue, options, message.with_headers(headers).into_copy());

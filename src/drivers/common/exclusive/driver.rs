@@ -60,7 +60,11 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
     fn facts(&self) -> SourceFacts {
         let facts = self.inner.facts();
         // A new queue needs a new look, as a new connection does.
-        SourceFacts { lost_connections: facts.lost_connections + self.term_number(), ..facts }
+        SourceFacts {
+            lost_connections: facts.lost_connections + self.term_number(),
+            is_subscriber: self.owner.ownership.topic.is_some(),
+            ..facts
+        }
     }
 
     async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, Self::Token)>> {
