@@ -1,6 +1,8 @@
 #![doc = include_str!("../guide/brokers/sqlite.md")]
 
 mod backend;
+#[cfg_attr(not(target_os = "linux"), path = "sqlite/no_bell.rs")]
+mod bell;
 mod browse;
 mod checks;
 mod clock;
@@ -15,6 +17,7 @@ mod jobs;
 mod leases;
 mod message;
 mod options;
+mod polls;
 mod publisher;
 mod queues;
 mod retention;

@@ -11,6 +11,8 @@ use windlass::{Context, HandlerError, QueueConsumer};
 use crate::set_up;
 use crate::support::child::{Child, arguments, send};
 use crate::support::ledger::Ledger;
+#[cfg(target_os = "linux")]
+use crate::support::until;
 
 /// Publishes numbers, and handles those of all processes. Reports each confirmed and each handled one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,4 +68,35 @@ async fn four_processes_that_are_killed_again_and_again_lose_no_message() {
     ledger.check(&format!("{kills} kills"), &broker, "orders", &confirmed).await;
     consumer.stop().await;
     assert_eq!(file.select::<String>("PRAGMA integrity_check"), "ok");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+#[ignore = "started by the next test"]
+async fn child_that_counts_its_threads() {
+    let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
+    let (file, before) = (crate::File::new(), threads());
+    for is_closed in [true, false] {
+        let broker = file.open("").await;
+        broker.create_queue("orders").await.unwrap();
+        let source = broker.source("orders").await.unwrap();
+        tokio::select! {
+            received = source.receive() => panic!("{received:?}"),
+            () = until("the log is watched", async || threads() == before + 2) => {}
+        }
+        if is_closed {
+            broker.close().await.unwrap();
+        }
+        drop((source, broker));
+        until("the threads have ended", async || threads() == before).await;
+    }
+    send("done");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_closed_or_dropped_broker_leaves_no_thread() {
+    let mut child = Child::start("processes::child_that_counts_its_threads", &[]);
+    assert_eq!(child.receive().await.as_deref(), Some("done"));
+    child.stop().await;
 }

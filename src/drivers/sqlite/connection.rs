@@ -85,6 +85,11 @@ impl File {
         Ok(Self { connection, wal: None, identities, is_durable: true, has_moved: false })
     }
 
+    /// Returns the path of the log, unless this connection has never written, or is in memory.
+    pub(super) fn log(&self) -> Option<&Path> {
+        self.identities.get(1).map(|(path, _)| &**path)
+    }
+
     /// Fails if the path no longer leads to the open file. Its commits would then be lost silently.
     ///
     /// The file is not opened again, because other connections may still use the same log for the old file.

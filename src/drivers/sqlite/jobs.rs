@@ -52,6 +52,7 @@ struct State {
     next_ticket: Ticket,
     committed_at: Option<Instant>,
     is_worker_waiting: bool,
+    is_interrupted: bool,
     is_closed: bool,
 }
 
@@ -121,12 +122,20 @@ impl Jobs {
     /// Waits until there is a job, or for this time. Returns false if no job will ever come.
     pub(super) fn wait(&self, limit: Duration) -> bool {
         let mut state = self.lock();
-        if state.is_empty() && !state.is_closed {
+        if state.is_empty() && !state.is_closed && !state.is_interrupted {
             state.is_worker_waiting = true;
             state = self.arrived.wait_timeout(state, limit).unwrap_or_else(PoisonError::into_inner).0;
             state.is_worker_waiting = false;
         }
+        state.is_interrupted = false;
         !(state.is_closed && state.is_empty())
+    }
+
+    /// Ends the current or the next [`wait`](Self::wait).
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
+    pub(super) fn interrupt(&self) {
+        self.lock().is_interrupted = true;
+        self.arrived.notify_one();
     }
 
     /// Refuses new jobs. The worker ends when it has done the others.

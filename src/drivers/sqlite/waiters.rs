@@ -2,17 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rusqlite::Connection;
 use tokio::sync::Notify;
 
 use super::clock::TOLERANCE_MS;
 use super::errors::Outcome;
-use crate::clock::after;
-
-/// The time between two checks for the commits of other connections. SQLite has no notifications.
-const POLL: Duration = Duration::from_millis(15);
 
 const NEVER: i64 = i64::MAX;
 
@@ -49,13 +45,12 @@ pub(super) struct Waiters {
     earliest: i64,
     /// The `data_version` at the last poll. Each commit of another connection changes it.
     version: Option<i64>,
-    polled_at: Option<Instant>,
     woken_at: i64,
 }
 
 impl Waiters {
     pub(super) fn new() -> Self {
-        Self { queues: HashMap::new(), earliest: NEVER, version: None, polled_at: None, woken_at: 0 }
+        Self { queues: HashMap::new(), earliest: NEVER, version: None, woken_at: 0 }
     }
 
     pub(super) fn add(
@@ -104,21 +99,16 @@ impl Waiters {
         self.wake_until(NEVER);
     }
 
-    /// Returns true if it is time to [`poll`](Self::poll). Forgets sources that were dropped.
-    pub(super) fn take_turn(&mut self, instant: Instant) -> bool {
-        if self.queues.is_empty() || self.polled_at.is_some_and(|last| instant < after(last, POLL)) {
-            return false;
-        }
-        self.polled_at = Some(instant);
+    pub(super) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+
+    /// Looks at each queue again, if another connection has committed since the last poll. Forgets dropped sources.
+    pub(super) fn poll(&mut self, connection: &Connection, now: i64) -> Outcome<()> {
         self.queues.retain(|_, waiting| {
             waiting.sources.retain(|source| source.strong_count() > 0);
             !waiting.sources.is_empty()
         });
-        true
-    }
-
-    /// Looks at each queue again, if another connection has committed since the last poll.
-    pub(super) fn poll(&mut self, connection: &Connection, now: i64) -> Outcome<()> {
         let version =
             Some(connection.prepare_cached("PRAGMA data_version")?.query_row([], |row| row.get(0))?);
         if version != self.version {
@@ -131,14 +121,8 @@ impl Waiters {
         Ok(())
     }
 
-    /// Returns the time until the next poll or wake-up.
-    pub(super) fn rest(&self, instant: Instant, now: i64) -> Duration {
-        if self.queues.is_empty() {
-            return Duration::MAX;
-        }
-        let poll = self
-            .polled_at
-            .map_or(Duration::ZERO, |last| after(last, POLL).saturating_duration_since(instant));
-        poll.min(Duration::from_millis(self.earliest.saturating_sub(now).max(0).unsigned_abs()))
+    /// Returns the time until the next wake-up.
+    pub(super) fn rest(&self, now: i64) -> Duration {
+        Duration::from_millis(self.earliest.saturating_sub(now).max(0).unsigned_abs())
     }
 }

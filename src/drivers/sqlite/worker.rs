@@ -1,7 +1,7 @@
 //! The thread that makes all calls of SQLite for one broker. Jobs that wait together share a transaction.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rusqlite::ErrorCode;
 
@@ -9,6 +9,7 @@ use super::connection::File;
 use super::errors::{Failure, Outcome};
 use super::jobs::{Access, Job, Jobs};
 use super::options::{Mode, Options};
+use super::polls::Polls;
 use super::transaction::{Transaction, now};
 use super::turns::{LONGEST_TRANSACTION, Turns, pause};
 use super::waiters::Waiters;
@@ -21,6 +22,7 @@ pub(super) struct Worker {
     /// `None` until a job has opened it.
     file: Option<File>,
     waiters: Waiters,
+    polls: Polls,
     turns: Turns,
     next_watch: Instant,
 }
@@ -30,12 +32,12 @@ struct Blocked;
 
 impl Worker {
     pub(super) fn new(options: Options, jobs: Arc<Jobs>) -> Self {
-        let (waiters, turns) = (Waiters::new(), Turns::default());
-        Self { options, jobs, file: None, waiters, turns, next_watch: SystemClock.now() }
+        let (waiters, turns, start) = (Waiters::new(), Turns::default(), SystemClock.now());
+        Self { options, jobs, file: None, waiters, polls: Polls::new(start), turns, next_watch: start }
     }
 
     pub(super) fn run(mut self) {
-        while self.jobs.wait(self.waiters.rest(SystemClock.now(), now()).min(wal::INTERVAL)) {
+        while self.jobs.wait(self.rest()) {
             let read = self.read_all();
             self.leave_gap();
             let started = SystemClock.now();
@@ -50,6 +52,15 @@ impl Worker {
         }
         if let Some(file) = self.file.take() {
             file.close();
+        }
+    }
+
+    /// Returns the time for which the worker has nothing to do, unless a job arrives.
+    fn rest(&self) -> Duration {
+        let rest = self.waiters.rest(now()).min(wal::INTERVAL);
+        match self.file.as_ref().and_then(File::log).filter(|_| !self.waiters.is_empty()) {
+            Some(_) => rest.min(self.polls.next().saturating_duration_since(SystemClock.now())),
+            None => rest,
         }
     }
 
@@ -147,8 +158,8 @@ impl Worker {
 
     /// Wakes the sources that can get a message.
     fn poll(&mut self) {
-        if self.waiters.take_turn(SystemClock.now())
-            && let Some(file) = &self.file
+        if let Some(file) = self.file.as_ref().filter(|_| !self.waiters.is_empty())
+            && file.log().is_some_and(|log| self.polls.take_turn(SystemClock.now(), log, &self.jobs))
         {
             match self.waiters.poll(&file.connection, now()) {
                 Ok(()) | Err(Failure::Busy) => {}
