@@ -99,7 +99,7 @@ impl Database {
         loop {
             if let Some(result) = within(&SystemClock, left, &mut result).await {
                 waiting.ticket = None;
-                return result.unwrap_or(Err(Failure::Closed));
+                return result.map_or(Err(Failure::Closed), |(outcome, _)| outcome);
             }
             // The limit counts from the last commit, so a burst does not exceed it.
             let end = self.jobs.committed_at().map(|at| after(at, limit));
@@ -149,7 +149,8 @@ impl Drop for Waiting<'_> {
 struct Replying<F, T> {
     work: F,
     output: Option<Outcome<T>>,
-    reply: oneshot::Sender<Outcome<T>>,
+    /// Also returns the work, so that the thread that has allocated its message frees it. That avoids a lock of the allocator.
+    reply: oneshot::Sender<(Outcome<T>, F)>,
 }
 
 impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Outcome<T> + Send> Work for Replying<F, T> {
@@ -162,8 +163,8 @@ impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Outcome<T> + Send> Work for Repl
     }
 
     fn finish(self: Box<Self>, outcome: Outcome<()>) {
-        let Self { output, reply, .. } = *self;
+        let Self { work, output, reply } = *self;
         // The caller may have left.
-        let _ = reply.send(outcome.and_then(|()| output.unwrap_or(Err(Failure::Closed))));
+        let _ = reply.send((outcome.and_then(|()| output.unwrap_or(Err(Failure::Closed))), work));
     }
 }
