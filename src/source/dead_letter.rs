@@ -31,7 +31,7 @@ pub struct DeadLetter {
 
 impl DeadLetter {
     /// The headers of the record, and the mark of [`mark_pending`](Self::mark_pending).
-    pub(crate) const HEADERS: [&str; 8] = [CAUSE, DETAIL, KIND, ATTEMPTS, QUEUE, TOPIC, AT, PENDING];
+    pub(crate) const HEADERS: [&str; 7] = [CAUSE, DETAIL, KIND, ATTEMPTS, QUEUE, AT, PENDING];
 
     /// The header that tells the dead letters of a topic from those of a queue with the same name.
     pub(crate) const TOPIC: &str = TOPIC;
@@ -89,7 +89,7 @@ impl DeadLetter {
     /// Returns the headers without the record.
     pub(crate) fn remove_from(headers: &Headers) -> Headers {
         let mut headers = headers.clone();
-        for name in Self::HEADERS {
+        for name in Self::HEADERS.into_iter().chain([TOPIC]) {
             headers.remove(name);
         }
         headers

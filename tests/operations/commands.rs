@@ -132,8 +132,11 @@ async fn messages_are_published_counted_and_moved(site: Site) {
 
     // Only some brokers refuse a message of this size.
     let large = format!("\"{}\"", "x".repeat(17 << 20));
-    let limit =
-        if ["redis", "bullmq", "postgresql"].contains(&site.broker.system()) { 1 << 20 } else { 32 << 20 };
+    let limit = if ["redis", "bullmq", "postgresql", "sqlite"].contains(&site.broker.system()) {
+        1 << 20
+    } else {
+        32 << 20
+    };
     let lines = format!("\u{feff}{{\"n\": 1}}\r\n\r\n{{\"n\": \r\n[2]\n{large}\n  \n3");
     let published = program.feed(&format!("publish inbox --max-line-bytes {limit}"), lines).await;
     published.expect(2, &["3 messages published", "2 bad lines", "line 3)", "line 5)"]);

@@ -250,7 +250,8 @@ impl Report {
         };
         tracing::warn!(
             target: LOG, queue = self.queue,
-            "deleted dead letters: {causes}; to keep them, redrive them sooner or raise the limit"
+            "deleted dead letters: {causes}; to keep them, redrive them sooner or raise the limit",
+            causes = Escaped(&causes),
         );
     }
 
