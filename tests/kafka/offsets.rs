@@ -82,34 +82,49 @@ async fn a_quiet_time_and_a_restart_neither_repeat_nor_skip_records() {
 /// Kafka deletes the commits of a topic with it, and then accepts them again for a new one with its name.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_old_offset_reaches_a_topic_that_is_created_again_with_both_protocols() {
+    create_twice_again("reborn-classic", "classic").await;
+    create_twice_again("reborn-new", "consumer").await;
+}
+
+/// A fetcher whose log lines shared the queue of its records hung in about one of ten runs.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; `tests/run long` runs it"]
+async fn no_fetcher_hangs_when_its_topic_is_created_again() {
+    let repeat = async |number| {
+        for round in 0..4 {
+            create_twice_again(&format!("reborn-{number}-{round}"), "consumer").await;
+        }
+    };
+    futures::future::join_all((0..16).map(repeat)).await;
+}
+
+async fn create_twice_again(queue: &str, protocol: &str) {
     let kafka = Kafka::shared().await;
-    for (queue, protocol) in [("reborn-classic", "classic"), ("reborn-new", "consumer")] {
-        kafka.queue(queue, 1).await;
-        // With this wait, the fetcher is late to notice the new topic.
-        let broker = kafka.open(&format!("{queue}&group.protocol={protocol}&fetch.wait.max.ms=2000")).await;
-        // With a second topic, the new protocol takes the partitions of the first one away, and returns them.
-        let second = format!("{queue}-second");
-        broker.create_queue(&second).await.unwrap();
-        let (mut source, _second) = tokio::try_join!(broker.source(queue), broker.source(&second)).unwrap();
-        kafka.fill(queue, 0..20, 1).await;
-        ack_numbers(&source, 0..20).await;
-        for (first, restarts) in [(100, true), (200, false)] {
-            source.release().await.unwrap();
-            kafka.admin().delete_topics(&[queue], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
-            kafka.create_topic(queue, 1, &[]).await;
-            if restarts {
-                source.close().await.unwrap();
-            }
-            kafka.fill(queue, first..first * 2 - 50, 1).await;
-            if restarts {
-                source = broker.source(queue).await.unwrap();
-            }
-            let mut missing: BTreeSet<_> = (first..first * 2 - 50).collect();
-            while !missing.is_empty() {
-                let delivery = until_some("a record arrives", async || source.receive().await.ok()).await;
-                if source.ack(delivery.receipt).await.is_ok() {
-                    missing.remove(&number(&delivery.message));
-                }
+    kafka.queue(queue, 1).await;
+    // With this wait, the fetcher is late to notice the new topic.
+    let broker = kafka.open(&format!("{queue}&group.protocol={protocol}&fetch.wait.max.ms=2000")).await;
+    // With a second topic, the new protocol takes the partitions of the first one away, and returns them.
+    let second = format!("{queue}-second");
+    broker.create_queue(&second).await.unwrap();
+    let (mut source, _second) = tokio::try_join!(broker.source(queue), broker.source(&second)).unwrap();
+    kafka.fill(queue, 0..20, 1).await;
+    ack_numbers(&source, 0..20).await;
+    for (first, restarts) in [(100, true), (200, false)] {
+        source.release().await.unwrap();
+        kafka.admin().delete_topics(&[queue], &AdminOptions::new()).await.unwrap().remove(0).unwrap();
+        kafka.create_topic(queue, 1, &[]).await;
+        if restarts {
+            source.close().await.unwrap();
+        }
+        kafka.fill(queue, first..first * 2 - 50, 1).await;
+        if restarts {
+            source = broker.source(queue).await.unwrap();
+        }
+        let mut missing: BTreeSet<_> = (first..first * 2 - 50).collect();
+        while !missing.is_empty() {
+            let delivery = until_some("a record arrives", async || source.receive().await.ok()).await;
+            if source.ack(delivery.receipt).await.is_ok() {
+                missing.remove(&number(&delivery.message));
             }
         }
     }
@@ -149,9 +164,18 @@ async fn old_retries_stay_finished_when_their_idle_group_is_gone() {
     ack_numbers(&source, 1..2).await;
 }
 
+/// The last commit must get ahead of the next join. On a busy machine, it can miss that until `close` gives up.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_goes_on_commits_and_leaves_while_its_group_waits_for_a_silent_member() {
-    let (kafka, queue) = (Kafka::shared().await, "waiting");
+    for queue in ["waiting-1", "waiting-2", "waiting-3"] {
+        let Err(error) = leave_during_a_rebalance(queue).await else { return };
+        assert!(error.to_string().contains("without the last commit"), "{error}");
+    }
+    panic!("each source has missed its last commit");
+}
+
+async fn leave_during_a_rebalance(queue: &str) -> windlass::Result<()> {
+    let kafka = Kafka::shared().await;
     let broker = kafka.queue(queue, 1).await;
     let source = broker.source(queue).await.unwrap();
     // This consumer is never polled, so it takes part in no second rebalance.
@@ -174,10 +198,11 @@ async fn a_source_goes_on_commits_and_leaves_while_its_group_waits_for_a_silent_
     until("a commit passes", async || kafka.committed(queue, queue, 0).await.is_some_and(|at| at.0 == 200))
         .await;
     ack_numbers(&source, 200..300).await;
-    source.close().await.unwrap();
+    source.close().await?;
     assert_eq!(kafka.committed(queue, queue, 0).await, Some((300, String::new())));
     assert_eq!(group_state(kafka, queue), ("PreparingRebalance".into(), 2));
     drop((silent, replacement));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

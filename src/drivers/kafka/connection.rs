@@ -20,7 +20,7 @@ use super::errors::{
     Request, disconnected, is_over_quota, may_be_over_quota, note_polled_login, of_connection,
 };
 use super::login::{EXTENSIONS, Login};
-use super::native::{TokenSlot, set_token};
+use super::native::{Logs, TokenSlot, set_token};
 use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
 use super::signals::Signals;
 use super::threads::{TICK, Threads, lock};
@@ -145,6 +145,7 @@ impl Cluster {
             inner,
             cluster,
             signals: Signals::default(),
+            logs: Logs::default(),
             outage,
             connection: Mutex::default(),
             certificate_versions: self.certificate_versions(),
@@ -195,6 +196,7 @@ pub(super) struct Context<T> {
     pub(super) inner: T,
     pub(super) cluster: Arc<Cluster>,
     pub(super) signals: Signals,
+    pub(super) logs: Logs,
     /// The reason why no broker can be used.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
@@ -351,6 +353,8 @@ impl<T: Send + Sync> ClientContext for Context<T> {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
+        // An earlier line can have the cause.
+        self.logs.serve(self);
         let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
         match of_connection(code, reason) {
             Some(error) => {

@@ -114,10 +114,17 @@ impl Shared {
 fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
     let (cluster, inspector) = (&clients.cluster, Inspector::new(clients, "receive", stop));
     while !stop.is_cancelled() {
-        let fetched = cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(|consumer| {
-            let (topics, review_at) = (HashMap::new(), SystemClock.now());
-            Session { consumer: &consumer, inspector, shared, topics, review_at, is_drained: true }.run(stop)
-        });
+        let fetched =
+            cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(|consumer: Plain| {
+                let (topics, review_at) = (HashMap::new(), SystemClock.now());
+                let _diversion = consumer
+                    .context()
+                    .logs
+                    .divert(consumer.client())
+                    .map_err(|error| Request::read("receive", &shared.main).failed(error))?;
+                Session { consumer: &consumer, inspector, shared, topics, review_at, is_drained: true }
+                    .run(stop)
+            });
         for feed in lock(&shared.feeds).iter() {
             feed.assignment().partitions.values_mut().for_each(|partition| partition.flow = Flow::Stopped);
         }
@@ -158,7 +165,6 @@ impl Session<'_> {
             if self.topics.values().any(|served| served.repairs != served.feed.repairs()) {
                 return Ok(());
             }
-            // Without a wait, a poll would serve only one log line.
             let polled = if has_enough { self.poll(1, TICK / 10) } else { self.poll(BATCH, TICK) };
             self.distribute()?;
             polled.or_else(|error| self.note(error))?;
@@ -235,14 +241,16 @@ impl Session<'_> {
                 next = consumer.poll(wait).transpose()?;
             }
         }
-        // A poll also returns nothing after a log line, and then a pause only costs more.
+        // A poll also returns nothing after another event, and then a pause only costs more.
         self.is_drained = true;
         Ok(())
     }
 
     /// Passes the polled records to their feeds.
     fn distribute(&mut self) -> Result<()> {
-        for (topic, rewrite) in self.consumer.context().signals.take_rewrites() {
+        let context = self.consumer.context();
+        context.logs.serve(&**context);
+        for (topic, rewrite) in context.signals.take_rewrites() {
             let Some(Served { feed, .. }) = self.topics.get(&topic) else { continue };
             match rewrite {
                 Rewrite::Truncated { partition, end } => feed.truncate(partition, end),

@@ -5,10 +5,12 @@
 #![allow(unsafe_code)]
 
 pub(super) mod commits;
+mod logs;
 mod requests;
 mod token;
 mod topic_ids;
 
+pub(super) use logs::Logs;
 pub(super) use requests::Patience;
 pub(super) use token::{TokenSlot, set_token};
 pub(super) use topic_ids::topic_ids;

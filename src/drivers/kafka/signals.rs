@@ -1,6 +1,6 @@
 //! Finds events in the debug logs of a consumer, because librdkafka reports them nowhere else.
 //!
-//! A log line overtakes the records that wait for a poll. Tests on real brokers show that each line still has its form.
+//! A fetcher reads the lines before it passes on the records that it has polled. Tests on real brokers show that each line still has its form.
 
 use std::mem::take;
 use std::sync::Mutex;
