@@ -33,7 +33,7 @@ impl DeadLetter {
     /// The headers of the record, and the mark of [`mark_pending`](Self::mark_pending).
     pub(crate) const HEADERS: [&str; 7] = [CAUSE, DETAIL, KIND, ATTEMPTS, QUEUE, AT, PENDING];
 
-    /// The header that tells the dead letters of a topic from those of a queue with the same name.
+    /// The header that distinguishes the dead letters of a topic from those of a queue with the same name.
     pub(crate) const TOPIC: &str = TOPIC;
 
     /// The header with the detail of the cause, which a record can lack.
