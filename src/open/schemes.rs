@@ -41,7 +41,7 @@ pub(super) type Connect = Arc<dyn Fn(ConnectRequest) -> BoxFuture<'static, Resul
 /// # Errors
 ///
 /// `Invalid` if the scheme is malformed, built in, or already registered. A built-in scheme is refused even if its feature
-/// is off.
+/// is off. The exception is `sqlite`, which earlier versions did not have: your driver then replaces the built-in one.
 pub fn register_scheme<F: Future<Output = Result<Broker>> + Send + 'static>(
     scheme: &str,
     connect: impl Fn(ConnectRequest) -> F + Send + Sync + 'static,
@@ -53,7 +53,7 @@ pub fn register_scheme<F: Future<Output = Result<Broker>> + Send + 'static>(
             "{fault}; use a letter and then letters, digits, `+`, `-` or `.`, without `://`"
         ));
     }
-    if feature(&scheme).is_some() {
+    if feature(&scheme).is_some() && scheme != "sqlite" {
         return refuse(format!(
             "the scheme `{scheme}` is built in, and cannot be replaced; choose another one"
         ));
@@ -102,7 +102,7 @@ pub(super) fn find_registered(scheme: &str) -> Result<Connect> {
     })
 }
 
-/// Returns the feature with the built-in driver for a scheme.
+/// Returns the feature with the built-in driver for a scheme, unless a registered one replaces it.
 pub(super) fn feature(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "memory" => "memory",
@@ -113,7 +113,7 @@ pub(super) fn feature(scheme: &str) -> Option<&'static str> {
         "bullmq" | "bullmqs" | "bullmq+sentinel" | "bullmqs+sentinel" => "bullmq",
         "kafka" => "kafka",
         "nats" | "tls" => "nats",
-        "sqlite" => "sqlite",
+        "sqlite" if !registered().contains_key(scheme) => "sqlite",
         "sqs" => "sqs",
         _ => return None,
     })

@@ -178,3 +178,10 @@ async fn the_first_connect_is_repeated_and_has_a_time_limit() {
     let error = bounded("the limit", open("silent://host?startup_timeout_ms=1")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
 }
+
+#[tokio::test]
+async fn the_driver_that_a_program_registers_for_sqlite_wins_over_the_later_built_in_one() {
+    register_scheme("sqlite", |_| ready(Ok(MemoryBroker::new().broker()))).unwrap();
+    assert_eq!(open("sqlite://queue.db").await.unwrap().system(), "memory");
+    assert!(refusal("sqlite").contains("already registered"));
+}
