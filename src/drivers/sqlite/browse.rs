@@ -37,6 +37,7 @@ SELECT due_at FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN 
 WHERE queue = ?1 AND due_at <= ?2 AND coalesce(ends_at, 0) <= ?2 ORDER BY due_at, number LIMIT 1";
 
 /// The messages behind the position `?3`, `?4`. With one statement, SQLite would pass all earlier ones of the same time.
+/// The second one names `?4` only so that both take the same values.
 const PAGE: [&str; 2] =
     [select_ready!("due_at = ?3 AND number > ?4"), select_ready!("due_at > ?3 AND due_at <= ?2 AND ?4 = ?4")];
 
