@@ -36,6 +36,7 @@ mod stored;
 #[path = "../support/mod.rs"]
 mod support;
 mod topics;
+mod waiting_groups;
 
 use std::sync::Arc;
 

@@ -164,47 +164,6 @@ async fn old_retries_stay_finished_when_their_idle_group_is_gone() {
     ack_numbers(&source, 1..2).await;
 }
 
-/// The last commit must get ahead of the next join. On a busy machine, it can miss that until `close` gives up.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_source_goes_on_commits_and_leaves_while_its_group_waits_for_a_silent_member() {
-    for queue in ["waiting-1", "waiting-2", "waiting-3"] {
-        let Err(error) = leave_during_a_rebalance(queue).await else { return };
-        assert!(error.to_string().contains("without the last commit"), "{error}");
-    }
-    panic!("each source has missed its last commit");
-}
-
-async fn leave_during_a_rebalance(queue: &str) -> windlass::Result<()> {
-    let kafka = Kafka::shared().await;
-    let broker = kafka.queue(queue, 1).await;
-    let source = broker.source(queue).await.unwrap();
-    // This consumer is never polled, so it takes part in no second rebalance.
-    let join = || {
-        let mut config = kafka.config();
-        config.set("group.id", queue).set("partition.assignment.strategy", "cooperative-sticky");
-        let consumer: BaseConsumer = config.create().unwrap();
-        consumer.subscribe(&[queue]).unwrap();
-        consumer
-    };
-    let silent = join();
-    until("both have joined", async || group_state(kafka, queue) == ("Stable".into(), 2)).await;
-    let replacement = join();
-    until("the group waits", async || group_state(kafka, queue) == ("PreparingRebalance".into(), 3)).await;
-    // The time is the input: the source learns of the rebalance from its next heartbeat.
-    SystemClock.sleep(Duration::from_millis(1_500)).await;
-
-    kafka.fill(queue, 0..300, 1).await;
-    ack_numbers(&source, 0..200).await;
-    until("a commit passes", async || kafka.committed(queue, queue, 0).await.is_some_and(|at| at.0 == 200))
-        .await;
-    ack_numbers(&source, 200..300).await;
-    source.close().await?;
-    assert_eq!(kafka.committed(queue, queue, 0).await, Some((300, String::new())));
-    assert_eq!(group_state(kafka, queue), ("PreparingRebalance".into(), 2));
-    drop((silent, replacement));
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_partition_is_read_although_the_leader_of_the_group_has_another_topic() {
     let kafka = Kafka::shared().await;

@@ -18,7 +18,7 @@ use crate::support::kafka::Kafka;
 use crate::support::{Authority, Ports, Proxy, receive, until_some};
 
 /// Each listener has a proxy, whose address it advertises. A test that disturbs a proxy needs its own listener.
-const LISTENERS: [(&str, &str); 13] = [
+const LISTENERS: [(&str, &str); 15] = [
     ("login", "SASL_PLAINTEXT"),
     ("tls", "SASL_SSL"),
     ("mutual", "SSL"),
@@ -32,6 +32,8 @@ const LISTENERS: [(&str, &str); 13] = [
     ("distant", "PLAINTEXT"),
     ("closing", "PLAINTEXT"),
     ("counted", "PLAINTEXT"),
+    ("waiting", "PLAINTEXT"),
+    ("slow", "PLAINTEXT"),
 ];
 
 /// Further listeners with logins, which have a [`Gate`] behind their proxy.

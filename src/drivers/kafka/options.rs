@@ -309,7 +309,8 @@ impl Options {
         add_defaults(&mut config, [(REFRESH, &REFRESH_INTERVAL.as_millis().to_string())]);
         if self.has_classic_protocol() {
             // A commit and a leave share their connection with a join, which can wait 45 s for a crashed member. After
-            // this time, the client sends them on a new connection, and without a pause they come before the next join.
+            // this time, the client sends them on a new connection. They come before the next join if connecting takes
+            // longer than their pause, which cannot be shorter than 1 ms.
             config.set(SOCKET_LIMIT, self.client.get(SOCKET_LIMIT).unwrap_or("2000"));
             add_defaults(&mut config, [("retry.backoff.ms", "1")]);
             // A member learns of a rebalance from its heartbeat.

@@ -5,8 +5,10 @@
 use std::mem::take;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use super::threads::lock;
+use crate::clock::{Clock, SystemClock};
 
 /// The values of the setting `debug` that turn on these lines, for a member and for a fetcher.
 pub(super) const MEMBER_CONTEXTS: &str = "consumer";
@@ -29,6 +31,7 @@ pub(super) enum Rewrite {
 #[derive(Default)]
 pub(super) struct Signals {
     waits_to_leave: AtomicBool,
+    last_join: Mutex<Option<Instant>>,
     rewrites: Mutex<Vec<(String, Rewrite)>>,
 }
 
@@ -37,6 +40,7 @@ impl Signals {
         match facility {
             "METADATA" => lock(&self.rewrites).extend(read_new_id(text)),
             "SUBSCRIBE" if text.contains("postponing") => self.waits_to_leave.store(true, Ordering::Relaxed),
+            "JOIN" if text.contains("Joining group") => *lock(&self.last_join) = Some(SystemClock.now()),
             "LEAVE" => self.waits_to_leave.store(false, Ordering::Relaxed),
             // The driver never seeks, so this is the client's response to a truncation.
             "CONSUMER" => lock(&self.rewrites).extend(read_seek(text)),
@@ -47,6 +51,11 @@ impl Signals {
     /// Returns true while the consumer has unsubscribed, and must finish a rebalance before it can leave its group.
     pub(super) fn waits_to_leave(&self) -> bool {
         self.waits_to_leave.load(Ordering::Relaxed)
+    }
+
+    /// Returns the time since the consumer has sent a join of the classic protocol.
+    pub(super) fn time_since_join(&self) -> Duration {
+        lock(&self.last_join).map_or(Duration::MAX, |at| SystemClock.now() - at)
     }
 
     /// Returns the rewrites since the last call, each with its topic.

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::orphans::Orphans;
 use super::rebalance::{Consumer, Group, load};
 use super::{Shared, Status, committer};
-use crate::clock::{Clock, SystemClock, after};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::clients::Clients;
 use crate::drivers::kafka::connection::partitions;
@@ -157,6 +157,10 @@ impl Session<'_> {
     fn run(mut self, orphans: &mut Orphans) -> Result<(), End> {
         let context = self.consumer.context();
         while !self.group.stop.is_cancelled() {
+            if self.needs_last_commit() {
+                self.hold_back_joins();
+                break;
+            }
             self.update_subscription()?;
             if let Some(Err(error)) =
                 self.consumer.poll(if self.subscribed.is_empty() { TICK / 10 } else { TICK })
@@ -185,6 +189,26 @@ impl Session<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the last source is closing, and a join could hold up the commit for which it waits.
+    fn needs_last_commit(&self) -> bool {
+        let is_ending = lock(&self.shared.roster).attached == 0;
+        is_ending
+            && self.consumer.context().cluster.options.has_classic_protocol()
+            && self.shared.feeds().iter().any(|feed| !feed.assignment().is_committed())
+    }
+
+    /// Sends no further join until the member stops.
+    ///
+    /// A commit waits behind a join until the client replaces their connection. The client then repeats both, and with
+    /// a near broker the join is often first again. Without a subscription, it repeats only the commit.
+    ///
+    /// The member gives up its partitions only in a poll. So it keeps them for the commit, and a static member keeps its
+    /// place. If the rebalance ends meanwhile, the client learns the new generation, which a closing client would not.
+    fn hold_back_joins(&self) {
+        self.consumer.unsubscribe();
+        pause(LONGEST_WAIT, &self.group.stop);
     }
 
     /// Subscribes to the topics of the open feeds, once no further source seems to follow.
@@ -296,11 +320,13 @@ impl Session<'_> {
         // Other brokers can still answer while the coordinator is away. A member that it has dropped commits nothing.
         let is_dropped = lock(&self.group.lost_at)
             .is_some_and(|at| failure.is_some() || after(at, SILENCE_LIMIT) <= SystemClock.now());
+        // A join can hold up commits for a whole rebalance. The client sends one only after a reply of the coordinator.
+        let silence = self.shared.commits.age().min(context.signals.time_since_join());
         if !is_connected {
             context.outage().into_iter().for_each(|error| self.shared.fail(error));
         } else if failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Refused) {
             // Only an assignment shows that a refusal has ended.
-        } else if is_dropped || self.shared.commits.age() >= SILENCE_LIMIT {
+        } else if is_dropped || silence >= SILENCE_LIMIT {
             let text =
                 "the coordinator of the group does not reply; check that most brokers and controllers run";
             let error = Error::new(ErrorKind::Disconnected, "receive").with_message(text);
