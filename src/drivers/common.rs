@@ -17,6 +17,8 @@ pub(crate) mod exclusive;
 pub(crate) mod facts;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+#[cfg(any(feature = "kafka", feature = "sqlite"))]
+pub(crate) mod logs;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod pushed;
 #[cfg(feature = "_network")]

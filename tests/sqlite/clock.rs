@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use windlass::Message;
 
-use crate::support::{receive, until};
+use crate::support::{Logs, log_to, receive, until};
 use crate::{ids, set_up};
 
 const STEP: &str = "UPDATE windlass_messages SET due_at = due_at + 86400000;
@@ -13,6 +13,8 @@ const STEP: &str = "UPDATE windlass_messages SET due_at = due_at + 86400000;
 
 #[tokio::test]
 async fn new_messages_do_not_overtake_and_only_long_delays_keep_their_time() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     let (file, broker) = set_up().await;
     for (id, seconds) in [("a", 0), ("soon", 1), ("b", 0), ("later", 3_600)] {
         broker
@@ -26,6 +28,7 @@ async fn new_messages_do_not_overtake_and_only_long_delays_keep_their_time() {
     broker.publish("orders", Message::new("").with_id("c")).await.unwrap();
     until("the short delay ends", async || ids(&broker, "orders").await == ["a", "b", "c", "soon"]).await;
     assert_eq!(later(), before);
+    assert_eq!(logs.count("the clock was set back"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

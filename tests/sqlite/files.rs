@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use windlass::ErrorKind::{Invalid, NotFound, Other, Refused, Unroutable, Unsupported};
 use windlass::{Message, open};
 
-use crate::support::bounded;
+use crate::support::{Logs, bounded, log_to};
 use crate::{File, assert_fails, ids, set_up};
 
 #[tokio::test]
@@ -147,4 +147,16 @@ async fn many_brokers_can_create_the_file_at_once() {
     };
     futures::future::join_all((0..16).map(start)).await;
     assert_eq!(ids(&file.open("").await, "orders").await.len(), 16);
+}
+
+/// The lock file has a new SQLite. `tests/sqlite/neighbours oldest` runs this with an old one.
+#[tokio::test]
+async fn an_old_sqlite_gets_a_warning_if_an_application_shares_the_file() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (file, _alone) = set_up().await;
+    assert_eq!(logs.count("can lose commits"), 0);
+    file.execute("CREATE TABLE customers (name TEXT)");
+    file.open("").await.list_queues().await.unwrap();
+    assert_eq!(logs.count("can lose commits"), usize::from(rusqlite::version_number() < 3_051_003));
 }

@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use windlass::{Broker, ErrorKind};
 
 use crate::support::ledger::Ledger;
-use crate::support::{is_empty, receive, until};
+use crate::support::{Logs, is_empty, log_to, receive, until};
 use crate::{File, assert_fails, ids, set_up};
 
 const MIB: u64 = 1 << 20;
@@ -63,11 +63,14 @@ async fn the_log_stays_short_with_several_busy_writers() {
 }
 
 #[tokio::test]
-async fn the_log_shrinks_when_the_transaction_of_an_application_ends() {
+async fn a_log_that_a_transaction_lets_grow_gets_a_warning_and_shrinks_when_that_ends() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     let (file, broker) = set_up().await;
     let application = file.connect();
     application.execute_batch("BEGIN; SELECT count(*) FROM windlass_queues").unwrap();
-    assert!(pass_through(&file, &broker, 20).await > 20 * MIB);
+    assert!(pass_through(&file, &broker, 90).await > 90 * MIB);
+    assert!(logs.count("another connection keeps a transaction open") > 0, "{}", logs.text());
     application.execute_batch("COMMIT").unwrap();
     until("the log is short", async || file.size("-wal") <= 8 * MIB).await;
 }

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::common::logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The longest time for which a thread waits before it looks at its stop signal.
@@ -119,15 +120,6 @@ pub(super) fn pause(time: Duration, stop: &CancellationToken) {
     let end = after(SystemClock.now(), time);
     while let Some(left) = end.checked_duration_since(SystemClock.now()).filter(|_| !stop.is_cancelled()) {
         std::thread::park_timeout(left.min(TICK));
-    }
-}
-
-/// Lets `work` log to the subscriber of the current thread, if there is one yet.
-pub(super) fn with_logs(work: impl FnOnce()) -> impl FnOnce() {
-    let logs = tracing::dispatcher::get_default(Clone::clone);
-    move || match logs.is::<tracing::subscriber::NoSubscriber>() {
-        true => work(),
-        false => tracing::dispatcher::with_default(&logs, work),
     }
 }
 

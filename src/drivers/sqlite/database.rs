@@ -14,6 +14,7 @@ use super::options::{LOCK_LIMIT, Options};
 use super::transaction::Transaction;
 use super::worker::Worker;
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::common::logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
@@ -49,10 +50,10 @@ impl Database {
     pub(super) fn start(options: &Options) -> Result<Self> {
         let (jobs, ended) = (Arc::<Jobs>::default(), CancellationToken::new());
         let (worker, guard) = (Worker::new(options.clone(), Arc::clone(&jobs)), ended.clone().drop_guard());
-        let thread = std::thread::Builder::new().name("windlass-sqlite".into()).spawn(move || {
+        let thread = std::thread::Builder::new().name("windlass-sqlite".into()).spawn(with_logs(move || {
             worker.run();
             drop(guard);
-        });
+        }));
         thread.map_err(|error| {
             let text = "cannot start a thread; raise the limit for processes";
             Error::new(ErrorKind::Other, "open").with_message(text).with_source(error)
