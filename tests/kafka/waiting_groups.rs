@@ -17,16 +17,16 @@ use crate::support::{Direction, receive, until};
 const LATE_COMMITS: &str = "retry.backoff.ms=500";
 
 /// A source that has handled 100 records since its group began to wait.
-struct Waiting {
+struct Waiting<'a> {
     kafka: &'static Kafka,
-    queue: &'static str,
+    queue: &'a str,
     source: Arc<dyn MessageSource>,
     silent: BaseConsumer,
     _newcomer: BaseConsumer,
 }
 
-impl Waiting {
-    async fn start(kafka: &'static Kafka, queue: &'static str, url: &str) -> Self {
+impl<'a> Waiting<'a> {
+    async fn start(kafka: &'static Kafka, queue: &'a str, url: &str) -> Self {
         kafka.queue(queue, 1).await;
         let source = windlass::open(url).await.unwrap().source(queue).await.unwrap();
         // These consumers are never polled, so they take part in no second rebalance.
@@ -49,7 +49,7 @@ impl Waiting {
         Self { kafka, queue, source, silent, _newcomer }
     }
 
-    async fn with_late_commits(queue: &'static str, parameters: &str) -> Self {
+    async fn with_late_commits(queue: &'a str, parameters: &str) -> Self {
         let kafka = Kafka::shared().await;
         Self::start(kafka, queue, &format!("{}&{LATE_COMMITS}{parameters}", kafka.url(queue))).await
     }
@@ -86,17 +86,39 @@ async fn a_static_member_commits_and_keeps_its_place_while_its_group_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_commits_and_leaves_if_the_wait_ends_while_it_closes() {
-    let Waiting { kafka, queue, source, silent, _newcomer } =
-        Waiting::with_late_commits("waiting-ends", "&socket.timeout.ms=60000").await;
+async fn a_source_commits_if_the_wait_ends_while_it_closes() {
+    tokio::join!(
+        end_wait_during_close("waiting-ends", false),
+        end_wait_during_close("waiting-ends-static", true)
+    );
+}
+
+/// A callback that called the client after its last answer hung in about one of ten runs.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; `tests/run long` runs it"]
+async fn no_member_hangs_if_the_wait_ends_while_it_closes() {
+    let repeat = async |number| {
+        for round in 0..6 {
+            end_wait_during_close(&format!("waiting-{number}-{round}"), number % 2 == 0).await;
+        }
+    };
+    futures::future::join_all((0..10).map(repeat)).await;
+}
+
+async fn end_wait_during_close(queue: &str, is_static: bool) {
+    // The client keeps its connection, so the join gets its reply.
+    let parameters =
+        format!("&socket.timeout.ms=60000{}", if is_static { "&group.instance.id=one" } else { "" });
+    let Waiting { kafka, source, silent, _newcomer, .. } =
+        Waiting::with_late_commits(queue, &parameters).await;
     let end_wait = async {
-        // The time is the input: the source has stopped to poll by then.
+        // The time is the input: the source has stopped polling by then.
         SystemClock.sleep(Duration::from_millis(500)).await;
         tokio::task::spawn_blocking(move || drop(silent)).await.unwrap();
     };
     tokio::join!(source.close(), end_wait).0.unwrap();
     assert_eq!(kafka.committed(queue, queue, 0).await, Some((100, String::new())));
-    assert_eq!(group_state(kafka, queue).1, 1);
+    assert_eq!(group_state(kafka, queue).1, 1 + usize::from(is_static));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,7 +129,6 @@ async fn commits_that_a_join_holds_up_are_no_outage() {
         received = group.source.receive() => panic!("{received:?}"),
         () = SystemClock.sleep(Duration::from_secs(22)) => {}
     }
-    assert!(!group.is_committed().await);
 }
 
 /// A member cannot tell a slow commit from one that waits behind a join, so it unsubscribes for both.

@@ -48,11 +48,18 @@ pub(super) struct Group {
     pub(super) lost_at: Mutex<Option<Instant>>,
     /// The reason why the consumer must be replaced.
     pub(super) failure: Mutex<Option<Error>>,
+    /// Set before the consumer is closed or dropped.
+    pub(super) is_closing: AtomicBool,
+    /// Set once librdkafka waits for no further callback. It then ends at any time, and a call can hang or abort.
+    is_released: AtomicBool,
 }
 
 impl ConsumerContext for Context<Group> {
     fn rebalance(&self, consumer: &Consumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
         let (group, mut moved) = (&self.inner, ByTopic::new());
+        if group.is_released.load(SeqCst) {
+            return;
+        }
         for element in partitions.elements() {
             moved.entry(element.topic().into()).or_default().insert(element.partition());
         }
@@ -61,7 +68,14 @@ impl ConsumerContext for Context<Group> {
             TopicPartitionList::new(),
             matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative),
         );
-        let answered = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS {
+        // A close adds its own event behind one that is pending, but takes the first answer as giving up all partitions.
+        let is_last =
+            is_cooperative && self.cluster.options.has_classic_protocol() && group.is_closing.load(SeqCst);
+        if is_last {
+            moved = lock(&group.owned).clone();
+            group.is_released.store(true, SeqCst);
+        }
+        let answered = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS && !is_last {
             group.assign(moved);
             if is_cooperative { consumer.incremental_assign(&none) } else { consumer.assign(&none) }
         } else {
@@ -85,6 +99,8 @@ impl Group {
             is_assigned: false.into(),
             lost_at: Mutex::default(),
             failure: Mutex::default(),
+            is_closing: false.into(),
+            is_released: false.into(),
         }
     }
 

@@ -110,11 +110,13 @@ fn consume(
         drop(shared.commits.commit()); // wakes the committer
         // From here on, the consumer repeats no join, which would hold up its last commit and its leave.
         if stop.is_cancelled() && !shared.resigns.load(SeqCst) && !lock(&group.owned).is_empty() {
+            group.is_closing.store(true, SeqCst);
             consumer.close_queue().map_err(|error| Request::read("close", &shared.first).failed(error))?;
         }
         result
     });
     leave(&consumer, matches!(result, Err(End::Rejoin)) || shared.resigns.load(SeqCst));
+    group.is_closing.store(true, SeqCst);
     result
 }
 
@@ -206,7 +208,7 @@ impl Session<'_> {
     /// a near broker the join is often first again. Without a subscription, it repeats only the commit.
     ///
     /// The member gives up its partitions only in a poll. So it keeps them for the commit, and a static member keeps its
-    /// place. If the rebalance ends meanwhile, the client learns the new generation, which a closing client would not.
+    /// place. If the last join gets a reply, the client learns the new generation, which a closing client would not.
     fn hold_back_joins(&self) {
         self.consumer.unsubscribe();
         pause(LONGEST_WAIT, &self.group.stop);
@@ -321,7 +323,8 @@ impl Session<'_> {
         // Other brokers can still answer while the coordinator is away. A member that it has dropped commits nothing.
         let is_dropped = lock(&self.group.lost_at)
             .is_some_and(|at| failure.is_some() || after(at, SILENCE_LIMIT) <= SystemClock.now());
-        // A join can hold up commits for a whole rebalance. The client sends one only after a reply of the coordinator.
+        // A join shows that the coordinator accepts connections. It can hold up commits for a whole rebalance, which gets
+        // a warning from the committer.
         let silence = self.shared.commits.age().min(context.signals.time_since_join());
         if !is_connected {
             context.outage().into_iter().for_each(|error| self.shared.fail(error));
