@@ -131,7 +131,7 @@ async fn commits_that_a_join_holds_up_are_no_outage() {
     }
 }
 
-/// A member cannot tell a slow commit from one that waits behind a join, so it unsubscribes for both.
+/// A slow commit looks like one that waits behind a join, so the member unsubscribes for both.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_slow_last_commit_only_a_static_member_keeps_its_place() {
     let secured = Secured::shared().await;
