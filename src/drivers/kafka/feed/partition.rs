@@ -266,10 +266,13 @@ impl Partition {
     }
 
     /// Ends all deliveries, before the last commit.
+    ///
+    /// Only the first call renews the commit. Once a source is closed, an operator may create its topic again, and a late
+    /// commit would skip the first records of the new one.
     pub(in crate::drivers::kafka) fn close(&mut self) {
+        self.needs_renewal |= !self.ownership.is_lost();
         self.ownership.lose();
         self.checkpoint.requeue_all();
-        self.needs_renewal = true;
     }
 }
 
@@ -353,5 +356,16 @@ mod tests {
         assert!(!push(&mut partition, 2) && push(&mut partition, 2));
         assert_eq!((take(&mut partition).len(), unfinished.is_lost()), (1, true));
         assert_eq!(partition.checkpoint.write(99), "windlass1:2:b");
+    }
+
+    #[test]
+    fn only_the_first_close_renews_the_commit() {
+        let mut partition = new(Checkpoint::at(5), 5);
+        partition.committed = Some(Checkpoint::at(5));
+        partition.close();
+        assert!(partition.needs_commit());
+        partition.needs_renewal = false;
+        partition.close();
+        assert!(!partition.needs_commit());
     }
 }

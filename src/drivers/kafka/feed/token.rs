@@ -50,8 +50,12 @@ impl Ownership {
         self.is_revoked.load(SeqCst)
     }
 
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost.load(SeqCst)
+    }
+
     pub(in crate::drivers::kafka) fn is_in_use(&self) -> bool {
-        self.in_use.load(SeqCst) > 0 && !self.is_lost.load(SeqCst)
+        self.in_use.load(SeqCst) > 0 && !self.is_lost()
     }
 }
 
@@ -113,7 +117,7 @@ impl Token {
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        self.0.ownership.is_lost.load(SeqCst)
+        self.0.ownership.is_lost()
     }
 
     pub(crate) fn set_in_use(&self, in_use: bool) -> bool {

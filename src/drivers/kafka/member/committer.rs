@@ -76,7 +76,7 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
         let (mut committer, feeds) = (lock(&group.committer), group.shared.feeds());
         if renew_at <= SystemClock.now() {
             renew_at = after(SystemClock.now(), RENEWAL_INTERVAL);
-            for feed in &feeds {
+            for feed in feeds.iter().filter(|feed| !feed.is_closed()) {
                 feed.assignment()
                     .partitions
                     .values_mut()
