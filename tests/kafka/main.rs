@@ -31,6 +31,7 @@ mod secured;
 mod security;
 mod settings;
 mod sharing;
+mod static_members;
 mod steps;
 mod stored;
 #[path = "../support/mod.rs"]

@@ -32,6 +32,7 @@ pub(super) enum Rewrite {
 pub(super) struct Signals {
     waits_to_leave: AtomicBool,
     last_join: Mutex<Option<Instant>>,
+    lacks_session: AtomicBool,
     rewrites: Mutex<Vec<(String, Rewrite)>>,
 }
 
@@ -40,7 +41,11 @@ impl Signals {
         match facility {
             "METADATA" => lock(&self.rewrites).extend(read_new_id(text)),
             "SUBSCRIBE" if text.contains("postponing") => self.waits_to_leave.store(true, Ordering::Relaxed),
-            "JOIN" if text.contains("Joining group") => *lock(&self.last_join) = Some(SystemClock.now()),
+            "SESSTMOUT" => self.lacks_session.store(true, Ordering::Relaxed),
+            "JOIN" if text.contains("Joining group") => {
+                *lock(&self.last_join) = Some(SystemClock.now());
+                self.lacks_session.store(false, Ordering::Relaxed);
+            }
             "LEAVE" => self.waits_to_leave.store(false, Ordering::Relaxed),
             // The driver never seeks, so this is the client's response to a truncation.
             "CONSUMER" => lock(&self.rewrites).extend(read_seek(text)),
@@ -56,6 +61,11 @@ impl Signals {
     /// Returns the time since the consumer has sent a join of the classic protocol.
     pub(super) fn time_since_join(&self) -> Duration {
         lock(&self.last_join).map_or(Duration::MAX, |at| SystemClock.now() - at)
+    }
+
+    /// Returns true from the end of a session until the next join. The consumer has no member id in that time.
+    pub(super) fn lacks_session(&self) -> bool {
+        self.lacks_session.load(Ordering::Relaxed)
     }
 
     /// Returns the rewrites since the last call, each with its topic.

@@ -48,7 +48,7 @@ enum End {
     WrongStrategy(Error),
     /// Another process has the same static id. Joining again would throw that one out.
     Replaced(Error),
-    /// The group needs a rebalance.
+    /// The group needs a rebalance, or the member a new session.
     Rejoin,
 }
 
@@ -286,6 +286,10 @@ impl Session<'_> {
             (cause.rdkafka_error_code(), Request::read("receive", &self.shared.first).failed(cause));
         match (code, error.kind()) {
             (Some(Code::InconsistentGroupProtocol), _) => return Err(End::WrongStrategy(error)),
+            // A commit that outlasts the session is sent without a member id, so the group takes it for that of a rival.
+            (Some(Code::FencedInstanceId), _) if self.has_lost_classic_session() => {
+                return Err(End::Rejoin);
+            }
             (Some(Code::FencedInstanceId), _) => return Err(End::Replaced(error)),
             (Some(Code::UnreleasedInstanceId), _) => return Err(self.wait_for_instance(error).into()),
             _ if is_fatal => return Err(error.into()),
@@ -302,6 +306,11 @@ impl Session<'_> {
             _ => self.shared.fail(error),
         }
         Ok(())
+    }
+
+    fn has_lost_classic_session(&self) -> bool {
+        let context = self.consumer.context();
+        context.cluster.options.has_classic_protocol() && context.signals.lacks_session()
     }
 
     /// With the new protocol, a process that has crashed keeps its static id until its session ends.

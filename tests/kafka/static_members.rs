@@ -1,0 +1,50 @@
+//! Members with `group.instance.id`, which the group can fence.
+
+use std::time::Duration;
+
+use windlass::ErrorKind;
+use windlass::clock::{Clock, SystemClock};
+
+use crate::secured::{ack_after_outage, assert_fails};
+use crate::support::kafka::Kafka;
+use crate::support::{Ports, bounded, receive, until};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_ends_when_another_process_takes_its_id() {
+    let (kafka, queue) = (Kafka::shared().await, "replaced");
+    let broker = kafka.queue(queue, 1).await;
+    let open = async || kafka.open("replaced&group.instance.id=one").await.source(queue).await.unwrap();
+    let (old, new) = (open().await, open().await);
+    let ended = async {
+        loop {
+            match old.receive().await {
+                Err(error) if error.is_transient() => {}
+                other => break other,
+            }
+        }
+    };
+    assert_fails(
+        bounded("the old source ends", ended).await,
+        ErrorKind::Refused,
+        "give each process its own",
+    );
+    broker.publish(queue, "0").await.unwrap();
+    assert_eq!(receive(&new).await.message.body(), "0");
+}
+
+/// The restart gives the member a new session on the broker, while the client has given up its old one.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of a session; `tests/run long` runs it"]
+async fn a_commit_that_outlasts_its_session_does_not_end_the_source() {
+    let (kafka, queue) = (Kafka::start(Ports::claim().unwrap(), &[]).await, "outlasted");
+    let broker = kafka.queue(queue, 1).await;
+    let parameters = "outlasted&group.instance.id=one&session.timeout.ms=30000";
+    let source = kafka.open(parameters).await.source(queue).await.unwrap();
+    until("the first commit passes", async || kafka.committed(queue, queue, 0).await.is_some()).await;
+    kafka.server.kill();
+    // The time is the input: the renewal after 20 s waits for the broker, which returns after the end of the session.
+    SystemClock.sleep(Duration::from_secs(28)).await;
+    kafka.server.restart().await;
+    until("the broker is back", async || broker.publish(queue, "0").await.is_ok()).await;
+    assert_eq!(ack_after_outage(&source).await, "0");
+}
