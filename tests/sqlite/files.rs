@@ -157,6 +157,6 @@ async fn an_old_sqlite_gets_a_warning_if_an_application_shares_the_file() {
     let (file, _alone) = set_up().await;
     assert_eq!(logs.count("can lose commits"), 0);
     file.execute("CREATE TABLE customers (name TEXT)");
-    file.open("").await.list_queues().await.unwrap();
+    file.open("").await.publish("orders", "lamp").await.unwrap();
     assert_eq!(logs.count("can lose commits"), usize::from(rusqlite::version_number() < 3_051_003));
 }
