@@ -11,9 +11,9 @@ use crate::support::{Ports, bounded, receive, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_ends_when_another_process_takes_its_id() {
-    let (kafka, queue) = (Kafka::shared().await, "replaced");
+    let (kafka, queue) = (Kafka::shared().await, "ousted");
     let broker = kafka.queue(queue, 1).await;
-    let open = async || kafka.open("replaced&group.instance.id=one").await.source(queue).await.unwrap();
+    let open = async || kafka.open("ousted&group.instance.id=one").await.source(queue).await.unwrap();
     let (old, new) = (open().await, open().await);
     let ended = async {
         loop {
