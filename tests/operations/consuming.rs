@@ -268,23 +268,33 @@ async fn hang(node: &Node, scheme: &str, obeys: bool, logs: &Logs) {
     let consumer = QueueConsumer::new(remote.source(queue).await.unwrap(), handle).max_concurrent(4);
     let consumer = consumer.drain_timeout(Duration::from_millis(100)).start().unwrap();
     let log = || Vec::from_iter(logs.text().lines().filter(|line| line.contains(queue))).join("\n");
-    let wait = async |what: &str, is_done: &dyn Fn() -> bool| {
-        let done = until_at_most(Duration::from_secs(120), async || is_done().then_some(())).await;
-        assert!(done.is_some(), "{queue}: not in time: {what}; {:?}\n{}", consumer.stats(), log());
-    };
-
     let is_cancelled = || tokens.lock().unwrap().first().is_some_and(CancellationToken::is_cancelled);
-    wait("the token is cancelled", &is_cancelled).await;
-    broker.publish_all(queue, numbered(50)).try_collect::<()>().await.unwrap();
-    wait("the healthy messages run", &|| healthy.lock().unwrap().len() == 50).await;
-    let dlq = format!("{queue}.dlq");
-    let letter = until_some("the message is dead-lettered", async || {
-        // Under load, RabbitMQ 4.3 can leave a delivery unacknowledged beyond its time limit. A cut ends it instead.
+    // Under load, RabbitMQ 4.3 can leave a delivery unacknowledged beyond its time limit. A cut ends it instead.
+    let cut_if_overdue = async || {
         let before = consumer.stats();
         let has_ended = async || (consumer.stats() != before || before.dead_lettered > 0).then_some(());
         if until_at_most(Duration::from_secs(6), has_ended).await.is_none() {
             proxy.cut().await;
         }
+    };
+    let wait = async |what: &str, is_done: &dyn Fn() -> bool| {
+        let done = until_at_most(Duration::from_secs(120), async || {
+            // The first cancellation must come from the broker.
+            if !is_done() && is_cancelled() {
+                cut_if_overdue().await;
+            }
+            is_done().then_some(())
+        })
+        .await;
+        assert!(done.is_some(), "{queue}: not in time: {what}; {:?}\n{}", consumer.stats(), log());
+    };
+
+    wait("the token is cancelled", &is_cancelled).await;
+    broker.publish_all(queue, numbered(50)).try_collect::<()>().await.unwrap();
+    wait("the healthy messages run", &|| healthy.lock().unwrap().len() == 50).await;
+    let dlq = format!("{queue}.dlq");
+    let letter = until_some("the message is dead-lettered", async || {
+        cut_if_overdue().await;
         broker.browse(&dlq, 1).await.unwrap().pop()
     })
     .await;
