@@ -257,11 +257,12 @@ pub(crate) async fn a_deleted_claim_takes_nothing_from_a_rival_and_is_regained(s
     assert!(matches!(owner.health(), Health::NotReady { .. }), "{:?}", owner.health());
     assert_eq!(receive_id(&*rival).await, "a");
     rival.close().await.unwrap();
-    let publish = until("the first owner has the queue again", async || {
-        other.publish(queue, message("b")).await.is_ok()
-    });
+    let publish = async {
+        // NATS can confirm and drop a message while it creates a claim, as its page in the guide says.
+        until("the source is ready", async || owner.health() == Health::Ready).await;
+        until("the queue is back", async || other.publish(queue, message("b")).await.is_ok()).await;
+    };
     assert_eq!(tokio::join!(receive_id(&*owner), publish).0, "b");
-    until("the source is ready", async || owner.health() == Health::Ready).await;
 }
 
 pub(crate) async fn each_subscriber_gets_a_broadcast(site: &Site) {
