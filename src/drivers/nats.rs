@@ -24,6 +24,7 @@ mod publisher;
 mod pull;
 mod queues;
 mod receiver;
+mod recipients;
 mod registry;
 mod servers;
 mod settle;

@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
-use windlass::{Broker, ErrorKind, MessageSource};
+use windlass::{Broker, ErrorKind, MessageSource, Result};
 
 use crate::steps::{ack_next, ack_when_ready, assert_error, assert_works, dead_letter_next, nack_next};
 use crate::support::nats::{Cluster, Nats, Plain};
-use crate::support::topic_cases::topic_tests;
-use crate::support::{Logs, Proxy, log_to, until, until_some};
+use crate::support::topic_cases::{claim_while_publishing, topic_tests};
+use crate::support::{Direction, Logs, Proxy, log_to, until, until_some};
 
 async fn shared() -> &'static Nats {
     static SHARED: OnceCell<Nats> = OnceCell::const_new();
@@ -108,6 +108,91 @@ async fn the_name_of_a_lost_claim_is_free_without_its_messages() {
     until("the stream is empty", async || plain.count("mine").await == 0).await;
 }
 
+/// Leaves the stream of the claim `mine` as a crash does.
+async fn crash_owner(nats: &Nats) {
+    let proxy = Proxy::start(nats.server.port());
+    let broker = windlass::open(&format!("nats://127.0.0.1:{}?lease_ms=1000", proxy.port())).await.unwrap();
+    let (_owner, plain) = (broker.claim("mine").await.unwrap(), nats.plain().await);
+    disconnect(&proxy).await;
+    until("the lease is over", async || consumers(&plain, "mine").await == 0).await;
+}
+
+/// Publishes to `mine`, and holds the confirmation back while `meanwhile` runs.
+async fn publish_around<T>(
+    (nats, proxy, publisher): &(Nats, Proxy, Broker),
+    meanwhile: impl Future<Output = T>,
+) -> (Result<()>, T) {
+    let plain = nats.plain().await;
+    let last = async || plain.call("STREAM.INFO.mine", Value::Null).await["state"]["last_seq"].take();
+    let before = last().await;
+    proxy.stall(Direction::ToClient, true);
+    tokio::join!(publisher.publish("mine", "held"), async {
+        until("the server has confirmed the message", async || last().await != before).await;
+        let result = meanwhile.await;
+        proxy.stall(Direction::ToClient, false);
+        result
+    })
+}
+
+#[tokio::test]
+async fn a_claim_confirms_no_message_of_another_client_before_it_can_keep_it() {
+    let (nats, proxy, broker) = with_proxy().await;
+    let plain = nats.plain().await;
+    proxy.delay(Direction::ToBroker, Duration::from_millis(50));
+    let publish = until("a message is confirmed", async || {
+        plain.client.request("windlass.mine", "first".into()).await.is_ok()
+    });
+    let owner = tokio::join!(broker.claim("mine"), publish).0.unwrap();
+    plain.publish("windlass.mine", "second").await;
+    assert_eq!(ack_next(&owner).await.body(), "first");
+}
+
+#[tokio::test]
+async fn a_message_that_is_confirmed_while_a_crashed_claim_is_replaced_arrives() {
+    let (nats, proxy, publisher) = with_proxy().await;
+    proxy.delay(Direction::ToClient, Duration::from_millis(20));
+    crash_owner(&nats).await;
+    claim_while_publishing(&nats.broker().await, &publisher, "mine").await;
+}
+
+#[tokio::test]
+async fn a_new_owner_does_not_hide_that_a_crashed_claim_has_dropped_a_message() {
+    let site @ (nats, _, publisher) = &with_proxy().await;
+    crash_owner(nats).await;
+    let broker = nats.broker().await;
+    let (published, heir) = publish_around(site, broker.claim("mine")).await;
+    assert_error(published, ErrorKind::Unroutable, "mine");
+    publisher.publish("mine", "again").await.unwrap();
+    assert_eq!(ack_next(&heir.unwrap()).await.body(), "again");
+}
+
+#[tokio::test]
+async fn a_reply_is_confirmed_if_its_receiver_closes_at_once_also_after_a_crash() {
+    let site @ (nats, _, publisher) = &with_proxy().await;
+    crash_owner(nats).await;
+    assert_error(publisher.publish("mine", "lost").await, ErrorKind::Unroutable, "mine");
+    let broker = nats.broker().await;
+    let owner = broker.claim("mine").await.unwrap();
+    let receive = async {
+        assert_eq!(ack_next(&owner).await.body(), "held");
+        owner.close().await.unwrap();
+    };
+    publish_around(site, receive).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn a_reply_is_confirmed_if_its_receiver_closes_and_claims_the_name_again() {
+    let site @ (nats, ..) = &with_proxy().await;
+    let broker = nats.broker().await;
+    let owner = broker.claim("mine").await.unwrap();
+    let receive = async {
+        assert_eq!(ack_next(&owner).await.body(), "held");
+        owner.close().await.unwrap();
+        broker.claim("mine").await.unwrap()
+    };
+    publish_around(site, receive).await.0.unwrap();
+}
+
 #[tokio::test]
 async fn sources_return_after_an_outage_that_has_outlasted_their_lease() {
     let (nats, proxy, broker) = with_proxy().await;
@@ -117,7 +202,7 @@ async fn sources_return_after_an_outage_that_has_outlasted_their_lease() {
     proxy.refuse(false).await;
     until("both are back", async || other.list_queues().await.unwrap().len() == 2).await;
     other.broadcast("news", "new").await.unwrap();
-    other.publish("mine", "new").await.unwrap();
+    until("the claim takes messages", async || other.publish("mine", "new").await.is_ok()).await;
     for source in [subscriber, owner] {
         assert_eq!(ack_when_ready(&source).await.body(), "new");
     }

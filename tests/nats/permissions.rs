@@ -13,7 +13,7 @@ use crate::steps::{
     ack_next, ack_when_ready, assert_error, assert_works, dead_letter_next, group, nack_next,
 };
 use crate::support::nats::Nats;
-use crate::support::{bounded, receive, until};
+use crate::support::{Logs, bounded, log_to, receive, until};
 
 /// The subjects to which each task publishes, if `NAME` stands for each stream that it uses.
 const PUBLISH: &str = "windlass.NAME";
@@ -24,7 +24,7 @@ const BROWSE: &str = "$JS.API.STREAM.MSG.GET.NAME";
 const CREATE: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.windlass";
 
 const OWN: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.* $JS.API.CONSUMER.DELETE.NAME.*";
-const DELETE: &str = "$JS.API.STREAM.DELETE.NAME";
+const CLAIM: &str = "$JS.API.STREAM.UPDATE.NAME $JS.API.STREAM.DELETE.NAME";
 
 /// Starts a server. Each user has rules for streams. A client without a login may do anything.
 async fn start(users: &[(&str, &[(&str, &str)])]) -> Nats {
@@ -76,7 +76,7 @@ async fn topics_and_claims_work_with_their_rules() {
     let nats = start(&[
         ("publisher", &[(topic, PUBLISH), (queue, PUBLISH)]),
         ("subscriber", &source(topic, "news~dlq")),
-        ("claimant", &[&source(queue, "mine~dlq")[..], &[(queue, DELETE)]].concat()),
+        ("claimant", &[&source(queue, "mine~dlq")[..], &[(queue, CLAIM)]].concat()),
     ])
     .await;
     let (publisher, subscriber, claimant) =
@@ -90,6 +90,33 @@ async fn topics_and_claims_work_with_their_rules() {
         assert_eq!(dead_letter_next(&source).await.body(), "lamp");
         source.close().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_publisher_that_may_not_check_the_owner_of_a_claim_warns_once() {
+    let (nats, logs) = (start(&[("publisher", &[("*", PUBLISH)])]).await, Logs::default());
+    let (publisher, claimant) = (login(&nats, "publisher").await, nats.broker().await);
+    let _logging = log_to(logs.clone());
+    for queue in ["mine", "yours"] {
+        let owner = claimant.claim(queue).await.unwrap();
+        publisher.publish(queue, "lamp").await.unwrap();
+        assert_eq!(ack_next(&owner).await.body(), "lamp");
+    }
+    let text = logs.text();
+    assert_eq!(logs.count("may not check the owner"), 1, "{text}");
+    assert!(text.contains("WARN") && text.contains("CONSUMER.INFO.mine"), "{text}");
+}
+
+#[tokio::test]
+async fn a_claim_that_may_not_update_its_stream_leaves_nothing() {
+    let rules = [FIND, RECEIVE, OWN, "$JS.API.STREAM.DELETE.NAME"].map(|rule| ("mine", rule));
+    let nats = start(&[("claimant", &rules)]).await;
+    assert_error(
+        login(&nats, "claimant").await.claim("mine").await,
+        ErrorKind::Refused,
+        "STREAM.UPDATE.mine",
+    );
+    assert_eq!(nats.plain().await.call("STREAM.NAMES", json!({})).await["total"], 0);
 }
 
 #[tokio::test]

@@ -42,6 +42,7 @@ macro_rules! topic_tests {
                 the_dead_letters_of_a_claimed_queue_outlive_it: topic_site(),
                 closing_a_claim_keeps_a_queue_that_has_replaced_it: topic_site(),
                 a_deleted_claim_takes_nothing_from_a_rival_and_is_regained: topic_site(),
+                a_message_that_is_confirmed_during_a_claim_arrives: topic_site(),
                 each_subscriber_gets_a_broadcast: topic_site(),
                 broadcasts_keep_their_order_and_their_topic: topic_site(),
                 a_retry_reaches_only_its_subscriber: topic_site(),
@@ -257,12 +258,33 @@ pub(crate) async fn a_deleted_claim_takes_nothing_from_a_rival_and_is_regained(s
     assert!(matches!(owner.health(), Health::NotReady { .. }), "{:?}", owner.health());
     assert_eq!(receive_id(&*rival).await, "a");
     rival.close().await.unwrap();
-    let publish = async {
-        // NATS can confirm and drop a message while it creates a claim, as its page in the guide says.
-        until("the source is ready", async || owner.health() == Health::Ready).await;
-        until("the queue is back", async || other.publish(queue, message("b")).await.is_ok()).await;
-    };
+    let publish = until("the first owner has the queue again", async || {
+        other.publish(queue, message("b")).await.is_ok()
+    });
     assert_eq!(tokio::join!(receive_id(&*owner), publish).0, "b");
+    until("the source is ready", async || owner.health() == Health::Ready).await;
+}
+
+/// Claims a queue while `publisher` tries it without a pause. The first message that is confirmed must arrive.
+pub(crate) async fn claim_while_publishing(claimant: &Broker, publisher: &Broker, queue: &str) {
+    let publish = async {
+        while let Err(error) = publisher.publish(queue, message("first")).await {
+            assert_eq!(error.kind(), ErrorKind::Unroutable, "{error}");
+            tokio::task::yield_now().await;
+        }
+    };
+    let (owner, ()) = tokio::join!(claimant.claim(queue), bounded("a publish is confirmed", publish));
+    let owner = owner.unwrap();
+    publisher.publish(queue, message("second")).await.unwrap();
+    assert_eq!(receive_id(&*owner).await, "first");
+    owner.close().await.unwrap();
+}
+
+pub(crate) async fn a_message_that_is_confirmed_during_a_claim_arrives(site: &Site) {
+    let (broker, other) = site.connect_twice().await;
+    for _ in 0..10 {
+        claim_while_publishing(&broker, &other, "awaited").await;
+    }
 }
 
 pub(crate) async fn each_subscriber_gets_a_broadcast(site: &Site) {

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::connection::{LIMIT, Session};
 use super::errors::{Refusal, unready};
@@ -51,6 +51,12 @@ pub(super) struct Stream {
     pub(super) num_replicas: u8,
     pub(super) allow_msg_schedules: bool,
     pub(super) sealed: bool,
+    /// The sequence at which the stream has started, or 0 for the default.
+    pub(super) first_seq: u64,
+    pub(super) metadata: BTreeMap<String, String>,
+    /// All settings, as the server has sent them. An update must repeat them.
+    #[serde(skip)]
+    original: Map<String, Value>,
     #[serde(skip)]
     pub(super) content: Content,
 }
@@ -62,6 +68,7 @@ pub(super) struct Content {
     pub(super) messages: i64,
     pub(super) bytes: i64,
     pub(super) first_seq: u64,
+    pub(super) last_seq: u64,
     pub(super) consumer_count: usize,
     /// The time at which the oldest one has arrived, in the format of RFC 3339.
     pub(super) first_ts: String,
@@ -75,7 +82,12 @@ impl Stream {
 
     /// Returns true for a stream like those of `create_queue` or `claim`, which no other program reads.
     pub(super) fn is_own(&self) -> bool {
-        self.is_work_queue() && self.subjects.contains(&names::subject(&self.name)) || self.is_claim()
+        self.is_work_queue() && self.has_main_subject() || self.is_claim()
+    }
+
+    /// Returns true if the stream takes the messages of `publish`. That of a claim does once it has had an owner.
+    pub(super) fn has_main_subject(&self) -> bool {
+        self.subjects.contains(&names::subject(&self.name))
     }
 
     pub(super) fn is_claim(&self) -> bool {
@@ -85,9 +97,16 @@ impl Stream {
 
 #[derive(Deserialize)]
 struct StreamInfo {
+    #[serde(deserialize_with = "with_original")]
     config: Stream,
     #[serde(default)]
     state: Content,
+}
+
+fn with_original<'de, D: Deserializer<'de>>(json: D) -> Result<Stream, D::Error> {
+    let original = Map::deserialize(json)?;
+    let stream = Stream::deserialize(&original).map_err(serde::de::Error::custom)?;
+    Ok(Stream { original, ..stream })
 }
 
 impl From<StreamInfo> for Stream {
@@ -353,6 +372,13 @@ impl Api<'_> {
         self.call::<IgnoredAny>(format!("STREAM.CREATE.{name}"), config, &[Refusal::STREAM_EXISTS])
             .await
             .map(drop)
+    }
+
+    /// Adds subjects to a stream. The server refuses this if a work queue has replaced a stream of another kind.
+    pub(super) async fn add_subjects(self, stream: Stream, subjects: &[String]) -> Result<()> {
+        let mut config = stream.original;
+        config.insert("subjects".into(), [subjects, &stream.subjects].concat().into());
+        self.call::<IgnoredAny>(format!("STREAM.UPDATE.{}", stream.name), config.into(), &[]).await.map(drop)
     }
 
     pub(super) async fn delete_stream(self, name: &str) -> Result<()> {

@@ -1,35 +1,29 @@
 //! Finds out if a claimed queue has an owner, and removes one that has none.
 //!
-//! The server cannot delete a stream by itself. So the stream of a crashed owner stays until a process removes it. It
-//! has no consumer, and therefore drops each message that it confirms.
+//! The server cannot delete a stream by itself. So the stream of a crashed owner stays until a process removes it.
 
-use std::collections::HashMap;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
 use uuid::Uuid;
 
-use super::LOG;
 use super::api::{Api, Consumer, OWNER, Stream};
 use super::names::{self, DEFAULT_GROUP};
-use crate::clock::{Clock, SystemClock, after, within};
-use crate::error::{Chain, Escaped, Result};
+use crate::clock::{Clock, SystemClock};
+use crate::error::Result;
 
 /// The sequences of a claimed queue are above this one, so a publisher recognizes such a queue by its confirmation.
 pub(super) const LOWEST_SEQUENCE: u64 = 1_000_000_000_000_000;
+
+/// The entry in the metadata of a stream that has replaced the stream of a crashed owner.
+pub(super) const FOLLOWS_CRASH: &str = "windlass_follows_crash";
 
 /// The start of the name under which a process holds a claim while it deletes the stream, and the lease for that.
 const REMOVER: &str = "remover-";
 pub(super) const REMOVAL_LEASE: Duration = Duration::from_secs(5);
 
-/// The time for which a publisher assumes that an owner is still there, and the time limit for asking.
-const TRUST: Duration = Duration::from_secs(1);
-
-/// The time after which a publisher forgets a queue.
-const MEMORY: Duration = Duration::from_secs(60);
-
-/// Returns the first sequence of a new stream. It grows with the time, so a late ack of an earlier owner hits no message.
+/// Returns the first sequence of a new stream. It grows with the time, so that no ack and no confirmation of an earlier
+/// stream is taken for one of this stream.
 pub(super) fn first_sequence() -> u64 {
     let micros = SystemClock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     u64::try_from(micros).unwrap_or(0).max(LOWEST_SEQUENCE)
@@ -98,49 +92,4 @@ pub(super) async fn remove_if_expired(api: Api<'_>, stream: &str) -> Result<bool
         Some(holder) if holder == remover => api.delete_stream(stream).await.map(|()| true),
         holder => Ok(holder.is_none_or(|holder| is_remover(&holder))),
     }
-}
-
-/// The claimed queues to which a connection has published. Each has the start of its last check, and true if it had an owner.
-#[derive(Default)]
-pub(super) struct Recipients(Mutex<HashMap<String, (Instant, bool)>>);
-
-impl Recipients {
-    /// Returns true if a stream has dropped the message that it has just confirmed. Returns false if that is unknown.
-    pub(super) async fn has_dropped(&self, api: Api<'_>, stream: &str) -> bool {
-        let confirmed_at = SystemClock.now();
-        let check = async {
-            // Concurrent publishes share one check.
-            let mut known = self.0.lock().await;
-            let (last, now) = (known.get(stream).copied(), SystemClock.now());
-            match last {
-                Some((at, true)) if now < after(at, TRUST) => return false,
-                Some((at, false)) if confirmed_at <= at => return true,
-                _ => known.retain(|_, (at, _)| now < after(*at, MEMORY)),
-            }
-            // This result stays if the check fails, so that not each message waits for another one.
-            known.insert(stream.to_owned(), (now, true));
-            match has_owner(api, stream).await {
-                Ok(found) => {
-                    // An owner can have handled the message, and then have deleted its stream.
-                    let has_owner = found.unwrap_or_else(|| last.is_none_or(|(_, had_owner)| had_owner));
-                    known.insert(stream.to_owned(), (now, has_owner));
-                    !has_owner
-                }
-                Err(error) => {
-                    let error = Chain(&error);
-                    tracing::debug!(target: LOG, stream, error = %Escaped(&error), "cannot check the owner of a claimed queue");
-                    false
-                }
-            }
-        };
-        within(&SystemClock, TRUST * 2, check).await.unwrap_or(false)
-    }
-}
-
-/// Returns `None` if the stream is gone. The stream of another program needs no owner.
-async fn has_owner(api: Api<'_>, stream: &str) -> Result<Option<bool>> {
-    if live_owner(api, stream, DEFAULT_GROUP).await?.is_some() {
-        return Ok(Some(true));
-    }
-    Ok(api.stream(stream).await?.map(|found| !found.is_claim()))
 }

@@ -24,6 +24,11 @@ pub(super) fn queue_of(name: &str) -> Option<String> {
     (stream(&queue) == name).then(|| queue.into_owned())
 }
 
+/// Returns the subjects of a queue: that of its messages, and those of delayed messages and parts.
+pub(super) fn subjects(stream: &str) -> [String; 2] {
+    [subject(stream), format!("{}.>", subject(stream))]
+}
+
 /// Returns the subject of the parts of large copies.
 pub(super) fn parts(stream: &str) -> String {
     format!("windlass.{stream}.parts")

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use uuid::Uuid;
 
 use super::api::{Api, ELECTION_PAUSE, Stream};
-use super::claims::{self, Recipients};
+use super::claims;
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, unready};
 use super::line::Line;
@@ -19,6 +19,7 @@ use super::message::{self, Block};
 use super::names::{self, Names, redrive_queue};
 use super::parts;
 use super::queues::is_private;
+use super::recipients::Recipients;
 use super::registry::NatsRegistry;
 use super::subjects::{Subjects, matches};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
@@ -188,9 +189,9 @@ impl Publisher {
             stored.map(|stored| sequence.store(stored, Ordering::Relaxed))
         };
         self.send(&target, message, store).await?;
-        if sequence.load(Ordering::Relaxed) >= claims::LOWEST_SEQUENCE
+        if let sequence @ claims::LOWEST_SEQUENCE.. = sequence.load(Ordering::Relaxed)
             && let Some(session) = self.connection.current()
-            && Box::pin(self.recipients.has_dropped(api(&session), target.stream)).await
+            && Box::pin(self.recipients.has_dropped(api(&session), target.stream, sequence)).await
         {
             self.owners.sweep();
             return Err((target.unroutable)(None));
@@ -296,7 +297,10 @@ impl Publisher {
 }
 
 fn no_queue(found: Option<Stream>) -> Error {
-    let Some(Stream { name, .. }) = found else { return Error::new(ErrorKind::Unroutable, "publish") };
+    // A claim is missing until it has its subjects.
+    let Some(Stream { name, .. }) = found.filter(|found| !found.is_claim()) else {
+        return Error::new(ErrorKind::Unroutable, "publish");
+    };
     Error::new(ErrorKind::Invalid, "publish")
         .with_message(format!("stream \"{name}\" has subjects of its own; choose one with `publish_to`"))
 }

@@ -210,11 +210,11 @@ fn consumer_config(stream: &str, ack_wait: i64) -> Value {
 }
 
 pub(super) fn stream_config(session: &Session, name: &str, origin: Option<&Queue>, may_delay: bool) -> Value {
-    let (options, subject) = (&session.options, names::subject(name));
+    let options = &session.options;
     let replicas = options.replicas.map(NonZeroU8::get).or(origin.map(|origin| origin.stream.num_replicas));
     let mut config = json!({
         "name": name,
-        "subjects": [subject, format!("{subject}.>")],
+        "subjects": names::subjects(name),
         "retention": "workqueue",
         "storage": "file",
         "num_replicas": replicas.unwrap_or(1),

@@ -3,6 +3,9 @@
 //! A topic and a claimed queue are streams that keep a message only while a consumer needs it. Each owner has two
 //! consumers, which the server deletes when the heartbeats stop. One delivers the messages, and the other is the lease.
 //! One alone would not do, because newer servers keep a consumer until its last retry is due.
+//!
+//! Without a consumer, such a stream confirms messages and drops them. So the stream of a claim gets its subjects only
+//! after both consumers, and a new owner replaces the stream of a crashed one.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -12,7 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::api::Api;
+use super::api::{Api, Stream};
 use super::claims::{self, REMOVAL_LEASE, live_owner, owned_config, owner_of};
 use super::connection::{LIMIT, Session};
 use super::errors::unready;
@@ -59,10 +62,15 @@ impl Registry for NatsRegistry {
         if ownership.topic.is_some() {
             self.note_topic(&address.stream);
         }
-        if !Box::pin(take_lease(api, ownership, &address)).await? {
-            return Ok(false);
-        }
-        let Err(error) = Box::pin(create_reader(api, ownership, &address)).await else { return Ok(true) };
+        let Some(stream) = Box::pin(take_lease(api, ownership, &address)).await? else { return Ok(false) };
+        let finish = async {
+            create_reader(api, ownership, &address).await?;
+            match stream.is_claim() && !stream.has_main_subject() {
+                true => api.add_subjects(stream, &names::subjects(&address.stream)).await,
+                false => Ok(()),
+            }
+        };
+        let Err(error) = Box::pin(finish).await else { return Ok(true) };
         // The caller may try again at once.
         if let Err(error) = Box::pin(self.release(ownership)).await {
             let (queue, error) = (ownership.name(), Chain(&error));
@@ -122,21 +130,31 @@ impl Registry for NatsRegistry {
     }
 }
 
-/// Creates the stream and the lease. Returns false if another queue has the name.
-async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> Result<bool> {
+/// Creates the stream and the lease. Returns the stream, or `None` if another queue has the name.
+async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> Result<Option<Stream>> {
     let (Address { stream, consumer }, is_claim) = (address, ownership.topic.is_none());
     let end = after(SystemClock.now(), REMOVAL_LEASE + Duration::from_secs(2));
+    let mut follows_crash = false;
     while SystemClock.now() < end {
         match api.stream(stream).await? {
-            Some(found) if is_claim && !found.is_claim() => return Ok(false),
+            Some(found) if is_claim && !found.is_claim() => return Ok(None),
             Some(found) if found.retention != "interest" => {
                 let text =
                     format!("stream \"{stream}\" is not from `subscribe`; delete it, or use another topic");
                 return Err(api.error(ErrorKind::Unsupported, text));
             }
-            Some(_) => {
+            Some(found) => {
                 match claims::take_lease(api, stream, consumer, &ownership.owner, ownership.lease).await? {
-                    Some(holder) if !claims::is_remover(&holder) => return Ok(holder == ownership.owner),
+                    Some(holder) if holder == ownership.owner => {
+                        // This call can be a repetition, so a used stream can also be that of this owner.
+                        let is_used = is_claim && found.has_main_subject();
+                        if !is_used || owner_of(api, stream, consumer).await? == Some(holder) {
+                            return Ok(Some(found));
+                        }
+                        api.delete_stream(stream).await?;
+                        follows_crash = true;
+                    }
+                    Some(holder) if !claims::is_remover(&holder) => return Ok(None),
                     _ => SystemClock.sleep(PAUSE).await,
                 }
             }
@@ -144,7 +162,11 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
                 if is_claim {
                     twins::check_new(api, stream, consumer).await?;
                 }
-                api.create_stream(stream, stream_config(api.session, stream, is_claim)).await?;
+                let mut config = stream_config(api.session, stream, is_claim);
+                if follows_crash {
+                    config["metadata"] = json!({ claims::FOLLOWS_CRASH: "true" });
+                }
+                api.create_stream(stream, config).await?;
             }
         }
     }
@@ -155,14 +177,13 @@ fn stream_config(session: &Session, stream: &str, is_claim: bool) -> Value {
     let mut config = queues::stream_config(session, stream, None, is_claim);
     config["retention"] = "interest".into();
     if is_claim {
-        let subject = names::subject(stream);
-        config["subjects"] = json!([subject, format!("{subject}.>"), names::claim_mark(stream)]);
+        config["subjects"] = json!([names::claim_mark(stream)]);
         config["first_seq"] = claims::first_sequence().into();
     }
     config
 }
 
-/// Creates the consumer that delivers the messages. That of an earlier owner goes first, and its messages with it.
+/// Creates the consumer that delivers the messages. That of an earlier owner goes first.
 async fn create_reader(api: Api<'_>, ownership: &Ownership, address: &Address) -> Result<()> {
     let Address { stream, consumer } = address;
     match api.consumer(stream, consumer).await? {
