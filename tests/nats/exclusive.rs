@@ -278,21 +278,3 @@ async fn a_claim_has_one_owner_in_a_cluster() {
         }
     }
 }
-
-#[tokio::test]
-async fn a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_that_name() {
-    let broker = windlass::open(&shared().await.url()).await.unwrap();
-    let other = windlass::open(&shared().await.url()).await.unwrap();
-    broker.create_queue("deleted-then-claimed").await.unwrap();
-    let earlier = broker.source("deleted-then-claimed").await.unwrap();
-    other.delete_queue("deleted-then-claimed").await.unwrap();
-    crate::support::bounded("the error", earlier.receive()).await.unwrap_err();
-    let owner = other.claim("deleted-then-claimed").await.unwrap();
-    other.publish("deleted-then-claimed", "lamp").await.unwrap();
-    until("the source finds the claim", async || {
-        let error = earlier.receive().await.unwrap_err();
-        error.kind() == ErrorKind::AlreadyClaimed && error.is_transient()
-    })
-    .await;
-    assert_eq!(crate::support::receive(&owner).await.message.body(), "lamp");
-}

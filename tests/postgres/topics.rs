@@ -134,22 +134,6 @@ async fn a_claim_survives_a_lost_connection_and_is_regained_after_a_long_outage(
 }
 
 #[tokio::test]
-async fn a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_that_name() {
-    let (broker, _, queue) = crate::set_up("deleted-then-claimed").await;
-    let other = windlass::open(&url(shared_server().await)).await.unwrap();
-    let source = broker.source(&queue).await.unwrap();
-    broker.delete_queue(&queue).await.unwrap();
-    assert_fails(bounded("receive", source.receive()).await, ErrorKind::NotFound, &queue);
-    let owner = other.claim(&queue).await.unwrap();
-    other.publish(&queue, message("a")).await.unwrap();
-    until("the source finds the claim", async || {
-        source.receive().await.unwrap_err().kind() == ErrorKind::AlreadyClaimed
-    })
-    .await;
-    assert_eq!(receive_id(&*owner).await, "a");
-}
-
-#[tokio::test]
 async fn a_broadcast_reaches_all_subscribers_or_none_and_notifies_each() {
     let (_, url) = new_database("atomic").await;
     let (client, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());

@@ -42,6 +42,7 @@ macro_rules! topic_tests {
                 the_dead_letters_of_a_claimed_queue_outlive_it: topic_site(),
                 closing_a_claim_keeps_a_queue_that_has_replaced_it: topic_site(),
                 a_deleted_claim_takes_nothing_from_a_rival_and_is_regained: topic_site(),
+                a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_that_name: topic_site(),
                 a_message_that_is_confirmed_during_a_claim_arrives: topic_site(),
                 each_subscriber_gets_a_broadcast: topic_site(),
                 broadcasts_keep_their_order_and_their_topic: topic_site(),
@@ -263,6 +264,28 @@ pub(crate) async fn a_deleted_claim_takes_nothing_from_a_rival_and_is_regained(s
     });
     assert_eq!(tokio::join!(receive_id(&*owner), publish).0, "b");
     until("the source is ready", async || owner.health() == Health::Ready).await;
+}
+
+pub(crate) async fn a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_that_name(site: &Site) {
+    let ((broker, other), queue) = (site.connect_twice().await, "deleted-then-claimed");
+    broker.create_queue(queue).await.unwrap();
+    let earlier = broker.source(queue).await.unwrap();
+    broker.publish(queue, message("a")).await.unwrap();
+    assert_eq!(receive_id(&*earlier).await, "a");
+    other.delete_queue(queue).await.unwrap();
+    let owner = other.claim(queue).await.unwrap();
+    other.publish(queue, message("b")).await.unwrap();
+    until("the source finds the claim", async || {
+        let error = earlier.receive().await.unwrap_err();
+        error.kind() == ErrorKind::AlreadyClaimed && error.is_transient()
+    })
+    .await;
+    let kept = receive(&owner).await.message;
+    assert_eq!((kept.id(), kept.attempt()), ("b", 1));
+    owner.close().await.unwrap();
+    other.create_queue(queue).await.unwrap();
+    other.publish(queue, message("c")).await.unwrap();
+    assert_eq!(receive_id(&*earlier).await, "c");
 }
 
 /// Claims a queue while `publisher` tries it without a pause. The first message that is confirmed must arrive.

@@ -36,8 +36,11 @@ pub(super) fn ended(reason: Option<&definitions::Error>) -> Error {
         Some(ErrorCondition::AmqpError(AmqpError::NotFound | AmqpError::ResourceDeleted)) => {
             Error::new(ErrorKind::NotFound, "access").with_message(text)
         }
-        Some(ErrorCondition::AmqpError(AmqpError::ResourceLimitExceeded | AmqpError::ResourceLocked)) => {
+        Some(ErrorCondition::AmqpError(AmqpError::ResourceLimitExceeded)) => {
             Error::new(ErrorKind::Refused, "access").with_message(text)
+        }
+        Some(ErrorCondition::AmqpError(AmqpError::ResourceLocked)) => {
+            Error::new(ErrorKind::AlreadyClaimed, "access").with_message(text).with_transient(true)
         }
         _ => lost(text),
     }

@@ -135,6 +135,9 @@ impl BuiltinDriver for MemoryDriver {
                 self.regain(&mut store)?;
             }
             let queue = store.queue(&self.queue)?;
+            if queue.exclusive && !self.is_owner {
+                return Err(taken("receive", &self.queue).with_transient(true));
+            }
             queue.fail(Operation::Receive)?;
             queue.advance(now);
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));

@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use super::api::{Api, Consumer, Stored};
 use super::checks;
 use super::message::Place;
-use super::names::{self, DEFAULT_GROUP, Names, redrive_queue};
+use super::names::{self, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::parts;
 use super::queues::Queue;
 use crate::broker::{ListedQueue, QueueStats, Visitor};
@@ -39,8 +39,8 @@ pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
         let configs = listed.map(|consumer| &consumer.config);
         let durable =
             configs.filter(|config| !config.durable_name.is_empty() && config.deliver_subject.is_empty());
-        let groups =
-            durable.map(|config| Some(config.durable_name.clone()).filter(|group| group != DEFAULT_GROUP));
+        let is_group = |name: &String| name != DEFAULT_GROUP && name != CLAIMANT;
+        let groups = durable.map(|config| Some(config.durable_name.clone()).filter(is_group));
         Ok::<_, Error>(groups.map(|group| ListedQueue { group, ..ListedQueue::new(&queue) }).collect())
     };
     let mut queues: Vec<_> =

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::api::{Api, Consumer, OWNER, Stream};
-use super::names::{self, DEFAULT_GROUP};
+use super::names::{self, CLAIMANT};
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 
@@ -82,13 +82,13 @@ pub(super) fn is_remover(owner: &str) -> bool {
 
 /// Returns true for the stream of a claim without an owner. Such a queue counts as missing.
 pub(super) async fn is_expired(api: Api<'_>, stream: &Stream) -> Result<bool> {
-    Ok(stream.is_claim() && Box::pin(live_owner(api, &stream.name, DEFAULT_GROUP)).await?.is_none())
+    Ok(stream.is_claim() && Box::pin(live_owner(api, &stream.name, CLAIMANT)).await?.is_none())
 }
 
 /// Deletes the stream of a claim, and returns false if it has an owner. Takes the lease first, to keep new owners out.
 pub(super) async fn remove_if_expired(api: Api<'_>, stream: &str) -> Result<bool> {
     let remover = format!("{REMOVER}{}", Uuid::new_v4().simple());
-    match take_lease(api, stream, DEFAULT_GROUP, &remover, REMOVAL_LEASE).await? {
+    match take_lease(api, stream, CLAIMANT, &remover, REMOVAL_LEASE).await? {
         Some(holder) if holder == remover => api.delete_stream(stream).await.map(|()| true),
         holder => Ok(holder.is_none_or(|holder| is_remover(&holder))),
     }

@@ -10,7 +10,6 @@ use super::checks;
 use super::connection::Session;
 use super::delivery::{Epoch, Numbers};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::exclusive::taken;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The time limit for reading a consumer. Deliveries and acks often work while the API of a cluster does not.
@@ -25,8 +24,6 @@ pub(super) struct Durable {
     pub(super) name: String,
     /// True if the stream is from `create_queue`, so that the consumer needs a certain filter.
     is_own: bool,
-    /// True for the source of a claim or a subscriber.
-    is_owner: bool,
     state: Mutex<State>,
 }
 
@@ -61,7 +58,6 @@ impl Mark {
 impl Durable {
     pub(super) fn new(session: &Arc<Session>, known: Consumer, is_own: bool) -> Self {
         let (stream, name) = (known.stream_name.clone(), known.name.clone());
-        let is_owner = known.owner().is_some();
         let state = State {
             known: Arc::new(known),
             read_at: SystemClock.now(),
@@ -72,7 +68,7 @@ impl Durable {
             epoch: Arc::default(),
             newest: Position::default(),
         };
-        Self { stream, name, is_own, is_owner, state: Mutex::new(state) }
+        Self { stream, name, is_own, state: Mutex::new(state) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -125,11 +121,7 @@ impl Durable {
             if is_another(&state.known, found, if is_exact { Duration::ZERO } else { CREATION_DRIFT }) {
                 state.restart(0);
             }
-            state.fault = match found.owner().is_some() && !self.is_owner {
-                // The queue was deleted, and its name was claimed.
-                true => Some(taken("receive", &self.stream).with_transient(true)),
-                false => checks::may_fetch(found, self.is_own).err(),
-            };
+            state.fault = checks::may_fetch(found, self.is_own).err();
             state.known = Arc::clone(found);
         }
         (state.read_at, state.read_on) = (began, Arc::downgrade(session));

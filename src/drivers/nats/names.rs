@@ -14,6 +14,9 @@ use crate::source::SourceOptions;
 /// The end of the name of a topic's stream.
 const TOPIC: &str = "=topic";
 
+/// The consumer of a claim. It is not the default one, so the sources of an earlier queue with that name get nothing.
+pub(super) const CLAIMANT: &str = "windlass-claim";
+
 /// The end of the name of a consumer that is the lease of another.
 const LEASE: &str = "-lease";
 
@@ -73,8 +76,7 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn of(ownership: &Ownership) -> Self {
         let subscriber = ownership.topic.as_ref().and_then(|_| Self::of_subscriber(&ownership.queue));
-        subscriber
-            .unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: DEFAULT_GROUP.into() })
+        subscriber.unwrap_or_else(|| Self { stream: stream(&ownership.queue), consumer: CLAIMANT.into() })
     }
 
     /// Reads the name of a subscriber's queue: its topic, a dot, and 12 hexadecimal digits.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::api::{Api, Consumer, ELECTION_PAUSE, Stream};
 use super::connection::Session;
-use super::names::{self, Address, DEFAULT_GROUP, Names, redrive_queue};
+use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, twins};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::common::exclusive::taken;
@@ -34,7 +34,8 @@ impl Queue {
         if claims::is_expired(api, &stream).await? {
             return Ok(None);
         }
-        match api.consumer(&name, group).await? {
+        let consumer = if stream.is_claim() && group == DEFAULT_GROUP { CLAIMANT } else { group };
+        match api.consumer(&name, consumer).await? {
             Some(consumer) => Ok(Some(Self { stream, consumer })),
             None if is_private(&stream, group) => Ok(None),
             None => Err(api.error(
@@ -114,7 +115,9 @@ impl Queue {
         let name = names::stream(queue);
         let mut found = api.stream(&name).await?;
         // Another source may be creating the queue.
-        if found.as_ref().is_some_and(Stream::is_own) && api.consumer(&name, DEFAULT_GROUP).await?.is_none() {
+        if found.as_ref().is_some_and(|found| found.is_own() && !found.is_claim())
+            && api.consumer(&name, DEFAULT_GROUP).await?.is_none()
+        {
             found = None;
         }
         let stream = match found {
@@ -159,7 +162,7 @@ async fn create_one(api: Api<'_>, queue: &str, origin: Option<&Queue>) -> Result
     let stream = match Box::pin(find_unclaimed(api, queue)).await? {
         Some(stream) => stream,
         None => {
-            twins::check_new(api, &name, DEFAULT_GROUP).await?;
+            twins::check_new(api, &name).await?;
             let may_delay = origin.is_none() && !is_dead_letter_queue(queue);
             api.create_stream(&name, stream_config(api.session, &name, origin, may_delay)).await?;
             Box::pin(find_unclaimed(api, queue)).await?.ok_or_else(|| missing(api.operation, queue))?

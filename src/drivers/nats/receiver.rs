@@ -19,6 +19,7 @@ use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::common::driver::Fetch;
+use crate::drivers::common::exclusive::taken;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
@@ -114,7 +115,8 @@ impl Receiver {
     pub(super) async fn open(session: &Arc<Session>, names: Names) -> Result<Self> {
         let (main, redriven) = Box::pin(Queue::open(Api { session, operation: "open" }, &names)).await?;
         let puller = |Queue { stream, consumer }| {
-            let is_own = is_private(&stream, &consumer.name) && !names.is_dead_letter_queue();
+            let is_own =
+                (is_private(&stream, &consumer.name) || stream.is_claim()) && !names.is_dead_letter_queue();
             Arc::new(Puller::new(&session.options.api_prefix, Durable::new(session, consumer, is_own)))
         };
         let (main, redriven, now) = (puller(main), redriven.map(puller), SystemClock.now());
@@ -247,7 +249,8 @@ impl Receiver {
         parts::read(api, Frame { subject, headers, body, ..Frame::default() }, &place, deliveries).await
     }
 
-    /// Returns the error that names a deleted stream or consumer. `None` if both exist, or if that is unknown.
+    /// Returns the error that names a deleted stream or consumer, or the claim that has taken their name. `None` if both
+    /// exist, or if that is unknown.
     pub(super) async fn explain(&self, session: &Arc<Session>, puller: &Arc<Puller>) -> Option<Error> {
         if puller.durable.read_briefly(session, "receive").await.ok()?.is_some() {
             return None;
@@ -260,7 +263,10 @@ impl Receiver {
             true => Box::pin(Queue::get(api, queue, group)).await,
             false => Box::pin(Queue::get(api, &redrive_queue(queue, group), DEFAULT_GROUP)).await,
         };
-        found.err().filter(|cause| cause.kind() == ErrorKind::NotFound)
+        match found {
+            Ok(found) => found.stream.is_claim().then(|| taken(api.operation, queue).with_transient(true)),
+            Err(cause) => (cause.kind() == ErrorKind::NotFound).then_some(cause),
+        }
     }
 
     /// Waits until the main queue or the redrive queue may have a message. Returns at once if only fetching is safe.

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use super::LOG;
 use super::api::{Api, Stream};
 use super::claims::{FOLLOWS_CRASH, live_owner};
-use super::names::DEFAULT_GROUP;
+use super::names::CLAIMANT;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Chain, Error, Escaped, Result};
 
@@ -84,7 +84,7 @@ impl State {
 /// Returns the sequence below which messages were dropped. `known` is the result of the last check.
 async fn find_bound(api: Api<'_>, stream: &str, sequence: u64, known: u64) -> Result<u64> {
     // The owner is read first. Otherwise, a new owner could be taken for that of the old stream.
-    let has_owner = live_owner(api, stream, DEFAULT_GROUP).await?.is_some();
+    let has_owner = live_owner(api, stream, CLAIMANT).await?.is_some();
     Ok(match api.stream(stream).await? {
         // The stream of another program needs no owner.
         Some(found) if !found.is_claim() => 0,

@@ -160,7 +160,7 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
             }
             None => {
                 if is_claim {
-                    twins::check_new(api, stream, consumer).await?;
+                    twins::check_new(api, stream).await?;
                 }
                 let mut config = stream_config(api.session, stream, is_claim);
                 if follows_crash {

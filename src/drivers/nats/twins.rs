@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::LOG;
 use super::api::Api;
+use super::names::{CLAIMANT, DEFAULT_GROUP};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
@@ -29,8 +30,12 @@ pub(super) async fn check_existing(api: Api<'_>, stream: &str, consumer: &str) -
     Err(refusal(api, stream, consumer))
 }
 
-/// Returns an error if a consumer that is about to be created would have a twin.
-pub(super) async fn check_new(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
+/// Returns an error if another domain has a queue or a claim with the name of a stream that is about to be created.
+pub(super) async fn check_new(api: Api<'_>, stream: &str) -> Result<()> {
+    tokio::try_join!(check_absent(api, stream, DEFAULT_GROUP), check_absent(api, stream, CLAIMANT)).map(drop)
+}
+
+async fn check_absent(api: Api<'_>, stream: &str, consumer: &str) -> Result<()> {
     for _ in 0..2 {
         if !is_answered(api, stream, consumer, 1).await {
             return Ok(());

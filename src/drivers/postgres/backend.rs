@@ -102,7 +102,6 @@ impl PostgresBackend {
             row_key: Mutex::default(),
             opener: Arc::downgrade(&self.connection),
             trimmer,
-            may_be_claimed: false.into(),
         }
     }
 

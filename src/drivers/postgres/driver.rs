@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::common::exclusive::taken;
 use crate::drivers::common::retention::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
@@ -55,8 +56,6 @@ pub(super) struct PostgresDriver {
     /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
     pub(super) opener: Weak<Connection>,
     pub(super) trimmer: Trimmer,
-    /// True after the queue was missing or claimed. A fetch must then first check that no other source owns the name.
-    pub(super) may_be_claimed: AtomicBool,
 }
 
 /// The relation of a source to its queue and its dead-letter queue.
@@ -93,6 +92,7 @@ impl PostgresDriver {
             (&max as _, Type::INT8),
             (&lease as _, Type::FLOAT8),
             (&bytes as _, Type::INT8),
+            (&self.access.is_owner as _, Type::BOOL),
         ];
         if let Some(Head { position: (due_at, number), leased }) = start {
             values.extend([
@@ -124,20 +124,11 @@ impl PostgresDriver {
 
     /// Leases and reads messages, unless another source has claimed the name of a deleted queue.
     async fn take(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
-        if self.may_be_claimed.load(Relaxed) {
-            let (connection, look) =
-                (self.member.connection()?, Look { operation: "receive", is_first: false });
-            let checks = Checks { connection: &connection, look, queue: &self.queue };
-            Box::pin(checks.check_access(&self.access, &mut Findings::default())).await?;
-            self.may_be_claimed.store(false, Relaxed);
+        let rows = self.lease_next(max, bytes).await?;
+        if rows.first().is_some_and(|row| row.get("is_taken")) {
+            return Err(taken("receive", &self.queue));
         }
-        read("receive", &self.lease_next(max, bytes).await?, &self.queue)
-    }
-
-    fn note_error(&self, error: &Error) {
-        if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyClaimed) {
-            self.may_be_claimed.store(true, Relaxed);
-        }
+        read("receive", &rows, &self.queue)
     }
 
     /// Returns the argument of [`SETTLE`] for one action.
@@ -300,9 +291,8 @@ impl BuiltinDriver for PostgresDriver {
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         self.member.begin_fetch();
-        let taken = self.take(max, bytes).await.inspect_err(|error| self.note_error(error));
         // All errors are transient here. The source had its permissions when it opened, so they may return.
-        let messages = taken.map_err(|error| error.with_transient(true))?;
+        let messages = self.take(max, bytes).await.map_err(|error| error.with_transient(true))?;
         self.surveyor.note_fetched(messages.len());
         let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
         self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);
@@ -347,8 +337,8 @@ impl BuiltinDriver for PostgresDriver {
         };
         let checks = Checks { connection: &connection, look, queue: &self.queue };
         let mut findings = Findings::default();
-        let checked = checks.check_access(&self.access, &mut findings).await;
-        *self.row_key() = checked.inspect_err(|error| self.note_error(error))?;
+        let row_key = checks.check_access(&self.access, &mut findings).await?;
+        *self.row_key() = row_key;
         self.trimmer.wake();
         if look.is_first || self.schema.take_turn() {
             self.schema.run(&connection).await;

@@ -15,6 +15,8 @@ use std::sync::OnceLock;
 
 use tokio_postgres::Row;
 
+use super::queues::live_queues;
+
 /// Selects the columns from which [`RowKey::of`] chooses.
 macro_rules! row_key_columns {
     () => {
@@ -69,6 +71,9 @@ impl Statement {
 /// Leases up to `$2` messages, until they have `$4` bytes. Returns no row if the queue does not exist, and one row
 /// without a number if it is empty.
 ///
+/// `$5` is true for the owner of an exclusive queue. Other sources get no message of such a queue, and `is_taken`, because
+/// a claim can take the name of their deleted queue at any time.
+///
 /// Without `MATERIALIZED`, the planner may run a subquery several times, and lease more messages than its limit.
 ///
 /// A lease cannot be renewed while the transaction of a handler has locked the message. After a rollback, `xmax` still
@@ -79,11 +84,14 @@ impl Statement {
 macro_rules! fetch {
     ($start:literal, $condition:literal, $column:literal) => {
         Statement::new(concat!("
-WITH ", $start, "ready AS MATERIALIZED (
+WITH target AS MATERIALIZED (
+    SELECT is_exclusive AND NOT $5 AS is_taken FROM ", live_queues!(), " WHERE name = $1
+), ", $start, "ready AS MATERIALIZED (
     SELECT place, was_locked, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
         SELECT ctid AS place, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size,
             leased_until > '-infinity' AND NOT (xmax = '0' OR xmax = xmin) AS was_locked
         FROM ONLY windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
+            AND NOT (SELECT is_taken FROM target)
         ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
     ) AS due
 ), extended AS (
@@ -95,18 +103,18 @@ WITH ", $start, "ready AS MATERIALIZED (
         delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
     WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked)) RETURNING *
 )
-SELECT number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
-FROM windlass.queues LEFT JOIN leased ON true WHERE name = $1 ORDER BY due_at, number"))
+SELECT is_taken, number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
+FROM target LEFT JOIN leased ON true ORDER BY due_at, number"))
     };
 }
 
 pub(super) static FETCH: Statement = fetch!("", "", "");
 
-/// Starts behind the position `$5`, `$6`, or at the first of the messages `$7` that is ready.
+/// Starts behind the position `$6`, `$7`, or at the first of the messages `$8` that is ready.
 pub(super) static FETCH_AFTER: Statement = fetch!(
     "start AS MATERIALIZED (
-    SELECT least(min(due_at), $5::timestamptz) AS due_at, least(min(number) - 1, $6) AS number FROM (
-        SELECT queue, due_at, number, leased_until FROM ONLY windlass.messages WHERE number = ANY($7)
+    SELECT least(min(due_at), $6::timestamptz) AS due_at, least(min(number) - 1, $7) AS number FROM (
+        SELECT queue, due_at, number, leased_until FROM ONLY windlass.messages WHERE number = ANY($8)
         ORDER BY number OFFSET 0
     ) AS earlier WHERE queue = $1 AND due_at <= now() AND leased_until <= now()
 ), ",
