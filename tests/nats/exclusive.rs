@@ -167,6 +167,46 @@ async fn a_new_owner_does_not_hide_that_a_crashed_claim_has_dropped_a_message() 
 }
 
 #[tokio::test]
+async fn a_sweep_does_not_hide_that_a_crashed_claim_has_dropped_a_message() {
+    let site @ (nats, ..) = &with_proxy().await;
+    crash_owner(nats).await;
+    let (sweeper, plain) = (nats.broker().await, nats.plain().await);
+    let sweep = async {
+        assert_error(sweeper.publish("mine", "lost").await, ErrorKind::Unroutable, "mine");
+        until("the stream takes no message", async || {
+            plain.client.request("windlass.mine", "lost".into()).await.is_err()
+        })
+        .await;
+    };
+    assert_error(publish_around(site, sweep).await.0, ErrorKind::Unroutable, "mine");
+    until("the stream is gone", async || streams(&plain).await.is_null()).await;
+}
+
+#[tokio::test]
+async fn an_owner_restores_the_subjects_that_a_late_sweep_has_taken() {
+    let (nats, _proxy, broker) = with_proxy().await;
+    let owner = broker.claim("mine").await.unwrap();
+    broker.publish("mine", "before").await.unwrap();
+    nats.plain().await.edit_stream("mine", json!({ "subjects": ["windlass-claim.mine"] })).await;
+    until("the claim takes messages", async || broker.publish("mine", "after").await.is_ok()).await;
+    for body in ["before", "after"] {
+        assert_eq!(ack_next(&owner).await.body(), body);
+    }
+}
+
+#[tokio::test]
+async fn the_first_message_of_a_claim_survives_a_restart_of_the_server() {
+    let nats = Nats::start().await;
+    let broker = nats.broker().await;
+    let owner = broker.claim("mine").await.unwrap();
+    broker.publish("mine", "before").await.unwrap();
+    nats.server.kill();
+    nats.server.restart().await;
+    until("the claim takes messages", async || broker.publish("mine", "after").await.is_ok()).await;
+    assert_eq!(ack_when_ready(&owner).await.body(), "before");
+}
+
+#[tokio::test]
 async fn a_reply_is_confirmed_if_its_receiver_closes_at_once_also_after_a_crash() {
     let site @ (nats, _, publisher) = &with_proxy().await;
     crash_owner(nats).await;

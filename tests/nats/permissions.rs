@@ -24,7 +24,7 @@ const BROWSE: &str = "$JS.API.STREAM.MSG.GET.NAME";
 const CREATE: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.windlass";
 
 const OWN: &str = "$JS.API.STREAM.CREATE.NAME $JS.API.CONSUMER.CREATE.NAME.* $JS.API.CONSUMER.DELETE.NAME.*";
-const CLAIM: &str = "$JS.API.STREAM.UPDATE.NAME $JS.API.STREAM.DELETE.NAME";
+const CLAIM: &str = "windlass-claim.NAME $JS.API.STREAM.UPDATE.NAME $JS.API.STREAM.DELETE.NAME";
 
 /// Starts a server. Each user has rules for streams. A client without a login may do anything.
 async fn start(users: &[(&str, &[(&str, &str)])]) -> Nats {
@@ -109,7 +109,8 @@ async fn a_publisher_that_may_not_check_the_owner_of_a_claim_warns_once() {
 
 #[tokio::test]
 async fn a_claim_that_may_not_update_its_stream_leaves_nothing() {
-    let rules = [FIND, RECEIVE, OWN, "$JS.API.STREAM.DELETE.NAME"].map(|rule| ("mine", rule));
+    let rules =
+        [FIND, RECEIVE, OWN, "windlass-claim.NAME $JS.API.STREAM.DELETE.NAME"].map(|rule| ("mine", rule));
     let nats = start(&[("claimant", &rules)]).await;
     assert_error(
         login(&nats, "claimant").await.claim("mine").await,

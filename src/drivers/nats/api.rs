@@ -30,7 +30,7 @@ pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(50);
 /// The time for which [`Api::through_election`] waits for a leader. A planned change takes far less.
 const ELECTION_LIMIT: Duration = Duration::from_secs(2);
 
-/// The entry in the metadata of a consumer that names the source of a claim or of a subscription.
+/// The entry in the metadata of a consumer or a stream that names the source of a claim or of a subscription.
 pub(super) const OWNER: &str = "windlass_owner";
 
 /// The settings of a stream. A limit of 0 or less means no limit.
@@ -85,7 +85,7 @@ impl Stream {
         self.is_work_queue() && self.has_main_subject() || self.is_claim()
     }
 
-    /// Returns true if the stream takes the messages of `publish`. That of a claim does once it has had an owner.
+    /// Returns true if the stream takes the messages of `publish`. That of a new or an ending claim does not.
     pub(super) fn has_main_subject(&self) -> bool {
         self.subjects.contains(&names::subject(&self.name))
     }
@@ -269,9 +269,12 @@ impl Api<'_> {
     ) -> Result<Option<T>> {
         let subject = format!("{}.{endpoint}", self.session.options.api_prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let only_reads = [".INFO.", ".LIST.", ".GET.", ".NAMES."].iter().any(|verb| endpoint.contains(verb));
-        let may_repeat =
-            self.session.has_peers() && (only_reads || ["STREAM.NAMES", "STREAM.LIST"].contains(&&*endpoint));
+        // A cluster of version 2.10 can apply the update of a new stream without a reply.
+        let is_idempotent = [".INFO.", ".LIST.", ".GET.", ".NAMES.", "STREAM.UPDATE."]
+            .iter()
+            .any(|verb| endpoint.contains(verb));
+        let may_repeat = self.session.has_peers()
+            && (is_idempotent || ["STREAM.NAMES", "STREAM.LIST"].contains(&&*endpoint));
         // Earlier requests stay open, because their replies may only be slow.
         let (mut requests, rounds) = (FuturesUnordered::new(), LIMIT.div_duration_f32(ASK_AGAIN) as u32);
         for round in 0..rounds {
@@ -374,11 +377,12 @@ impl Api<'_> {
             .map(drop)
     }
 
-    /// Adds subjects to a stream. The server refuses this if a work queue has replaced a stream of another kind.
-    pub(super) async fn add_subjects(self, stream: Stream, subjects: &[String]) -> Result<()> {
-        let mut config = stream.original;
-        config.insert("subjects".into(), [subjects, &stream.subjects].concat().into());
-        self.call::<IgnoredAny>(format!("STREAM.UPDATE.{}", stream.name), config.into(), &[]).await.map(drop)
+    /// Stores the metadata of `stream`, and these subjects. The server refuses this if a work queue has replaced a stream
+    /// of another kind.
+    pub(super) async fn update_stream(self, stream: Stream, subjects: Vec<String>) -> Result<()> {
+        let mut config = Value::from(stream.original);
+        (config["subjects"], config["metadata"]) = (subjects.into(), json!(stream.metadata));
+        self.call::<IgnoredAny>(format!("STREAM.UPDATE.{}", stream.name), config, &[]).await.map(drop)
     }
 
     pub(super) async fn delete_stream(self, name: &str) -> Result<()> {

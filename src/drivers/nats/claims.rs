@@ -1,6 +1,7 @@
-//! Finds out if a claimed queue has an owner, and removes one that has none.
+//! Opens the stream of a claim for messages, finds out if it has an owner, and removes one that has none.
 //!
-//! The server cannot delete a stream by itself. So the stream of a crashed owner stays until a process removes it.
+//! Without a consumer, such a stream confirms messages and drops them. So it gets its subjects after its consumers. The
+//! server cannot delete a stream by itself, so that of a crashed owner stays until a process removes it or takes it over.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,15 +9,20 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::api::{Api, Consumer, OWNER, Stream};
+use super::message::Block;
 use super::names::{self, CLAIMANT};
+use super::queues::lost;
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 
 /// The sequences of a claimed queue are above this one, so a publisher recognizes such a queue by its confirmation.
 pub(super) const LOWEST_SEQUENCE: u64 = 1_000_000_000_000_000;
 
-/// The entry in the metadata of a stream that has replaced the stream of a crashed owner.
-pub(super) const FOLLOWS_CRASH: &str = "windlass_follows_crash";
+/// The entry in the metadata of a stream with the first sequence that its owner receives.
+const FIRST_KEPT: &str = "windlass_first_sequence";
+
+/// The time limit within which a publisher checks a confirmed message.
+pub(super) const CHECK_LIMIT: Duration = Duration::from_secs(2);
 
 /// The start of the name under which a process holds a claim while it deletes the stream, and the lease for that.
 const REMOVER: &str = "remover-";
@@ -69,11 +75,53 @@ pub(super) async fn owner_of(api: Api<'_>, stream: &str, consumer: &str) -> Resu
     Ok(api.consumer(stream, consumer).await?.as_ref().and_then(Consumer::owner).map(Into::into))
 }
 
-/// Returns the owner that has both a consumer and its lease.
-pub(super) async fn live_owner(api: Api<'_>, stream: &str, consumer: &str) -> Result<Option<String>> {
+/// Returns a consumer if its owner also has its lease.
+pub(super) async fn live_reader(api: Api<'_>, stream: &str, consumer: &str) -> Result<Option<Consumer>> {
     let lease = names::lease(consumer);
-    let (reader, holder) = tokio::try_join!(owner_of(api, stream, consumer), owner_of(api, stream, &lease))?;
-    Ok(reader.filter(|reader| Some(reader) == holder.as_ref()))
+    let (reader, holder) = tokio::try_join!(api.consumer(stream, consumer), owner_of(api, stream, &lease))?;
+    Ok(reader.filter(|reader| holder.is_some() && reader.owner() == holder.as_deref()))
+}
+
+/// Gives a stream its subjects, and records the first sequence for `owner`, whose consumer has just been created.
+pub(super) async fn open(api: Api<'_>, stream: &str, owner: &str) -> Result<()> {
+    let (reader, found) = tokio::try_join!(api.consumer(stream, CLAIMANT), api.stream(stream))?;
+    let is_ours = |(reader, found): &(Consumer, Stream)| reader.owner() == Some(owner) && found.is_claim();
+    let (reader, mut found) = reader.zip(found).filter(is_ours).ok_or_else(|| lost(api.operation, stream))?;
+    // Before 2.10.28, a restart empties a stream that still has the message with its `first_seq`. So no message gets it.
+    if found.content.last_seq < found.first_seq {
+        let headers = Block::for_stream(stream).end();
+        api.through_election(|| api.store(names::claim_mark(stream).into(), &headers, b"")).await?;
+    }
+    let first = first_kept(&reader, &found).to_string();
+    found.metadata.extend([(OWNER.into(), owner.into()), (FIRST_KEPT.into(), first)]);
+    add_subjects(api, found).await
+}
+
+/// Gives the stream of a live owner its subjects again. A process that has stalled while it removed an earlier claim can
+/// have taken them.
+pub(super) async fn keep_open(api: Api<'_>, stream: &str) -> Result<()> {
+    match api.stream(stream).await? {
+        Some(found) if found.is_claim() && !found.has_main_subject() => add_subjects(api, found).await,
+        _ => Ok(()),
+    }
+}
+
+async fn add_subjects(api: Api<'_>, stream: Stream) -> Result<()> {
+    let subjects = [&names::subjects(&stream.name)[..], &[names::claim_mark(&stream.name)]].concat();
+    api.update_stream(stream, subjects).await
+}
+
+/// Returns the first sequence that the owner of `reader` receives. `stream` must not have been read before `reader`.
+///
+/// An owner fetches only after it has recorded that sequence. Until then, its consumer is still at its start.
+pub(super) fn first_kept(reader: &Consumer, stream: &Stream) -> u64 {
+    let recorded = stream.metadata.get(FIRST_KEPT).and_then(|first| first.parse().ok()).unwrap_or(0);
+    match stream.metadata.get(OWNER).map(String::as_str) == reader.owner()
+        || reader.delivered.consumer_seq > 0
+    {
+        true => recorded,
+        false => recorded.max(reader.delivered.stream_seq + 1),
+    }
 }
 
 pub(super) fn is_remover(owner: &str) -> bool {
@@ -82,13 +130,24 @@ pub(super) fn is_remover(owner: &str) -> bool {
 
 /// Returns true for the stream of a claim without an owner. Such a queue counts as missing.
 pub(super) async fn is_expired(api: Api<'_>, stream: &Stream) -> Result<bool> {
-    Ok(stream.is_claim() && Box::pin(live_owner(api, &stream.name, CLAIMANT)).await?.is_none())
+    Ok(stream.is_claim() && Box::pin(live_reader(api, &stream.name, CLAIMANT)).await?.is_none())
 }
 
 /// Deletes the stream of a claim, and returns false if it has an owner. Takes the lease first, to keep new owners out.
 pub(super) async fn remove_if_expired(api: Api<'_>, stream: &str) -> Result<bool> {
     let remover = format!("{REMOVER}{}", Uuid::new_v4().simple());
     match take_lease(api, stream, CLAIMANT, &remover, REMOVAL_LEASE).await? {
+        Some(holder) if holder == remover => {}
+        holder => return Ok(holder.is_none_or(|holder| is_remover(&holder))),
+    }
+    // Publishers take a missing stream for one whose owner has closed it. So those of the last messages must still find it.
+    if let Some(found) =
+        api.stream(stream).await?.filter(|found| found.is_claim() && found.has_main_subject())
+    {
+        api.update_stream(found, vec![names::claim_mark(stream)]).await?;
+        SystemClock.sleep(CHECK_LIMIT).await;
+    }
+    match owner_of(api, stream, &names::lease(CLAIMANT)).await? {
         Some(holder) if holder == remover => api.delete_stream(stream).await.map(|()| true),
         holder => Ok(holder.is_none_or(|holder| is_remover(&holder))),
     }

@@ -50,7 +50,7 @@ impl Queue {
 
     async fn find_subscriber(api: Api<'_>, queue: &str) -> Result<Option<Self>> {
         let Some(Address { stream, consumer }) = Address::of_subscriber(queue) else { return Ok(None) };
-        match claims::live_owner(api, &stream, &consumer).await? {
+        match claims::live_reader(api, &stream, &consumer).await? {
             Some(_) => Self::at(api, &stream, &consumer).await,
             None => Ok(None),
         }

@@ -1,29 +1,26 @@
 //! Finds out if a claimed queue has dropped a message that it has confirmed.
 //!
-//! The stream of a crashed owner confirms each message, and drops it. It never gets another owner, and the stream of the
-//! next owner has higher sequences. So one number separates the dropped messages from the others.
+//! The stream of a crashed owner confirms each message, and drops it. The evidence outlasts each check: a new owner
+//! records where its messages begin, and a sweep keeps the stream for the [`CHECK_LIMIT`] after its last confirmation.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 
 use super::LOG;
-use super::api::{Api, Stream};
-use super::claims::{FOLLOWS_CRASH, live_owner};
+use super::api::Api;
+use super::claims::{CHECK_LIMIT, first_kept, live_reader};
 use super::names::CLAIMANT;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::error::{Chain, Error, Escaped, Result};
 
-/// The time for which a publisher assumes that an owner is still there, and half of the time limit for asking.
+/// The time for which a publisher assumes that an owner is still there.
 const TRUST: Duration = Duration::from_secs(1);
 
 /// The time after which a publisher forgets a queue.
 const MEMORY: Duration = Duration::from_secs(60);
-
-/// The number of messages that an expired stream may still confirm before it is removed. Such a stream is at least a
-/// second old, so the next one starts about a million sequences later.
-const MARGIN: u64 = 100_000;
 
 /// The claimed queues to which a connection has published.
 #[derive(Default)]
@@ -31,8 +28,8 @@ pub(super) struct Recipients(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// For each stream, the start of its last check, and the sequence below which it has dropped messages.
-    checks: HashMap<String, (Instant, u64)>,
+    /// For each stream, the start of its last check, and the sequences that it has dropped.
+    checks: HashMap<String, (Instant, Range<u64>)>,
     has_warned: bool,
 }
 
@@ -44,22 +41,21 @@ impl Recipients {
             // Concurrent publishes share one check.
             let mut state = self.0.lock().await;
             let now = SystemClock.now();
-            let known = match state.checks.get(stream).copied() {
-                Some((at, bound)) if confirmed_at <= at => return sequence < bound,
-                Some((at, bound)) if bound <= sequence && now < after(at, TRUST) => return false,
-                last => last.map_or(0, |(_, bound)| bound),
-            };
-            state.checks.retain(|_, (at, _)| now < after(*at, MEMORY));
+            match state.checks.get(stream) {
+                Some((at, dropped)) if confirmed_at <= *at => return dropped.contains(&sequence),
+                Some((at, dropped)) if now < after(*at, TRUST) && !dropped.contains(&sequence) => {
+                    return false;
+                }
+                _ => state.checks.retain(|_, (at, _)| now < after(*at, MEMORY)),
+            }
             // This result stays if the check fails, so that not each message waits for another one.
-            state.checks.insert(stream.to_owned(), (now, known));
-            let bound = find_bound(api, stream, sequence, known).await.unwrap_or_else(|error| {
-                state.report(stream, &error);
-                known
-            });
-            state.checks.insert(stream.to_owned(), (now, bound));
-            sequence < bound
+            state.checks.insert(stream.to_owned(), (now, 0..0));
+            let found = find_dropped(api, stream).await;
+            let Ok(dropped) = found.inspect_err(|error| state.report(stream, error)) else { return false };
+            state.checks.insert(stream.to_owned(), (now, dropped.clone()));
+            dropped.contains(&sequence)
         };
-        within(&SystemClock, TRUST * 2, check).await.unwrap_or(false)
+        within(&SystemClock, CHECK_LIMIT, check).await.unwrap_or(false)
     }
 }
 
@@ -81,19 +77,16 @@ impl State {
     }
 }
 
-/// Returns the sequence below which messages were dropped. `known` is the result of the last check.
-async fn find_bound(api: Api<'_>, stream: &str, sequence: u64, known: u64) -> Result<u64> {
-    // The owner is read first. Otherwise, a new owner could be taken for that of the old stream.
-    let has_owner = live_owner(api, stream, CLAIMANT).await?.is_some();
+/// Returns the sequences that reach no owner. Those of a deleted stream are not among them, because its owner can have
+/// handled the messages before it closed.
+async fn find_dropped(api: Api<'_>, stream: &str) -> Result<Range<u64>> {
+    // `first_kept` needs these two in this order.
+    let reader = live_reader(api, stream, CLAIMANT).await?;
     Ok(match api.stream(stream).await? {
-        // The stream of another program needs no owner.
-        Some(found) if !found.is_claim() => 0,
-        Some(found) if !has_owner && found.first_seq <= sequence => {
-            found.content.last_seq.saturating_add(MARGIN)
+        Some(found) if found.is_claim() => {
+            found.first_seq..reader.map_or(u64::MAX, |reader| first_kept(&reader, &found))
         }
-        Some(Stream { first_seq, metadata, .. }) if metadata.contains_key(FOLLOWS_CRASH) => first_seq,
-        // If the stream of the message is gone, its owner can have handled the message before it closed.
-        Some(Stream { first_seq, .. }) => known.min(first_seq),
-        None => known,
+        // The stream of another program needs no owner.
+        _ => 0..0,
     })
 }

@@ -3,9 +3,6 @@
 //! A topic and a claimed queue are streams that keep a message only while a consumer needs it. Each owner has two
 //! consumers, which the server deletes when the heartbeats stop. One delivers the messages, and the other is the lease.
 //! One alone would not do, because newer servers keep a consumer until its last retry is due.
-//!
-//! Without a consumer, such a stream confirms messages and drops them. So the stream of a claim gets its subjects only
-//! after both consumers, and a new owner replaces the stream of a crashed one.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -13,10 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
-use super::api::{Api, Stream};
-use super::claims::{self, REMOVAL_LEASE, live_owner, owned_config, owner_of};
+use super::api::Api;
+use super::claims::{self, REMOVAL_LEASE, live_reader, owned_config, owner_of};
 use super::connection::{LIMIT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
@@ -62,12 +60,14 @@ impl Registry for NatsRegistry {
         if ownership.topic.is_some() {
             self.note_topic(&address.stream);
         }
-        let Some(stream) = Box::pin(take_lease(api, ownership, &address)).await? else { return Ok(false) };
+        if !Box::pin(take_lease(api, ownership, &address)).await? {
+            return Ok(false);
+        }
         let finish = async {
             create_reader(api, ownership, &address).await?;
-            match stream.is_claim() && !stream.has_main_subject() {
-                true => api.add_subjects(stream, &names::subjects(&address.stream)).await,
-                false => Ok(()),
+            match ownership.topic {
+                None => claims::open(api, &address.stream, &ownership.owner).await,
+                Some(_) => Ok(()),
             }
         };
         let Err(error) = Box::pin(finish).await else { return Ok(true) };
@@ -87,10 +87,15 @@ impl Registry for NatsRegistry {
         }
         // Does not wait for the owner, because acks often work while the API of a cluster does not.
         let (of_lease, of_reader) = tokio::join!(touch(api, &stream, &lease), touch(api, &stream, &consumer));
-        match live_owner(api, &stream, &consumer).await? {
-            Some(owner) if owner == ownership.owner => of_lease.and(of_reader).map(|()| true),
-            _ => Ok(false),
+        let reader = live_reader(api, &stream, &consumer).await?;
+        if reader.is_none_or(|reader| reader.owner() != Some(&ownership.owner)) {
+            return Ok(false);
         }
+        of_lease.and(of_reader)?;
+        if ownership.topic.is_none() {
+            Box::pin(claims::keep_open(api, &stream)).await?;
+        }
+        Ok(true)
     }
 
     async fn is_owner(&self, ownership: &Ownership) -> Result<bool> {
@@ -130,31 +135,21 @@ impl Registry for NatsRegistry {
     }
 }
 
-/// Creates the stream and the lease. Returns the stream, or `None` if another queue has the name.
-async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> Result<Option<Stream>> {
+/// Creates the stream and the lease. Returns false if another queue has the name.
+async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> Result<bool> {
     let (Address { stream, consumer }, is_claim) = (address, ownership.topic.is_none());
     let end = after(SystemClock.now(), REMOVAL_LEASE + Duration::from_secs(2));
-    let mut follows_crash = false;
     while SystemClock.now() < end {
         match api.stream(stream).await? {
-            Some(found) if is_claim && !found.is_claim() => return Ok(None),
+            Some(found) if is_claim && !found.is_claim() => return Ok(false),
             Some(found) if found.retention != "interest" => {
                 let text =
                     format!("stream \"{stream}\" is not from `subscribe`; delete it, or use another topic");
                 return Err(api.error(ErrorKind::Unsupported, text));
             }
-            Some(found) => {
+            Some(_) => {
                 match claims::take_lease(api, stream, consumer, &ownership.owner, ownership.lease).await? {
-                    Some(holder) if holder == ownership.owner => {
-                        // This call can be a repetition, so a used stream can also be that of this owner.
-                        let is_used = is_claim && found.has_main_subject();
-                        if !is_used || owner_of(api, stream, consumer).await? == Some(holder) {
-                            return Ok(Some(found));
-                        }
-                        api.delete_stream(stream).await?;
-                        follows_crash = true;
-                    }
-                    Some(holder) if !claims::is_remover(&holder) => return Ok(None),
+                    Some(holder) if !claims::is_remover(&holder) => return Ok(holder == ownership.owner),
                     _ => SystemClock.sleep(PAUSE).await,
                 }
             }
@@ -162,11 +157,7 @@ async fn take_lease(api: Api<'_>, ownership: &Ownership, address: &Address) -> R
                 if is_claim {
                     twins::check_new(api, stream).await?;
                 }
-                let mut config = stream_config(api.session, stream, is_claim);
-                if follows_crash {
-                    config["metadata"] = json!({ claims::FOLLOWS_CRASH: "true" });
-                }
-                api.create_stream(stream, config).await?;
+                api.create_stream(stream, stream_config(api.session, stream, is_claim)).await?;
             }
         }
     }
@@ -183,7 +174,7 @@ fn stream_config(session: &Session, stream: &str, is_claim: bool) -> Value {
     config
 }
 
-/// Creates the consumer that delivers the messages. That of an earlier owner goes first.
+/// Creates the consumer that delivers the messages. That of an earlier owner goes first, and its messages with it.
 async fn create_reader(api: Api<'_>, ownership: &Ownership, address: &Address) -> Result<()> {
     let Address { stream, consumer } = address;
     match api.consumer(stream, consumer).await? {
@@ -233,11 +224,10 @@ async fn remove_subscribers(api: Api<'_>, topics: BTreeSet<String>) -> Result<()
     Ok(())
 }
 
+/// Removes many at once, because each removal waits for publishers.
 async fn remove_claims(api: Api<'_>) -> Result<()> {
-    for stream in api.streams_with(&names::claim_mark("*")).await? {
-        if stream.is_claim() && stream.content.consumer_count < 2 {
-            claims::remove_if_expired(api, &stream.name).await?;
-        }
-    }
-    Ok(())
+    let mut found = api.streams_with(&names::claim_mark("*")).await?;
+    found.retain(|stream| stream.is_claim() && stream.content.consumer_count < 2);
+    let remove = |name: String| async move { claims::remove_if_expired(api, &name).await.map(drop) };
+    stream::iter(found).map(|stream| Ok(stream.name)).try_for_each_concurrent(256, remove).await
 }
