@@ -372,9 +372,21 @@ impl Api<'_> {
 
     /// Creates a stream, unless it exists.
     pub(super) async fn create_stream(self, name: &str, config: Value) -> Result<()> {
-        self.call::<IgnoredAny>(format!("STREAM.CREATE.{name}"), config, &[Refusal::STREAM_EXISTS])
-            .await
-            .map(drop)
+        let create =
+            self.call::<IgnoredAny>(format!("STREAM.CREATE.{name}"), config, &[Refusal::STREAM_EXISTS]);
+        // If several processes create it at once, a cluster of version 2.10 can reply to only one. The request has the
+        // time limit, and reports an error that lasts.
+        let appear = async {
+            SystemClock.sleep(ASK_AGAIN).await;
+            while !matches!(self.stream(name).await, Ok(Some(_))) {
+                SystemClock.sleep(ASK_AGAIN).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            created = create => created.map(drop),
+            () = Box::pin(appear) => Ok(()),
+        }
     }
 
     /// Stores the metadata of `stream`, and these subjects. The server refuses this if a work queue has replaced a stream
