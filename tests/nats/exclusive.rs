@@ -316,5 +316,6 @@ async fn a_claim_has_one_owner_in_a_cluster() {
             assert_eq!(ack_next(&source).await.body(), "lamp");
             source.close().await.unwrap();
         }
+        claim_while_publishing(&brokers[0], &brokers[1], &name).await;
     }
 }

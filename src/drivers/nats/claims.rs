@@ -116,12 +116,9 @@ async fn add_subjects(api: Api<'_>, stream: Stream) -> Result<()> {
 /// An owner fetches only after it has recorded that sequence. Until then, its consumer is still at its start.
 pub(super) fn first_kept(reader: &Consumer, stream: &Stream) -> u64 {
     let recorded = stream.metadata.get(FIRST_KEPT).and_then(|first| first.parse().ok()).unwrap_or(0);
-    match stream.metadata.get(OWNER).map(String::as_str) == reader.owner()
-        || reader.delivered.consumer_seq > 0
-    {
-        true => recorded,
-        false => recorded.max(reader.delivered.stream_seq + 1),
-    }
+    let has_recorded = stream.metadata.get(OWNER).map(String::as_str) == reader.owner();
+    let is_at_start = !has_recorded && reader.delivered.consumer_seq == 0;
+    if is_at_start { recorded.max(reader.delivered.stream_seq + 1) } else { recorded }
 }
 
 pub(super) fn is_remover(owner: &str) -> bool {
@@ -141,9 +138,8 @@ pub(super) async fn remove_if_expired(api: Api<'_>, stream: &str) -> Result<bool
         holder => return Ok(holder.is_none_or(|holder| is_remover(&holder))),
     }
     // Publishers take a missing stream for one whose owner has closed it. So those of the last messages must still find it.
-    if let Some(found) =
-        api.stream(stream).await?.filter(|found| found.is_claim() && found.has_main_subject())
-    {
+    let is_open = |found: &Stream| found.is_claim() && found.has_main_subject();
+    if let Some(found) = api.stream(stream).await?.filter(is_open) {
         api.update_stream(found, vec![names::claim_mark(stream)]).await?;
         SystemClock.sleep(CHECK_LIMIT).await;
     }
