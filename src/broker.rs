@@ -437,7 +437,8 @@ impl Broker {
             messaging.message.body.size = message.body().len(),
             error.type = Empty,
         );
-        let message = span.in_scope(|| message.with_attempt(1).with_unsettled_deliveries(0).traced());
+        let message = message.with_id_origin().with_attempt(1).with_unsettled_deliveries(0);
+        let message = span.in_scope(|| message.traced());
         (span, message)
     }
 }

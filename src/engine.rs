@@ -19,6 +19,7 @@ mod fetch;
 mod holds;
 #[cfg(any(
     feature = "bullmq",
+    feature = "json",
     feature = "kafka",
     feature = "nats",
     feature = "postgres",

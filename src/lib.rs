@@ -49,6 +49,7 @@
 //! | [`handler`] | writing handlers, and policies around them |
 //! | `router` | several kinds of message in one queue |
 //! | [`deliveries`] | a plain loop instead of a handler |
+//! | [`inbox`], `outbox` | each effect once: recognizing duplicates, and publishing with a transaction |
 //! | [`dead_letters`] | counting, listing, redriving and purging dead letters |
 //! | [`overview`], [`transfer`], `json_lines`, `dashboard` | counting all queues, moving messages, files of messages, and a view in the browser |
 //! | [`broker`] | publishing, creating and binding queues |
@@ -104,11 +105,14 @@ pub mod fuzz;
 #[cfg(all(any(doc, doctest), feature = "json"))]
 pub mod guide;
 pub mod handler;
+pub mod inbox;
 pub mod message;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod open;
 mod operations;
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+pub mod outbox;
 mod precompiled;
 pub mod queue;
 mod renamed;

@@ -4,6 +4,7 @@ mod conversions;
 #[cfg(feature = "json")]
 pub(crate) mod field;
 mod headers;
+mod id;
 mod recent;
 mod route;
 pub(crate) mod trace;
@@ -16,12 +17,14 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use self::id::IdOrigin;
 use crate::backoff::RetryRule;
 
 pub use headers::{HeaderValue, Headers};
 pub use route::Route;
 pub use trace::TraceParent;
 
+pub(crate) use id::Identity;
 pub(crate) use recent::RecentMessages;
 
 /// A message: its id, body, headers and properties, and how it was delivered.
@@ -45,15 +48,6 @@ pub struct Message {
     attempt: u32,
     unsettled_deliveries: u32,
     id_origin: IdOrigin,
-}
-
-/// The origin of an id. If the publisher has set none, each delivery from RabbitMQ gets a random one.
-#[derive(Clone, Copy, PartialEq)]
-enum IdOrigin {
-    Stored,
-    FirstDelivery,
-    #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(dead_code))]
-    Redelivery,
 }
 
 /// The part of a message that its publisher sets.
@@ -89,9 +83,6 @@ impl Message {
     /// The headers in which a copy has the `expiration`, the `user_id` and the `cluster_id` of its original on RabbitMQ.
     pub(crate) const WITHHELD: [&str; 3] = ["windlass-expiration", "windlass-user-id", "windlass-cluster-id"];
 
-    /// The start of the id of a dead letter that its publisher gave none.
-    const UNNAMED: &str = "windlass-unnamed-";
-
     /// Creates a message with a random id. For borrowed text or bytes, use `Message::from`, which copies them.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self::identified(Uuid::new_v4().to_string(), body.into())
@@ -121,27 +112,12 @@ impl Message {
         }
     }
 
-    /// Creates a delivery of a message that its publisher gave no id.
-    #[cfg(any(test, feature = "amqp10", feature = "rabbitmq"))]
-    pub(crate) fn without_id(body: Bytes, is_redelivered: bool) -> Self {
-        let id_origin = if is_redelivered { IdOrigin::Redelivery } else { IdOrigin::FirstDelivery };
-        Self { id_origin, ..Self::new(body) }
-    }
-
-    /// Creates a dead letter that its publisher gave no id. It gets the same one with each delivery, so that it can be
-    /// selected. Equal bodies share it.
-    #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-    pub(crate) fn unnamed(body: Bytes) -> Self {
-        Self::identified(format!("{}{}", Self::UNNAMED, Uuid::new_v5(&Uuid::nil(), &body).simple()), body)
-    }
-
-    pub(crate) fn is_unnamed(&self) -> bool {
-        self.id().starts_with(Self::UNNAMED)
-    }
-
     /// Prepares a stored message for another publish, so that neither a broker nor a handler takes it for a duplicate.
     pub(crate) fn into_copy(self) -> Self {
-        let message = if self.is_unnamed() { self.with_id(Uuid::new_v4().to_string()) } else { self };
+        let message = match self.is_unnamed() {
+            true => self.with_derived_id(Uuid::new_v4().to_string(), &Identity::None),
+            false => self,
+        };
         message.edit(|content| content.is_copy = true)
     }
 
@@ -353,7 +329,7 @@ impl Message {
     #[must_use]
     pub fn as_sent(&self) -> Self {
         let sent = Self {
-            content: Arc::clone(&self.content),
+            content: self.clone().with_id_origin().content,
             metadata: None,
             retry_rule: None,
             received_at: SystemTime::UNIX_EPOCH,

@@ -136,9 +136,15 @@ impl<D: Driver> Shared<D> {
 
     /// Adds an action to the next batch.
     fn push(self: &Arc<Self>, state: &mut Locked<'_, D>, token: D::Token, action: Action, pending: Pending) {
-        if matches!(action, Action::Remove) {
-            state.pace.count_acked();
-        }
+        let action = match action {
+            Action::Remove => {
+                state.pace.count_acked();
+                action
+            }
+            Action::Retry { message, delay } => Action::Retry { message: message.with_id_origin(), delay },
+            Action::DeadLetter(message) => Action::DeadLetter(message.with_id_origin()),
+            Action::Requeue | Action::Extend => action,
+        };
         if let Some(lane) = state.batches.push(token, action, pending) {
             state.spawn(Arc::clone(self).run_lane(lane));
         }

@@ -2,6 +2,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use super::event::Record;
@@ -42,7 +43,7 @@ impl Context {
     /// Creates a context for a request that came over this transport, such as `http`. Pass it to
     /// [`WithPolicies::call_with`](super::WithPolicies::call_with).
     pub fn for_request(transport: &'static str) -> Self {
-        Self::without_queue(transport, Message::new(""), CancellationToken::new())
+        Self::without_queue(transport, Message::without_id(Bytes::new(), false), CancellationToken::new())
     }
 
     fn without_queue(transport: &'static str, message: Message, token: CancellationToken) -> Self {
@@ -93,6 +94,11 @@ impl Context {
     #[cfg(feature = "json")]
     pub(crate) fn set_handled(&self, is_handled: bool) {
         self.record.is_handled.store(is_handled, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Records that the handler may skip this message as a duplicate.
+    pub(crate) fn note_inbox(&self) {
+        self.record.has_inbox.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Returns the context for another call, which has a separate event and the same token.

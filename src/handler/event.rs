@@ -123,6 +123,8 @@ pub(crate) struct Record {
     token: OnceLock<CancellationToken>,
     /// False if a router has called no handler, because the message has no route or no valid payload.
     pub(super) is_handled: AtomicBool,
+    /// True if the handler has asked an inbox for the key of its message.
+    pub(super) has_inbox: AtomicBool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -136,7 +138,7 @@ struct Notes {
 impl Record {
     pub(crate) fn new(transport: &'static str, queued: Duration) -> Arc<Self> {
         let (notes, token, is_handled) = (Mutex::default(), OnceLock::new(), AtomicBool::new(true));
-        Arc::new(Self { transport, queued, notes, token, is_handled })
+        Arc::new(Self { transport, queued, notes, token, is_handled, has_inbox: AtomicBool::new(false) })
     }
 
     pub(crate) fn is_handled(&self) -> bool {

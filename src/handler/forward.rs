@@ -1,5 +1,6 @@
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -21,6 +22,9 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x8d1c_3f0e_27b5_4a6b_9c64_51e2_0b7a_f3d
 ///
 /// A crash at any moment can repeat messages, but never lose one. A repeated message has the same id if the handler
 /// returns its messages in the same order each time, and if the publisher of the handled message has set an id.
+///
+/// A handler with an [inbox](crate::inbox) must use the `outbox` instead. After a crash between its commit and the publish,
+/// it would skip the next delivery, and return no messages.
 ///
 /// ```
 /// # #[cfg(feature = "json")]
@@ -103,13 +107,40 @@ impl Forward {
         broker: Broker,
         handler: impl Handler<T, Output = Self>,
     ) -> impl Handler<T, Output = ()> {
-        Forwarding { broker, handler }
+        Forwarding::new(broker, None, handler)
+    }
+
+    /// Like [`with`](Self::with), but derives the ids from `scope`, too.
+    ///
+    /// Use it if several groups of one queue forward to the same queue. Otherwise, their messages have the same ids, and an
+    /// [inbox](crate::inbox) takes all but the first for duplicates.
+    pub fn with_scope<T: Send + 'static>(
+        broker: Broker,
+        scope: impl Into<String>,
+        handler: impl Handler<T, Output = Self>,
+    ) -> impl Handler<T, Output = ()> {
+        Forwarding::new(broker, Some(scope.into()), handler)
     }
 }
 
 struct Forwarding<H> {
     broker: Broker,
+    scope: Option<String>,
     handler: H,
+    inbox_warning: Once,
+}
+
+impl<H> Forwarding<H> {
+    fn new(broker: Broker, scope: Option<String>, handler: H) -> Self {
+        Self { broker, scope, handler, inbox_warning: Once::new() }
+    }
+}
+
+fn warn_of_inbox(queue: &str) {
+    tracing::warn!(
+        target: "windlass::consumer::worker", queue,
+        "a handler with an inbox returns `Forward`, so a crash after its commit loses these messages; store them in an `Outbox`"
+    );
 }
 
 impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwarding<H> {
@@ -117,15 +148,24 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
 
     async fn handle(&self, payload: T, context: Context) -> Result<(), HandlerError> {
         let forward = self.handler.handle_owned(payload, context.clone()).await?;
+        if forward.messages.is_empty() {
+            return Ok(());
+        }
+        if context.record().has_inbox.load(Ordering::Relaxed) {
+            self.inbox_warning.call_once(|| warn_of_inbox(context.queue()));
+        }
+        let identity = context.message().identity();
         let mut positions = HashMap::<String, u32>::new();
         let mut messages = Vec::with_capacity(forward.messages.len());
         for (queue, message, delay) in forward.messages {
             let message = message.map_err(HandlerError::invalid_output)?;
             let position = positions.entry(queue.clone()).or_default();
             *position += 1;
-            let source = [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
+            let mut source =
+                [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
+            source.extend(self.scope.iter().flat_map(|scope| ["\0", scope]));
             let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
-            messages.push((queue, context.carry(message.with_id(id)), delay));
+            messages.push((queue, context.carry(message.with_derived_id(id, &identity)), delay));
         }
         let one_by_one = messages.iter().any(|(queue, ..)| self.broker.needs_serial_publishing(queue));
         let published = messages.into_iter().map(|(queue, message, delay)| {

@@ -6,13 +6,13 @@ use std::mem::take;
 
 use rustc_hash::FxBuildHasher;
 
-use super::{IdOrigin, Message};
+use super::Message;
 
 /// The number of messages in each generation.
 const GENERATION: usize = 100_000;
 
-/// The headers that RabbitMQ changes with each delivery.
-const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
+/// The headers that can change with each delivery from RabbitMQ.
+const CHANGING: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::ID_ORIGIN];
 
 impl Message {
     /// Returns a hash that all deliveries of this message share. It is cheap, and other messages may share it, too.
@@ -29,22 +29,11 @@ impl Message {
         if self.has_stored_id() {
             self.id().hash(&mut hasher);
         } else {
-            let headers =
-                Vec::from_iter(self.headers().iter().filter(|(name, _)| !DELIVERY_COUNTS.contains(name)));
+            let headers = Vec::from_iter(self.headers().iter().filter(|(name, _)| !CHANGING.contains(name)));
             format!("{headers:?} {:?} {:?}", self.correlation_property(), self.route()).hash(&mut hasher);
         }
         self.body().hash(&mut hasher);
         hasher.finish()
-    }
-
-    /// Returns false if each delivery gets another id. Then only its content identifies the message.
-    pub(crate) fn has_stored_id(&self) -> bool {
-        self.id_origin == IdOrigin::Stored
-    }
-
-    /// Returns false if an earlier delivery with the same content must have been another message.
-    pub(crate) fn may_be_redelivered(&self) -> bool {
-        self.id_origin != IdOrigin::FirstDelivery
     }
 }
 

@@ -112,6 +112,7 @@ struct Amqp {
 
 /// Returns a message as one line, without a line break. The line has no control characters.
 pub fn write(message: &Message) -> String {
+    let message = &message.clone().with_id_origin();
     // Each control character takes six bytes.
     let is_compact = |text: &&str| {
         text.matches(|c: char| c.is_control() && !c.is_whitespace()).count() <= 16 + text.len() / 16

@@ -104,6 +104,8 @@ pub(crate) enum Command {
     Publish(Publish),
     /// Move messages to another queue, on this broker or on another
     Move(Move),
+    /// Publish the messages of an outbox to their destinations, until Ctrl-C or SIGTERM
+    Relay(Relay),
     /// Show queues and dead letters in a browser
     Dashboard(Serve),
     /// Create or update the schema on PostgreSQL or SQLite, while services keep running
@@ -144,6 +146,21 @@ fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write NAME=VALUE")?;
     Ok((name.into(), value.into()))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Relay {
+    /// The queue in which your transactions store their messages, such as `outbox`
+    pub(crate) queue: String,
+
+    /// The URL of the broker of the destinations, without a password [default: the environment variable
+    /// WINDLASS_TO_URL]
+    #[arg(long, value_name = "URL")]
+    to_url: Option<String>,
+
+    /// Publish at most this many messages at once [default: 512]
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) max_concurrent: Option<usize>,
 }
 
 #[derive(Debug, Args)]
@@ -341,7 +358,15 @@ impl Cli {
 
     /// Returns the settings of the broker to which messages move, if it is another one.
     pub(crate) fn destination(&self) -> Result<Option<Settings>> {
-        let Command::Move(Move { queue, destination, to_url, .. }) = &self.command else { return Ok(None) };
+        let (queue, destination, to_url) = match &self.command {
+            Command::Move(Move { queue, destination, to_url, .. }) => (queue, destination, to_url),
+            Command::Relay(Relay { to_url, .. }) => {
+                let text = "the relay has no broker to publish to; set the environment variable WINDLASS_TO_URL, or pass `--to-url`";
+                let other = settings(to_url.as_deref(), "--to-url", "WINDLASS_TO")?;
+                return other.map(Some).ok_or_else(|| invalid(text.into()));
+            }
+            _ => return Ok(None),
+        };
         let (own, other) = (self.settings()?, settings(to_url.as_deref(), "--to-url", "WINDLASS_TO")?);
         if queue == destination && other.as_ref().is_none_or(|other| *other == own) {
             let text =

@@ -45,6 +45,10 @@ pub(crate) async fn run(
             }
             result => (result, slice::from_ref(&command.queue)),
         },
+        Command::Relay(command) => (
+            messages::relay(broker, options, other.unwrap_or(broker), command).await,
+            slice::from_ref(&command.queue),
+        ),
         Command::Dashboard(command) => (serve(overview(&command.queues), command).await, &command.queues[..]),
     };
     match result {

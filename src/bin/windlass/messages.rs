@@ -1,4 +1,4 @@
-//! The commands `publish` and `move`.
+//! The commands `publish`, `move` and `relay`.
 
 use std::io::{self, IsTerminal};
 
@@ -10,9 +10,9 @@ use windlass::error::Chain;
 use windlass::json_lines::{Import, Imported};
 use windlass::source::SourceOptions;
 use windlass::transfer::Transfer;
-use windlass::{Broker, Error, ErrorKind, Message, Result};
+use windlass::{Broker, Error, ErrorKind, Message, QueueConsumer, Result, outbox};
 
-use super::args::{Move, Publish};
+use super::args::{Move, Publish, Relay};
 use super::terminal::{Exit, Output, Progress, note, printable, stop_signal, warn_of};
 
 /// The number of refused messages that a move names.
@@ -118,6 +118,22 @@ pub(crate) async fn transfer(
         Output::new(text, json!({ "moved": moved, "refused": refused, "left": left, "dry_run": false }));
     let notes = progress.refused.iter().take(MAX_NAMED).map(|error| Chain(error).to_string());
     Ok(output.with_notes(notes).exit_if(progress.ended_early, Exit::Incomplete))
+}
+
+pub(crate) async fn relay(
+    database: &Broker,
+    options: &SourceOptions,
+    to: &Broker,
+    Relay { queue, max_concurrent, .. }: &Relay,
+) -> Result<Output> {
+    let stop = stop_signal();
+    let relay = outbox::relay(database.source_with(queue, options).await?, to.clone());
+    let relay = max_concurrent.iter().copied().fold(relay, QueueConsumer::max_concurrent);
+    note(&format!("publishing the messages of {queue} to {}; Ctrl-C stops it", to.system()));
+    let stats = relay.run(stop.cancelled_owned()).await?.stats;
+    let (published, refused) = (stats.acked, stats.dead_lettered);
+    let text = format!("{published} message{} published, {refused} dead-lettered", plural(published));
+    Ok(Output::new(text, json!({ "published": published, "dead_lettered": refused })))
 }
 
 /// Returns an error if the queue is known to be missing. A publisher may lack the permission or the group to count it.

@@ -50,7 +50,9 @@ fn annotations<'a>(
     message: &'a Message,
     headers: impl IntoIterator<Item = (&'a str, HeaderValue)>,
 ) -> Fields {
-    let marks = message.headers().iter().filter(|(name, _)| name.starts_with("windlass-"));
+    // The message stays without an id, so it needs no origin of one.
+    let is_mark = |name: &str| name.starts_with("windlass-") && name != Message::ID_ORIGIN;
+    let marks = message.headers().iter().filter(|(name, _)| is_mark(name));
     let marks = marks.map(|(name, value)| (name, value.clone()));
     let annotations = headers.into_iter().chain(marks).filter_map(|(name, value)| {
         // The broker converts only these types to AMQP 0-9-1.

@@ -168,7 +168,7 @@ impl Stored {
         match &self.message_id {
             // A published body keeps its bytes.
             Some(id) => Message::identified(text(id), body),
-            None => Message::identified(text(&self.id), unicode::replace_lone_surrogates(body)),
+            None => Message::at_position(text(&self.id), unicode::replace_lone_surrogates(body)),
         }
     }
 

@@ -243,9 +243,16 @@ impl Stored {
         let id = id.filter(|_| topic.role != Role::Main || id_topic.is_none_or(|name| name == topic.name));
         let here = || (record.partition, record.offset, record.timestamp.and_then(time));
         let (partition, offset, timestamp) = origin.and_then(read_origin).unwrap_or_else(here);
-        let id = id.map_or_else(|| place(&topic.name, partition, offset), str::to_owned);
-        let mut message = Message::identified(id, record.to_bytes(record.value().unwrap_or_default()));
+        let body = record.to_bytes(record.value().unwrap_or_default());
         let public: Vec<_> = record.headers().filter(|(name, _)| !PRIVATE.contains(name)).collect();
+        let mut message = match id {
+            None => Message::at_position(place(&topic.name, partition, offset), body),
+            // A copy from a released process does not have the origin of its id.
+            Some(id) if self.is_copy && id == place(first_topic(topic, &public), partition, offset) => {
+                Message::at_position(id.to_owned(), body)
+            }
+            Some(id) => Message::identified(id.to_owned(), body),
+        };
         // Most records have no headers but ours, and many have no key.
         if !public.is_empty() || record.key().is_some() || record.value().is_none() {
             let mut headers = read_headers(&public, as_json);

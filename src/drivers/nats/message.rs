@@ -230,13 +230,15 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let unescape = |bytes: &[u8]| percent_decode(bytes).decode_utf8_lossy().into_owned();
     let is_from_windlass = id.is_some();
-    let id = id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text));
-    let id = id.unwrap_or_else(|| format!("{}-{}", place.stream, place.sequence));
+    let message = match id.map(unescape).or_else(|| frame.header(DEDUPLICATION).map(text)) {
+        Some(id) => Message::identified(id, frame.body.clone()),
+        None => Message::at_position(format!("{}-{}", place.stream, place.sequence), frame.body.clone()),
+    };
     let route = Route::new(
         stream.map_or_else(|| place.stream.to_owned(), unescape),
         subject.map_or_else(|| text(&frame.subject), unescape),
     );
-    let message = Message::identified(id, frame.body.clone()).with_route(route).with_attempt(attempt);
+    let message = message.with_route(route).with_attempt(attempt);
     let mut message =
         json::received(message, properties.map(String::from_utf8_lossy).as_deref(), place.queue);
     if has_others {

@@ -82,9 +82,12 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
             _ => others.push((text(&name), value)),
         }
     }
-    let message = Message::identified(id.or(first_entry).unwrap_or_else(|| entry.into()), body)
-        .with_attempt(attempt.unwrap_or(1))
-        .with_unsettled_deliveries(unsettled);
+    let message = match id {
+        Some(id) if is_own => Message::identified(id, body),
+        // The `id` of another format can name a customer, so it says as little as a position.
+        _ => Message::at_position(id.or(first_entry).unwrap_or_else(|| entry.into()), body),
+    };
+    let message = message.with_attempt(attempt.unwrap_or(1)).with_unsettled_deliveries(unsettled);
     let message = json::received(message, properties.as_deref(), queue);
     let message = find_body(others.into_iter().rev().fold(message, add_header), place);
     foreign.into_iter().fold(message, Message::with_metadata)
@@ -112,7 +115,8 @@ fn find_body(message: Message, place: &Body) -> Message {
         }
         Body::AllFields if message.body().is_empty() => {
             let headers = DeadLetter::remove_from(message.headers());
-            let fields = headers.iter().filter(|(name, _)| *name != GROUP_HEADER);
+            let fields =
+                headers.iter().filter(|(name, _)| ![GROUP_HEADER, Message::ID_ORIGIN].contains(name));
             message.with_body(as_object(
                 fields.filter_map(|(name, value)| Some((name.into(), value.as_bytes()?))),
             ))

@@ -1,0 +1,146 @@
+//! The destination of a message in an outbox, and the headers that store it.
+
+use crate::broker::Broker;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Message};
+use crate::queue::check_name;
+
+const QUEUE: &str = "windlass-to-queue";
+const TOPIC: &str = "windlass-to-topic";
+const EXCHANGE: &str = "windlass-to-exchange";
+const ROUTING_KEY: &str = "windlass-to-key";
+const ORDER_KEY: &str = "windlass-order-key";
+
+/// The headers by which a message is ordered: ours, that of Kafka, and that of SQS.
+const ORDER_KEYS: [&str; 3] = [ORDER_KEY, "windlass-key", "MessageGroupId"];
+
+/// The place to which a relay publishes a message. A text converts into the queue with that name.
+///
+/// ```
+/// use windlass::outbox::{Destination, Outbox};
+///
+/// let paid = Destination::exchange("events", "order.paid").ordered_by("order-7");
+/// let row = Outbox::new("outbox").row(paid, "{}")?;
+/// # Ok::<(), windlass::Error>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct Destination {
+    name: String,
+    kind: Kind,
+    order_key: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Kind {
+    Queue,
+    Topic,
+    Exchange { routing_key: String },
+}
+
+impl Destination {
+    /// Creates the destination of [`Broker::publish`]. On Kafka, this is a topic.
+    pub fn queue(name: impl Into<String>) -> Self {
+        Self { name: name.into(), kind: Kind::Queue, order_key: None }
+    }
+
+    /// Creates the destination of [`Broker::broadcast`].
+    pub fn topic(name: impl Into<String>) -> Self {
+        Self { kind: Kind::Topic, ..Self::queue(name) }
+    }
+
+    /// Creates the destination of [`Broker::publish_to`].
+    pub fn exchange(name: impl Into<String>, key: impl Into<String>) -> Self {
+        Self { kind: Kind::Exchange { routing_key: key.into() }, ..Self::queue(name) }
+    }
+
+    /// Keeps the [order](super#order) among the messages with this key, such as the number of an order.
+    pub fn ordered_by(self, key: impl ToString) -> Self {
+        Self { order_key: Some(key.to_string()), ..self }
+    }
+
+    /// Replaces the destination in the headers of a message.
+    pub(super) fn write_to(self, message: Message) -> Result<Message> {
+        check_name("outbox", &self.name)?;
+        let message = remove_from(message);
+        let message = match self.kind {
+            Kind::Queue => message.with_header(QUEUE, self.name),
+            Kind::Topic => message.with_header(TOPIC, self.name),
+            Kind::Exchange { routing_key } => {
+                message.with_header(EXCHANGE, self.name).with_header(ROUTING_KEY, routing_key)
+            }
+        };
+        Ok(self.order_key.into_iter().fold(message, |message, key| message.with_header(ORDER_KEY, key)))
+    }
+
+    /// Returns the destination in the headers of a stored message.
+    pub(super) fn of(message: &Message) -> Result<Self> {
+        let text = |name| message.headers().get(name).and_then(HeaderValue::as_str);
+        match (text(QUEUE), text(TOPIC), text(EXCHANGE)) {
+            (Some(name), None, None) => Ok(Self::queue(name)),
+            (None, Some(name), None) => Ok(Self::topic(name)),
+            (None, None, Some(name)) => Ok(Self::exchange(name, text(ROUTING_KEY).unwrap_or_default())),
+            _ => Err(Error::new(ErrorKind::Invalid, "relay").with_message(format!(
+                "the message has no destination, or several; store it with `Outbox::row`, or with the header `{QUEUE}`"
+            ))),
+        }
+    }
+
+    /// Publishes a stored message, without the headers of its destination.
+    pub(super) async fn publish(&self, broker: &Broker, message: Message) -> Result<()> {
+        let message = remove_from(message);
+        match &self.kind {
+            Kind::Queue => broker.publish(&self.name, message).await,
+            Kind::Topic => broker.broadcast(&self.name, message).await,
+            Kind::Exchange { routing_key } => broker.publish_to(&self.name, routing_key, message).await,
+        }
+    }
+
+    /// Returns true if this destination will never accept the message that has failed with `error`.
+    ///
+    /// A missing queue or permission is not final, because a deploy can still add it.
+    pub(super) fn refuses_for_good(&self, error: &Error) -> bool {
+        match error.kind() {
+            ErrorKind::Unsupported => true,
+            // The exchange has no queue for the routing key. A retry would hold up the messages for other keys.
+            ErrorKind::Unroutable => matches!(self.kind, Kind::Exchange { .. }),
+            _ => error.is_about_message(),
+        }
+    }
+}
+
+/// Returns a text that is the same for the stored messages that must keep their order.
+pub(super) fn order_key(message: &Message) -> Option<String> {
+    let first = |names: [&str; 3]| names.into_iter().find_map(|name| message.headers().get(name));
+    let key = match first(ORDER_KEYS)? {
+        HeaderValue::Null => return None,
+        key => key.as_bytes().map_or_else(|| format!("{key:?}"), |key| String::from_utf8_lossy(key).into()),
+    };
+    Some([first([QUEUE, TOPIC, EXCHANGE])?.as_str()?, &key].join("\0"))
+}
+
+fn remove_from(message: Message) -> Message {
+    let mut headers = message.headers().clone();
+    for name in [QUEUE, TOPIC, EXCHANGE, ROUTING_KEY, ORDER_KEY] {
+        headers.remove(name);
+    }
+    message.with_headers(headers)
+}
+
+impl From<&str> for Destination {
+    fn from(queue: &str) -> Self {
+        Self::queue(queue)
+    }
+}
+
+impl From<&String> for Destination {
+    fn from(queue: &String) -> Self {
+        Self::queue(queue)
+    }
+}
+
+impl From<String> for Destination {
+    fn from(queue: String) -> Self {
+        Self::queue(queue)
+    }
+}
