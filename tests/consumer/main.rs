@@ -18,11 +18,14 @@ mod exporters;
 mod forward;
 #[cfg(feature = "json")]
 mod http;
+mod inbox;
 mod keys;
 mod limits;
 mod logs;
 mod losses;
 mod outages;
+#[cfg(feature = "json")]
+mod outbox;
 mod overtaking;
 mod panics;
 mod payloads;

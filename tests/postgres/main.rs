@@ -10,6 +10,7 @@ mod copies;
 mod existing;
 mod functions;
 mod idle;
+mod inbox;
 mod ledger;
 mod messages;
 mod migration;

@@ -9,6 +9,7 @@ mod copies;
 mod dead_letters;
 mod disk;
 mod files;
+mod inbox;
 mod locks;
 mod mixed;
 mod processes;

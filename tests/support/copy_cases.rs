@@ -9,6 +9,7 @@ use std::time::Duration;
 use windlass::Broker;
 use windlass::broker::Copying;
 use windlass::dead_letters::DeadLetters;
+use windlass::inbox::Inbox;
 use windlass::json_lines::{self, Import};
 use windlass::source::{Nack, Prefetch, SourceOptions};
 use windlass::transfer::Transfer;
@@ -27,6 +28,7 @@ macro_rules! copy_tests {
                 a_message_that_is_redriven_twice_is_the_one_that_was_sent: $peer,
                 a_published_export_has_the_messages_that_were_sent: $peer,
                 a_message_that_is_moved_and_moved_back_is_the_one_that_was_sent: $peer,
+                an_inbox_recognizes_each_copy: $peer,
             ]
             $($exceptions)*
         }
@@ -132,25 +134,50 @@ impl<'a, P: Peer> Trial<'a, P> {
         DeadLetters::new(self.peer.broker(), &self.queue).options(self.peer.options())
     }
 
-    /// Settles each message once, in the order of their arrival.
-    async fn settle_all(&self, nack: Nack) {
+    /// Settles each message once, in the order of their arrival. Returns their sorted keys for an inbox.
+    async fn settle_all(&self, nack: Nack) -> Vec<Option<String>> {
         let source = self.peer.broker().source_with(&self.queue, &self.peer.options()).await.unwrap();
         source.set_prefetch(Prefetch::default().with_ordered(true));
-        let mut done = 0;
-        while done < self.count() {
+        let mut keys = Vec::new();
+        while keys.len() < self.sent.len() {
             let delivery = receive(&source).await;
             // On a busy machine, a retry can arrive before the last first attempt.
             if delivery.message.attempt() == 1 || !matches!(nack, Nack::Retry { .. }) {
                 source.nack(delivery.receipt, nack.clone()).await.unwrap();
-                done += 1;
+                keys.push(Inbox::new("copies").message_key(&self.queue, &delivery.message).ok());
             }
         }
         source.close().await.unwrap();
+        keys.sort();
+        keys
     }
 
-    async fn dead_letter_all(&self) {
-        self.settle_all(Nack::dead_letter("test")).await;
+    async fn dead_letter_all(&self) -> Vec<Option<String>> {
+        let keys = self.settle_all(Nack::dead_letter("test")).await;
         until("all are dead letters", async || self.letters().count().await.unwrap() == self.count()).await;
+        keys
+    }
+
+    /// Exports the dead letters, and publishes that file to the queue.
+    async fn export_and_import(&self) {
+        let letters = until_some("all dead letters are listed", async || {
+            Some(self.letters().list().await.unwrap()).filter(|letters| letters.len() == self.sent.len())
+        });
+        let file = Vec::from_iter(letters.await.iter().map(json_lines::write)).join("\n");
+        // The queue of the originals may remember their deduplication ids.
+        let imported = Import::new(self.peer.broker(), &self.queue).run(file.as_bytes()).await.unwrap();
+        assert_eq!(imported.published, self.count(), "{file}");
+    }
+
+    async fn move_and_move_back(&self, other: &str) {
+        let (peer, broker, other) = (self.peer, self.peer.broker(), self.peer.create(other).await);
+        for (from, to) in [(&self.queue, &other), (&other, &self.queue)] {
+            let is_full =
+                async || broker.stats_with(from, &peer.options()).await.unwrap().ready == self.count();
+            until("all messages are counted", is_full).await;
+            let transfer = Transfer::new(broker, from, broker, to).options(peer.options());
+            assert_eq!(transfer.run().await.unwrap().moved, self.count());
+        }
     }
 
     /// Compares the messages in `queue` with those that were sent.
@@ -219,25 +246,25 @@ pub(crate) async fn a_published_export_has_the_messages_that_were_sent(peer: &im
     let trial = Trial::new(peer, "copy-export").await;
     trial.check_caveats(Way::Export, &[Copying::Export, Copying::Import]);
     trial.dead_letter_all().await;
-    let letters = until_some("all dead letters are listed", async || {
-        Some(trial.letters().list().await.unwrap()).filter(|letters| letters.len() == trial.sent.len())
-    });
-    let file = Vec::from_iter(letters.await.iter().map(json_lines::write)).join("\n");
-    // The queue of the originals may remember their deduplication ids.
-    let imported = Import::new(peer.broker(), &trial.queue).run(file.as_bytes()).await.unwrap();
-    assert_eq!(imported.published, trial.count(), "{file}");
+    trial.export_and_import().await;
     trial.check(&trial.queue, Way::Export).await;
 }
 
 pub(crate) async fn a_message_that_is_moved_and_moved_back_is_the_one_that_was_sent(peer: &impl Peer) {
-    let (trial, broker) = (Trial::new(peer, "copy-move").await, peer.broker());
+    let trial = Trial::new(peer, "copy-move").await;
     trial.check_caveats(Way::Move, &[Copying::Move]);
-    let other = peer.create("copy-moved").await;
-    for (from, to) in [(&trial.queue, &other), (&other, &trial.queue)] {
-        let is_full = async || broker.stats_with(from, &peer.options()).await.unwrap().ready == trial.count();
-        until("all messages are counted", is_full).await;
-        let transfer = Transfer::new(broker, from, broker, to).options(peer.options());
-        assert_eq!(transfer.run().await.unwrap().moved, trial.count());
-    }
+    trial.move_and_move_back("copy-moved").await;
     trial.check(&trial.queue, Way::Move).await;
+}
+
+/// A message without a usable id must not get one through a copy, and any other one must keep its key.
+pub(crate) async fn an_inbox_recognizes_each_copy(peer: &impl Peer) {
+    let trial = Trial::new(peer, "copy-inbox").await;
+    let keys = trial.settle_all(Nack::retry_after(Duration::from_secs(2), "test")).await;
+    assert_eq!(trial.dead_letter_all().await, keys, "after a retry");
+    assert_eq!(trial.letters().redrive().await.unwrap().done, trial.count());
+    assert_eq!(trial.dead_letter_all().await, keys, "after a redrive");
+    trial.export_and_import().await;
+    trial.move_and_move_back("copy-inbox-moved").await;
+    assert_eq!(trial.settle_all(Nack::dead_letter("test")).await, keys, "after an export and a move");
 }

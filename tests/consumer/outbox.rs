@@ -1,0 +1,168 @@
+//! The rows of an outbox, and its relay.
+
+use std::time::Duration;
+
+use windlass::clock::ControlledClock;
+use windlass::dead_letters::DeadLetters;
+use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
+use windlass::outbox::{self, Destination, Outbox};
+use windlass::source::DeadLetter;
+use windlass::{ConsumerHandle, Error, ErrorKind, Message, Queue};
+
+use crate::support::receive;
+
+const OUTBOX: Outbox = Outbox::new("outbox");
+const MINUTE: Duration = Duration::from_secs(60);
+
+struct Relay {
+    clock: ControlledClock,
+    database: MemoryBroker,
+    remote: MemoryBroker,
+    outbox: MemoryQueue,
+    _consumer: ConsumerHandle,
+}
+
+impl Relay {
+    /// Starts a relay to an imitation of this broker.
+    fn to(broker: &str) -> Self {
+        let clock = ControlledClock::new();
+        let database = MemoryBroker::with_clock(clock.clone());
+        let (remote, outbox) =
+            (MemoryBroker::with_clock(clock.clone()).like(broker).unwrap(), database.queue("outbox"));
+        let _consumer = outbox::relay(outbox.source(), remote.broker()).start().unwrap();
+        Self { clock, database, remote, outbox, _consumer }
+    }
+
+    fn store(&self, destination: impl Into<Destination>, message: impl Into<Message>) {
+        self.outbox.publish(OUTBOX.row(destination, message).unwrap().message().clone());
+    }
+}
+
+fn bodies(queue: &MemoryQueue) -> Vec<String> {
+    queue.messages().iter().map(|message| String::from_utf8_lossy(message.body()).into()).collect()
+}
+
+#[test]
+fn the_stored_form_of_a_row_stays_the_same() {
+    let paid = Destination::exchange("events", "order.paid").ordered_by(7);
+    let row = OUTBOX.row(paid, Message::new("lamp").with_id("m-1").with_header("token", "secret")).unwrap();
+    assert_eq!((row.queue(), row.body(), row.id()), ("outbox", &b"lamp"[..], "m-1"));
+    let headers = serde_json::json!({
+        "token": "secret", "windlass-to-exchange": "events", "windlass-to-key": "order.paid", "windlass-order-key": "7"
+    });
+    assert_eq!(serde_json::from_str::<serde_json::Value>(row.properties()).unwrap()["headers"], headers);
+    assert!(!format!("{row:?}").contains("secret"));
+}
+
+#[test]
+fn a_row_that_could_not_be_relayed_is_refused_before_the_transaction() {
+    assert_eq!(OUTBOX.row("", "lamp").unwrap_err().kind(), ErrorKind::Invalid);
+    let endless = Message::new("lamp").with_header("rate", f64::INFINITY);
+    assert_eq!(OUTBOX.row("parcels", endless).unwrap_err().kind(), ErrorKind::Invalid);
+    #[cfg(feature = "bullmq")]
+    {
+        let job = Message::new("{}").with_metadata(windlass::bullmq::JobOptions::default());
+        assert_eq!(OUTBOX.row("parcels", job).unwrap_err().kind(), ErrorKind::Unsupported);
+    }
+}
+
+#[tokio::test]
+async fn a_message_reaches_a_queue_an_exchange_or_a_topic_without_the_headers_of_the_outbox() {
+    const PARCELS: Queue<u32> = Queue::new("parcels").with_kind("parcel");
+    let relay = Relay::to("memory");
+    let (parcels, billing, broker) =
+        (relay.remote.queue("parcels"), relay.remote.queue("billing"), relay.remote.broker());
+    broker.bind("billing", "events", "order.*").await.unwrap();
+    let subscriber = broker.subscribe("prices").await.unwrap();
+    let row = OUTBOX.row_for(&PARCELS, &7).unwrap();
+    relay.outbox.publish(row.message().clone());
+    // A message that was stored before has another destination in its headers.
+    relay.store(Destination::exchange("events", "order.paid").ordered_by(7), row.message().clone());
+    relay.store(Destination::topic("prices"), row.message().clone());
+    relay.clock.until_idle().await;
+    for message in [&parcels.messages()[0], &billing.messages()[0], &receive(&subscriber).await.message] {
+        assert_eq!((message.id(), &message.body()[..]), (row.id(), &b"7"[..]));
+        assert_eq!(Vec::from_iter(message.headers().names()), ["windlass-kind"]);
+        assert_eq!((message.content_type(), message.attempt()), (Some("application/json"), 1));
+    }
+    assert_eq!(billing.messages()[0].route().unwrap().key, "order.paid");
+}
+
+#[tokio::test]
+async fn a_missing_queue_is_tried_for_hours_and_holds_up_no_other() {
+    let relay = Relay::to("kafka");
+    let letters = relay.remote.queue("letters");
+    relay.store("parcels", "without a key");
+    relay.store(Destination::queue("parcels").ordered_by(7), "with a key");
+    relay.clock.advance(180 * MINUTE).await;
+    relay.store(Destination::queue("letters").ordered_by(7), "letter");
+    relay.clock.advance(Duration::from_secs(1)).await;
+    assert_eq!(bodies(&letters), ["letter"]);
+    let parcels = relay.remote.queue("parcels");
+    relay.clock.advance(2 * MINUTE).await;
+    assert_eq!(
+        (parcels.messages().len(), relay.outbox.acked(), relay.outbox.dead_letters().len()),
+        (2, 3, 0)
+    );
+}
+
+#[tokio::test]
+async fn messages_with_one_key_keep_their_order_through_any_transient_error() {
+    for header in ["windlass-order-key", "windlass-key", "MessageGroupId"] {
+        let relay = Relay::to("memory");
+        let parcels = relay.remote.queue("parcels");
+        for kind in
+            [ErrorKind::Disconnected, ErrorKind::Unconfirmed, ErrorKind::Refused, ErrorKind::Unauthorized]
+        {
+            (0..10).for_each(|_| parcels.fail_next(Operation::Publish, Error::new(kind, "publish")));
+        }
+        for body in ["created", "paid", "shipped"] {
+            let row = OUTBOX.row("parcels", body).unwrap();
+            relay.outbox.publish(row.message().clone().with_header(header, "order-7"));
+        }
+        relay.clock.advance(60 * MINUTE).await;
+        assert_eq!(bodies(&parcels), ["created", "paid", "shipped"], "{header}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_final_refusal_is_dead_lettered_and_can_be_redriven() {
+    let relay = Relay::to("memory");
+    let (billing, broker) = (relay.remote.queue("billing"), relay.remote.broker());
+    broker.bind("billing", "events", "order.paid").await.unwrap();
+    relay.outbox.publish("no destination");
+    for key in ["order.created", "order.paid"] {
+        relay.store(Destination::exchange("events", key).ordered_by(7), key);
+    }
+    relay.clock.until_idle().await;
+    let causes = relay
+        .outbox
+        .dead_letters()
+        .iter()
+        .map(|letter| DeadLetter::of(letter).unwrap().cause.to_string())
+        .collect::<Vec<_>>()
+        .join("\n");
+    assert!(
+        causes.contains("`Outbox::row`") && causes.contains("no queue for the key \"order.created\""),
+        "{causes}"
+    );
+    assert_eq!(bodies(&billing), ["order.paid"]);
+
+    broker.bind("billing", "events", "order.created").await.unwrap();
+    let letters = DeadLetters::new(&relay.database.broker(), "outbox");
+    crate::support::drive(&relay.clock, async move { letters.redrive().await.unwrap() }).await;
+    relay.clock.until_idle().await;
+    assert_eq!(bodies(&billing), ["order.paid", "order.created"]);
+    assert!(billing.messages()[1].headers().is_empty());
+}
+
+#[tokio::test]
+async fn a_message_that_the_broker_cannot_take_is_dead_lettered() {
+    let relay = Relay::to("sqs");
+    let parcels = relay.remote.queue("parcels");
+    relay.store("parcels", vec![b'a'; 2 << 20]);
+    relay.store(Destination::topic("prices"), "SQS has no topics");
+    relay.store("parcels", "lamp");
+    relay.clock.until_idle().await;
+    assert_eq!((bodies(&parcels), relay.outbox.dead_letters().len()), (vec!["lamp".into()], 2));
+}
