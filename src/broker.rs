@@ -7,6 +7,7 @@ mod compression;
 mod creation;
 mod listing;
 mod migration;
+mod once;
 mod scan;
 mod sources;
 
@@ -27,6 +28,8 @@ pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
 pub use migration::Migration;
 pub(crate) use migration::{Migrating, Migrator};
+pub(crate) use once::cannot_deduplicate;
+pub use once::{Once, Published};
 pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 
@@ -142,7 +145,8 @@ impl Broker {
     /// exist, the message was not published.
     ///
     /// After `Unconfirmed` or a [transient](Error::is_transient) error, publish the message again. Keep its
-    /// [id](Message::with_id), so that the consumer can recognize a duplicate.
+    /// [id](Message::with_id), so that the consumer can recognize a duplicate. With
+    /// [`publish_once`](Self::publish_once), the broker drops the duplicate.
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
@@ -407,14 +411,14 @@ impl Broker {
     }
 
     /// Runs `publish` in a span, and puts the trace context of the span on the message.
-    async fn traced<F>(
+    async fn traced<T, F>(
         &self,
         destination: &str,
         message: Message,
         publish: impl FnOnce(Message) -> F,
-    ) -> Result<()>
+    ) -> Result<T>
     where
-        F: Future<Output = Result<()>>,
+        F: Future<Output = Result<T>>,
     {
         let (span, message) = self.start_span(destination, message);
         let sent = publish(message).instrument(span.clone()).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 
-use super::{ListedQueue, Migrator, Visitor};
+use super::{ListedQueue, Migrator, Once, Published, Visitor, cannot_deduplicate};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -63,6 +63,17 @@ pub trait Backend: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<()>> {
         let _ = (queue, message, delay);
         unsupported("publish after a delay")
+    }
+
+    /// Stores the key and the message in one atomic step, unless the key is in use. The key and its window are valid.
+    fn publish_once<'a>(
+        &'a self,
+        queue: &'a str,
+        message: Message,
+        once: &'a Once,
+    ) -> BoxFuture<'a, Result<Published>> {
+        let _ = (queue, message, once);
+        Box::pin(ready(Err(cannot_deduplicate())))
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {

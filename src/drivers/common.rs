@@ -10,6 +10,8 @@ pub(crate) mod amqp_url;
 pub(crate) mod backend;
 #[cfg(any(feature = "postgres", feature = "sqs"))]
 pub(crate) mod batcher;
+#[cfg(any(feature = "nats", feature = "sqs"))]
+pub(crate) mod deduplication;
 pub(crate) mod dialer;
 pub(crate) mod driver;
 pub(crate) mod endpoint;

@@ -5,6 +5,7 @@ mod checks;
 mod driver;
 mod exchange;
 mod history;
+mod once;
 mod store;
 
 use std::fmt;

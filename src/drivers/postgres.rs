@@ -15,6 +15,7 @@ mod head;
 mod member;
 mod message;
 mod notifier;
+mod once;
 mod options;
 mod pool;
 mod prepared;
@@ -74,7 +75,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
 /// The options of a connection to PostgreSQL.
 ///
 /// The broker opens up to [4 connections](Self::source_connections) for its sources on each tokio runtime, one for counting
-/// messages, and one for everything else.
+/// messages, one for [`publish_once`](Broker::publish_once), and one for everything else.
 #[must_use]
 pub struct Postgres {
     /// Has no functions of the user if it comes from a public constructor.

@@ -9,8 +9,8 @@ use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
 use super::{LOG, browse, checks, publisher, scripts};
-use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::broker::{Broker, ListedQueue, Published, QueueStats, Visitor};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::dialer::log_events;
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::redis::connection::Connection;
@@ -69,6 +69,17 @@ impl BullBackend {
             _ => Ok(queue),
         }
     }
+
+    /// Returns the queue for a new job.
+    async fn destination(&self, name: &str) -> Result<Queue> {
+        let queue = self.find("publish", name, &SourceOptions::default()).await?;
+        if queue.part == Part::Failed {
+            let text =
+                format!("{name:?} stands for the failed jobs of {:?}; publish to that queue", queue.name);
+            return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
+        }
+        Ok(queue)
+    }
 }
 
 impl BuiltinBackend for BullBackend {
@@ -86,16 +97,23 @@ impl BuiltinBackend for BullBackend {
     }
 
     async fn publish(&self, Publish { queue: name, message, delay }: Publish<'_>) -> Result<()> {
-        let queue = self.find("publish", name, &SourceOptions::default()).await?;
-        if queue.part == Part::Failed {
-            let text =
-                format!("{name:?} stands for the failed jobs of {:?}; publish to that queue", queue.name);
-            return Err(Error::new(ErrorKind::Unsupported, "publish").with_message(text));
-        }
+        let queue = self.destination(name).await?;
         let mut command = queue.script(&scripts::PUBLISH);
         publisher::write(&mut command, &message, delay.unwrap_or_default())?;
         let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
         self.sender.send(&queue.connection, addition).await.map_err(|error| queue.explain(error))
+    }
+
+    async fn publish_once(
+        &self,
+        PublishOnce { queue: name, message, once }: PublishOnce<'_>,
+    ) -> Result<Published> {
+        let queue = self.destination(name).await?;
+        let mut command = queue.script(&scripts::PUBLISH_ONCE);
+        publisher::write_once(&mut command, &message, once)?;
+        // A repeated call would report the job as a duplicate of itself.
+        let addition = Addition { key: &queue.meta, command: &command, may_repeat: false };
+        self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
     }
 
     /// Moves the failed job itself, so that it keeps its id, its options and its place in a flow.

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::job::{Job, NAME};
 use super::unicode;
-use crate::broker::Copying;
+use crate::broker::{Copying, Once};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::engine::json;
@@ -150,6 +150,27 @@ impl JobOptions {
 
 /// Adds the arguments of `publish.lua` to a command.
 pub(super) fn write(command: &mut Cmd, message: &Message, delay: Duration) -> Result<()> {
+    write_job(command, message, options(message, delay)?)
+}
+
+/// Adds the arguments of `publish_once.lua` to a command.
+pub(super) fn write_once(command: &mut Cmd, message: &Message, once: &Once) -> Result<()> {
+    let (mut options, ttl) =
+        (options(message, once.delay())?, u64::try_from(once.window().as_millis()).unwrap_or(u64::MAX));
+    options["de"] = json!({ "id": once.key(), "ttl": ttl });
+    write_job(command.arg(once.key()).arg(ttl), message, options)?;
+    command.arg("deid").arg(once.key());
+    Ok(())
+}
+
+fn options(message: &Message, delay: Duration) -> Result<Value> {
+    match (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
+        Some(options) => Ok(options.into()),
+        None => message.metadata::<JobOptions>().unwrap_or(&JobOptions::default()).to_json(delay),
+    }
+}
+
+fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()> {
     let mut headers = message.headers().clone();
     let name = match headers.remove(NAME) {
         None => message.kind().unwrap_or(DEFAULT_NAME).to_owned(),
@@ -167,10 +188,6 @@ pub(super) fn write(command: &mut Cmd, message: &Message, delay: Duration) -> Re
     } else {
         command.arg(json!({ "$bytes": STANDARD.encode(message.body()) }).to_string());
     }
-    let options = match (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
-        Some(options) => options.into(),
-        None => message.metadata::<JobOptions>().unwrap_or(&JobOptions::default()).to_json(delay)?,
-    };
     command.arg(options.to_string());
     command.arg("windlass:id").arg(message.id());
     if !is_json {

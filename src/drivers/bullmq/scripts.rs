@@ -25,7 +25,8 @@ scripts! {
     OLDEST = "base" "oldest";
     PLAN = "base" "queue" "plan";
     PROBE = "probe";
-    PUBLISH = "base" "queue" "publish";
+    PUBLISH = "base" "queue" "next_id" "publish";
+    PUBLISH_ONCE = "base" "queue" "next_id" "publish_once";
     SCHEDULERS = "base" "schedulers";
     SETTLE = "base" "queue" "flow" "finish" "settle";
     SETTLE_FAILED = "base" "read" "queue" "flow" "settle_failed";
@@ -33,6 +34,6 @@ scripts! {
 }
 
 /// Returns the scripts that run for each job or batch.
-pub(super) fn frequent() -> [&'static str; 4] {
-    [&NOTE, &PUBLISH, &SETTLE, &TAKE]
+pub(super) fn frequent() -> [&'static str; 5] {
+    [&NOTE, &PUBLISH, &PUBLISH_ONCE, &SETTLE, &TAKE]
 }

@@ -9,8 +9,8 @@ use futures::future::{BoxFuture, ready};
 pub(crate) use super::facts::BrokerFacts;
 use super::facts::Routing;
 use crate::broker::{
-    Backend, Broker, ListedQueue, Migrating, Migration, Migrator, QueueStats, Visitor, browse_by_scan,
-    cannot_list, unsupported,
+    Backend, Broker, ListedQueue, Migrating, Migration, Migrator, Once, Published, QueueStats, Visitor,
+    browse_by_scan, cannot_deduplicate, cannot_list, unsupported,
 };
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
@@ -31,6 +31,13 @@ pub(crate) struct Publish<'a> {
     pub(crate) queue: &'a str,
     pub(crate) message: Message,
     pub(crate) delay: Option<Duration>,
+}
+
+/// A new message for a queue, which is dropped if its key is in use.
+pub(crate) struct PublishOnce<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) message: Message,
+    pub(crate) once: &'a Once,
 }
 
 /// A new message for an exchange.
@@ -94,6 +101,10 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
     /// See [`Broker::migrate`].
     fn migrate(&self) -> impl Future<Output = Result<Option<Migration>>> + Send {
         ready(Ok(None))
+    }
+
+    fn publish_once(&self, _: PublishOnce<'_>) -> impl Future<Output = Result<Published>> + Send {
+        ready(Err(cannot_deduplicate()))
     }
 
     fn publish_to(&self, _: Routed<'_>) -> impl Future<Output = Result<()>> + Send {
@@ -212,6 +223,18 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
         let checked =
             (self.1.check_delay)(queue, delay).and_then(|()| self.check_size(&message, "queue", queue));
         self.run_after(checked, || self.0.publish(Publish { queue, message, delay: Some(delay) }))
+    }
+
+    fn publish_once<'a>(
+        &'a self,
+        queue: &'a str,
+        message: Message,
+        once: &'a Once,
+    ) -> BoxFuture<'a, Result<Published>> {
+        let checked = (self.1.check_window)(queue, once.window())
+            .and_then(|()| (self.1.check_delay)(queue, once.delay()))
+            .and_then(|()| self.check_size(&message, "queue", queue));
+        self.run_after(checked, || self.0.publish_once(PublishOnce { queue, message, once }))
     }
 
     fn republish<'a>(

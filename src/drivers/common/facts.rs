@@ -12,7 +12,7 @@ mod sqs;
 use std::time::Duration;
 
 use super::size::check_size;
-use crate::broker::{FindCaveats, MAX_UNCONFIRMED};
+use crate::broker::{FindCaveats, MAX_UNCONFIRMED, cannot_deduplicate};
 use crate::error::Result;
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
@@ -77,6 +77,12 @@ pub(crate) struct BrokerFacts {
     pub(crate) check_key: CheckText,
     /// Refuses a delay for a queue.
     pub(crate) check_delay: fn(&str, Duration) -> Result<()>,
+    /// Refuses `publish_once` for a queue, or this window of a key.
+    pub(crate) check_window: fn(&str, Duration) -> Result<()>,
+    /// The window that a queue from `create_queue` has for all keys, until an operator changes it.
+    pub(crate) initial_window: Option<Duration>,
+    /// False if `publish_once` returns `Unknown`.
+    pub(crate) reports_duplicates: bool,
     /// Refuses a message that is too large in any stored form. A driver also checks the exact size.
     pub(crate) check_size: fn(&Message) -> Result<()>,
     /// See [`Backend::needs_serial_publishing`](crate::broker::Backend::needs_serial_publishing).
@@ -96,6 +102,7 @@ impl BrokerFacts {
         groups: Groups::OnDemand,
         has_native_dead_letters: true,
         has_body: |_| true,
+        check_window: |_, _| Ok(()),
         ..Self::new("memory")
     };
 
@@ -134,6 +141,8 @@ impl BrokerFacts {
         check_new_name: nats::check_length,
         check_group: nats::check_group,
         check_key: nats::check_subject,
+        check_window: |_, _| Ok(()),
+        initial_window: Some(nats::DEFAULT_WINDOW),
         ..Self::new("nats")
     };
 
@@ -142,6 +151,7 @@ impl BrokerFacts {
         has_delays: true,
         has_topics: true,
         lease: USUAL_LEASE,
+        check_window: |_, _| Ok(()),
         check_size: |message| {
             let fix = "send less, because no setting of PostgreSQL allows more";
             check_size("publish", message.body().len(), 1 << 30, fix)
@@ -166,6 +176,7 @@ impl BrokerFacts {
         groups: Groups::OnDemand,
         has_body: |body| matches!(body, Body::Standard | Body::Field(_) | Body::AllFields),
         lease: USUAL_LEASE,
+        check_window: |_, _| Ok(()),
         check_size: |message| {
             let fix = "send less, because a stream has no larger entries";
             check_size("publish", message.body().len(), 1 << 30, fix)
@@ -178,6 +189,7 @@ impl BrokerFacts {
         has_dead_letter_queues: false,
         lease: USUAL_LEASE,
         check_name: bullmq::check_name,
+        check_window: |_, _| Ok(()),
         ..Self::new("bullmq")
     };
 
@@ -190,6 +202,8 @@ impl BrokerFacts {
         check_name: sqs::check_name,
         check_new_name: sqs::check_new_name,
         check_delay: sqs::check_delay,
+        check_window: sqs::check_window,
+        reports_duplicates: false,
         check_size: sqs::check_size,
         ..Self::new("aws_sqs")
     };
@@ -215,6 +229,9 @@ impl BrokerFacts {
             check_group: |_, _| Ok(()),
             check_key: |_, _| Ok(()),
             check_delay: |_, _| Ok(()),
+            check_window: |_, _| Err(cannot_deduplicate()),
+            initial_window: None,
+            reports_duplicates: true,
             check_size: |_| Ok(()),
             needs_serial_publishing: |_| false,
             max_unconfirmed: MAX_UNCONFIRMED,

@@ -92,7 +92,7 @@ pub(crate) fn is_unknown(error: &Error) -> bool {
 }
 
 /// Returns the error for the caller of a message that was sent.
-pub(super) fn after_sending(error: Error) -> Error {
+pub(crate) fn after_sending(error: Error) -> Error {
     if is_unknown(&error) { Error::new(ErrorKind::Unconfirmed, "publish").with_source(error) } else { error }
 }
 

@@ -7,10 +7,12 @@ use tokio::task::consume_budget;
 
 use super::driver::MemoryDriver;
 use super::store::{Operation, Store, next_number};
-use super::{MemoryBroker, checks};
-use crate::broker::{ListedQueue, QueueStats, Visitor};
+use super::{MemoryBroker, checks, once};
+use crate::broker::{ListedQueue, Published, QueueStats, Visitor};
 use crate::clock::Clock;
-use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
+use crate::drivers::common::backend::{
+    Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
+};
 use crate::drivers::common::driver::AsDriver;
 use crate::drivers::common::exclusive::taken;
 use crate::drivers::common::facts::Routing;
@@ -100,6 +102,12 @@ impl BuiltinBackend for Connection {
     async fn publish(&self, request: Publish<'_>) -> Result<()> {
         checks::destination(self.facts(), request.queue)?;
         self.store(request)
+    }
+
+    async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
+        checks::destination(self.facts(), request.queue)?;
+        let now = self.clock().now();
+        self.with(|store| once::publish(self.facts(), store, request, now))
     }
 
     async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {

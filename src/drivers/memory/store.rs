@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
+use super::once::Keys;
 use crate::broker::QueueStats;
 use crate::clock::after;
 use crate::drivers::common::facts::BrokerFacts;
@@ -63,6 +64,7 @@ pub(super) struct Queue {
     notes: BTreeMap<u64, Note>,
     pub(super) history: Log,
     pub(super) dead_letters: String,
+    pub(super) keys: Keys,
 }
 
 struct Stored {

@@ -43,6 +43,8 @@ pub(super) struct Stream {
     pub(super) storage: String,
     pub(super) discard: String,
     pub(super) discard_new_per_subject: bool,
+    /// The time for which the stream remembers the ids of messages, in nanoseconds.
+    pub(super) duplicate_window: u64,
     pub(super) max_age: i64,
     pub(super) max_bytes: i64,
     pub(super) max_msgs: i64,
@@ -205,6 +207,15 @@ fn from_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Bytes, D::Error> {
     STANDARD.decode(String::deserialize(json)?).map(Into::into).map_err(serde::de::Error::custom)
 }
 
+/// The reply of a stream to a new message.
+#[derive(Clone, Copy, Default, Deserialize)]
+pub(super) struct Confirmation {
+    pub(super) seq: u64,
+    /// True if the stream has dropped the message. The sequence is then that of the first one with its id.
+    #[serde(default)]
+    pub(super) duplicate: bool,
+}
+
 /// The API on one connection. Its errors name `operation`.
 #[derive(Clone, Copy)]
 pub(super) struct Api<'a> {
@@ -251,13 +262,14 @@ impl Api<'_> {
 
     /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
     pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<u64> {
-        #[derive(Deserialize)]
-        struct Confirmation {
-            seq: u64,
-        }
+        Ok(self.confirm(subject, headers, body).await?.seq)
+    }
+
+    /// Like [`store`](Self::store), and returns the whole reply.
+    pub(super) async fn confirm(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<Confirmation> {
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
         check_size(self.operation, size, limit, "send less, or raise `max_payload` of the server")?;
-        Ok(self.request::<Confirmation>(subject, headers, body).await?.seq)
+        self.request(subject, headers, body).await
     }
 
     /// Calls an endpoint. Returns `None` for an error with one of the `expected` codes.

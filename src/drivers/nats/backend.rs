@@ -14,9 +14,9 @@ use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
 use super::{browse, queues};
-use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::broker::{Broker, ListedQueue, Published, QueueStats, Visitor};
 use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, Routed, View};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View};
 use crate::drivers::common::dialer::{Dialer, log_events};
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::exclusive::{Owner, Owners};
@@ -79,6 +79,10 @@ impl BuiltinBackend for Nats {
                 Box::pin(self.startup.if_first(|| self.publisher.publish_after(queue, &message, delay))).await
             }
         }
+    }
+
+    async fn publish_once(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
+        self.startup.if_first(|| self.publisher.publish_once(queue, &message, once)).await
     }
 
     async fn republish(&self, View { queue, options }: View<'_>, message: Message) -> Result<()> {

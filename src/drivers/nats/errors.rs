@@ -89,6 +89,8 @@ pub(super) struct Refusal {
 
 impl Refusal {
     pub(super) const CONSUMER_EXISTS: [u16; 2] = [10013, 10148];
+    /// The replicas of a stream have not yet agreed on an earlier message with the same id.
+    pub(super) const DUPLICATE_IN_FLIGHT: u16 = 10158;
     pub(super) const NO_CONSUMER: u16 = 10014;
     pub(super) const NO_MESSAGE: u16 = 10037;
     pub(super) const NO_STREAM: u16 = 10059;

@@ -8,6 +8,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use super::names;
 use super::wire::{self, Frame};
 use crate::broker::Copying;
+use crate::drivers::common::deduplication::deduplication_id;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::{HeaderValue, Headers, Message, Route};
@@ -26,6 +27,9 @@ pub(super) const PARTS: &str = "windlass-parts";
 
 /// The header with which the server recognizes duplicates.
 const DEDUPLICATION: &str = "Nats-Msg-Id";
+
+/// The header that marks [`DEDUPLICATION`] as the key of `publish_once`, which is no part of the message.
+const ONCE: &str = "windlass-once";
 
 /// The header with which no other stream takes the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
@@ -99,6 +103,15 @@ impl Block {
         self
     }
 
+    /// Adds the key of `publish_once`.
+    pub(super) fn with_key(self, key: &str) -> Self {
+        self.with(DEDUPLICATION, &deduplication_id(key)).with(ONCE, "1")
+    }
+
+    fn has_key(&self) -> bool {
+        wire::lines(&self.0).filter_map(wire::field).any(|(name, _)| name == ONCE.as_bytes())
+    }
+
     fn with_escaped(self, name: &str, value: &str) -> Self {
         self.with(name, &Cow::from(utf8_percent_encode(value, ESCAPED)))
     }
@@ -137,8 +150,8 @@ impl Block {
         }
         for (name, value) in message.headers().iter() {
             // The server would drop a received message as a duplicate of itself.
-            let may_be_native =
-                !is_reserved(name) || name == DEDUPLICATION && received.is_none() && !message.is_copy();
+            let may_be_native = !is_reserved(name)
+                || name == DEDUPLICATION && received.is_none() && !message.is_copy() && !self.has_key();
             let text = value.as_str().filter(|text| may_be_native && is_plain(name, text));
             if let Some(text) = text.filter(|_| rest.remove(name).is_some()) {
                 self = self.with(name, text);
@@ -168,7 +181,7 @@ impl Block {
 }
 
 fn is_own(name: &str) -> bool {
-    [ID, PROPERTIES, STREAM, SUBJECT, GROUP, PARTS].contains(&name)
+    [ID, PROPERTIES, STREAM, SUBJECT, GROUP, PARTS, ONCE].contains(&name)
 }
 
 /// Returns true for the headers of this driver, and for those that are commands to the server, such as `Nats-Rollup`.
@@ -242,7 +255,9 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     let mut message =
         json::received(message, properties.map(String::from_utf8_lossy).as_deref(), place.queue);
     if has_others {
-        let wanted = |name: &str| !(is_own(name) || is_from_windlass && TRANSPORT.contains(&name));
+        let is_key = |name: &str| name == DEDUPLICATION && frame.header(ONCE).is_some();
+        let wanted =
+            |name: &str| !(is_own(name) || is_key(name) || is_from_windlass && TRANSPORT.contains(&name));
         let mut headers = read_headers(&frame.headers, wanted);
         message.headers().iter().for_each(|(name, value)| drop(headers.insert(name, value.clone())));
         message = message.with_headers(headers);

@@ -1,16 +1,15 @@
-//! Publishes messages: now, after a delay, to a subject, or again after they were dead-lettered.
+//! Publishes messages: now, after a delay, with a key, to a subject, or again after they were dead-lettered.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
 use uuid::Uuid;
 
-use super::api::{Api, ELECTION_PAUSE, Stream};
+use super::api::{Api, Confirmation, ELECTION_PAUSE, Stream};
 use super::claims;
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, unready};
@@ -22,7 +21,8 @@ use super::queues::is_private;
 use super::recipients::Recipients;
 use super::registry::NatsRegistry;
 use super::subjects::{Subjects, matches};
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::broker::{Once, Published};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::drivers::common::exclusive::Owners;
 use crate::drivers::common::reconnect::Reconnecting;
 use crate::drivers::common::window::Window;
@@ -36,7 +36,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(5);
 const PLACES: u32 = 1_024;
 const PLACE_BYTES: usize = 16 * 1024;
 
-/// The time for which the dead letters of a redrive share one question about their stream.
+/// The time for which the dead letters of a redrive, or messages with keys, share one question about their stream.
 const REUSE: Duration = Duration::from_secs(1);
 
 /// The destination of a message.
@@ -57,8 +57,8 @@ pub(super) struct Publisher {
     line: Line,
     owners: Arc<Owners<NatsRegistry>>,
     recipients: Recipients,
-    /// The stream of the last redrive, and the end of its use. The lock is fair, so the copies keep their order.
-    redriven: tokio::sync::Mutex<Option<(Arc<Stream>, Instant)>>,
+    /// The streams of some queues, and the ends of their use. The lock is fair, so the messages keep their order.
+    recent: tokio::sync::Mutex<HashMap<String, (Arc<Stream>, Instant)>>,
 }
 
 impl Publisher {
@@ -77,18 +77,54 @@ impl Publisher {
             line: Line::default(),
             owners,
             recipients: Recipients::default(),
-            redriven: tokio::sync::Mutex::default(),
+            recent: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
-        let stream = names::stream(queue);
-        let target =
-            Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
-        self.store(target, Block::for_stream(&stream).with_route_of(message), message).await
+        self.store_now(queue, message, None).await.map(drop)
     }
 
     pub(super) async fn publish_after(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
+        self.schedule(queue, message, delay, None).await.map(drop)
+    }
+
+    pub(super) async fn publish_once(
+        &self,
+        queue: &str,
+        message: &Message,
+        once: &Once,
+    ) -> Result<Published> {
+        // Calls wait for each other's questions, so a silent server must not add up their time limits.
+        let stream = within(&SystemClock, self.limit, Box::pin(self.recent_stream(queue))).await.ok_or_else(|| {
+            let text = "not sent, because the server has not reported the window of the stream; check that it runs";
+            Error::new(ErrorKind::Timeout, "publish").with_message(text).with_context("queue", queue)
+        })??;
+        // For a stream with other subjects, the publish has the better error.
+        if stream.has_main_subject() {
+            names::check_window(&stream.name, Duration::from_nanos(stream.duplicate_window), once.window())?;
+        }
+        match once.delay() {
+            Duration::ZERO => self.store_now(queue, message, Some(once.key())).await,
+            delay => Box::pin(self.schedule(queue, message, delay, Some(once.key()))).await,
+        }
+    }
+
+    async fn store_now(&self, queue: &str, message: &Message, key: Option<&str>) -> Result<Published> {
+        let stream = names::stream(queue);
+        let target =
+            Target { stream: &stream, subject: names::subject(&stream).into(), unroutable: &no_queue };
+        let block = key.into_iter().fold(Block::for_stream(&stream), Block::with_key);
+        self.store(target, block.with_route_of(message), message).await
+    }
+
+    async fn schedule(
+        &self,
+        queue: &str,
+        message: &Message,
+        delay: Duration,
+        key: Option<&str>,
+    ) -> Result<Published> {
         let stream = names::stream(queue);
         let due = humantime::format_rfc3339_nanos(SystemClock.wall() + delay.min(LONGEST_WAIT));
         let scheduling = || self.scheduling.lock().unwrap_or_else(PoisonError::into_inner);
@@ -105,7 +141,9 @@ impl Publisher {
             }
             scheduling().insert(stream.clone());
         }
-        let block = Block::for_stream(&stream)
+        let block = key
+            .into_iter()
+            .fold(Block::for_stream(&stream), Block::with_key)
             .with("Nats-Schedule", &format!("@at {due}"))
             .with("Nats-Schedule-Target", &names::subject(&stream));
         // A schedule replaces an earlier one with the same subject.
@@ -132,7 +170,7 @@ impl Publisher {
         drop(session);
         let target = Target { stream: &stream, subject: subject.to_owned().into(), unroutable: &unroutable };
         // A header that names the stream would make other streams refuse their copies of the message.
-        self.store(target, Block::new(), message).await
+        self.store(target, Block::new(), message).await.map(drop)
     }
 
     pub(super) async fn broadcast(&self, topic: &str, message: &Message) -> Result<()> {
@@ -143,7 +181,7 @@ impl Publisher {
         match self.store(target, Block::for_stream(&stream), message).await {
             // The topic has never had a subscriber.
             Err(error) if error.kind() == ErrorKind::Unroutable => return Ok(()),
-            stored => stored?,
+            stored => _ = stored?,
         }
         self.owners.registry().note_topic(&stream);
         self.owners.sweep();
@@ -155,7 +193,7 @@ impl Publisher {
         let (origin, mut queue) = (message::group(message), names.queue.clone());
         if !names.is_dead_letter_queue() {
             let group = origin.unwrap_or(&names.group);
-            if !is_private(&*self.redriven_stream(&queue).await?, group) {
+            if !is_private(&*self.recent_stream(&queue).await?, group) {
                 queue = redrive_queue(&queue, group);
             }
         }
@@ -168,35 +206,42 @@ impl Publisher {
         self.send(&target, message, copy).await
     }
 
-    async fn redriven_stream(&self, queue: &str) -> Result<Arc<Stream>> {
-        let mut last = self.redriven.lock().await;
-        let is_current = |(stream, end): &&(Arc<Stream>, Instant)| {
-            stream.name == names::stream(queue) && SystemClock.now() < *end
-        };
-        if let Some((stream, _)) = last.as_ref().filter(is_current) {
+    /// Like [`stream`](Self::stream), but the settings can be as old as [`REUSE`].
+    async fn recent_stream(&self, queue: &str) -> Result<Arc<Stream>> {
+        let mut recent = self.recent.lock().await;
+        let now = SystemClock.now();
+        if let Some((stream, _)) = recent.get(queue).filter(|(_, end)| now < *end) {
             return Ok(Arc::clone(stream));
         }
+        recent.retain(|_, (_, end)| now < *end);
         let stream = Arc::new(self.stream(queue).await?);
-        *last = Some((Arc::clone(&stream), after(SystemClock.now(), REUSE)));
+        recent.insert(queue.to_owned(), (Arc::clone(&stream), after(SystemClock.now(), REUSE)));
         Ok(stream)
     }
 
-    async fn store(&self, target: Target<'_>, block: Block, message: &Message) -> Result<()> {
+    async fn store(&self, target: Target<'_>, block: Block, message: &Message) -> Result<Published> {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
-        let sequence = &AtomicU64::new(0);
+        let confirmation = &OnceLock::new();
         let store = |session: Arc<Session>| async move {
-            let stored = api(&session).store(subject.clone(), headers, message.body()).await;
-            stored.map(|stored| sequence.store(stored, Ordering::Relaxed))
+            loop {
+                match api(&session).confirm(subject.clone(), headers, message.body()).await {
+                    // The earlier message can still fail, so this one is no duplicate yet.
+                    Err(error) if Refusal::is(&error, &[Refusal::DUPLICATE_IN_FLIGHT]) => {}
+                    stored => return stored.map(|stored| _ = confirmation.get_or_init(|| stored)),
+                }
+                SystemClock.sleep(ELECTION_PAUSE).await;
+            }
         };
         self.send(&target, message, store).await?;
-        if let sequence @ claims::LOWEST_SEQUENCE.. = sequence.load(Ordering::Relaxed)
+        let Confirmation { seq: sequence, duplicate } = confirmation.get().copied().unwrap_or_default();
+        if sequence >= claims::LOWEST_SEQUENCE
             && let Some(session) = self.connection.current()
             && Box::pin(self.recipients.has_dropped(api(&session), target.stream, sequence)).await
         {
             self.owners.sweep();
             return Err((target.unroutable)(None));
         }
-        Ok(())
+        Ok(if duplicate { Published::Duplicate } else { Published::New })
     }
 
     /// Sends a message within the time limit. Sends it again while its stream has no leader.

@@ -9,6 +9,7 @@ use super::driver::{Access, PostgresDriver};
 use super::head::Surveyor;
 use super::member::Watchers;
 use super::notifier::Notifier;
+use super::once::OncePublisher;
 use super::options::Options;
 use super::publisher::{Broadcaster, NewRow, Publisher};
 use super::registry::PostgresRegistry;
@@ -16,9 +17,9 @@ use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
 use super::{browse, queues};
-use crate::broker::{Broker, ListedQueue, Migration, QueueStats, Visitor};
+use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats, Visitor};
 use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::batcher::Batcher;
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::exclusive::{Owner, Owners};
@@ -33,12 +34,13 @@ const LEASE: Duration = Duration::from_secs(30);
 const COUNT_LIMIT: Duration = Duration::from_secs(60);
 
 struct PostgresBackend {
-    /// For everything but the sources and `counting`.
+    /// For everything but the sources, `counting` and `once`.
     connection: Arc<Connection>,
     /// For `stats` and trimming, which take long if a queue has millions of messages, and for `migrate`, which waits for locks.
     counting: Arc<Connection>,
     batcher: Batcher<Publisher>,
     broadcasts: Batcher<Broadcaster>,
+    once: OncePublisher,
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
     notifier: Arc<Notifier>,
@@ -73,6 +75,10 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         connection,
         counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
         broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),
+        once: OncePublisher {
+            connection: Connection::new(&server, "publish once", Profile::new(LIMIT)),
+            publisher: publisher.clone(),
+        },
         retention,
         batcher: Batcher::new(publisher, limit),
         notifier,
@@ -105,6 +111,13 @@ impl PostgresBackend {
         }
     }
 
+    /// Removes expired queues if a publish has missed its queue, which may be one of them.
+    fn sweep_after(&self, error: &Error) {
+        if error.kind() == ErrorKind::Unroutable {
+            self.owners.sweep();
+        }
+    }
+
     async fn open_exclusive(&self, owner: Owner<PostgresRegistry>) -> Result<Arc<dyn MessageSource>> {
         let ownership = owner.ownership();
         let access = Access { dead_letters: ownership.dead_letter_queue(), is_chosen: false, is_owner: true };
@@ -123,11 +136,11 @@ impl BuiltinBackend for PostgresBackend {
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
         let published = self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
-        // The queue may have expired.
-        if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable) {
-            self.owners.sweep();
-        }
-        published
+        published.inspect_err(|error| self.sweep_after(error))
+    }
+
+    async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
+        self.once.publish(request).await.inspect_err(|error| self.sweep_after(error))
     }
 
     async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
@@ -188,5 +201,6 @@ impl BuiltinBackend for PostgresBackend {
         self.notifier.close().await;
         self.connection.close().await;
         self.counting.close().await;
+        self.once.connection.close().await;
     }
 }

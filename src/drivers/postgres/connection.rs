@@ -44,8 +44,13 @@ impl Connection {
         self.session.get().await
     }
 
+    /// Returns the session if the connection is open.
+    pub(super) fn current(&self) -> Option<Arc<Session>> {
+        self.session.current()
+    }
+
     pub(super) fn is_open(&self) -> bool {
-        self.session.current().is_some()
+        self.current().is_some()
     }
 
     /// Runs one statement.

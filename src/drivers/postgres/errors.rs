@@ -58,6 +58,9 @@ fn kind_of(code: &SqlState) -> (ErrorKind, bool) {
 fn grants(operation: &str) -> &'static str {
     match operation {
         "publish" | "broadcast" => "`GRANT INSERT ON windlass.messages`",
+        "publish once" => {
+            "`GRANT INSERT ON windlass.messages` and `GRANT SELECT, INSERT, UPDATE, DELETE ON windlass.keys`"
+        }
         "claim" | "subscribe" | "renew" | "close" => "`GRANT SELECT, INSERT, UPDATE ON windlass.queues`",
         "create queue" => "`GRANT INSERT ON windlass.queues` (only `SELECT` if the queues exist)",
         "delete queue" => {

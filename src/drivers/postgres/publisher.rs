@@ -45,9 +45,9 @@ const MAX_BYTES: usize = 1 << 30;
 /// A message for a queue, or for a topic.
 pub(super) struct NewRow {
     queue: String,
-    message: Message,
-    properties: Option<String>,
-    delay: Duration,
+    pub(super) message: Message,
+    pub(super) properties: Option<String>,
+    pub(super) delay: Duration,
 }
 
 impl NewRow {
@@ -115,7 +115,7 @@ impl Outlet for Publisher {
             _ => error,
         })?;
         ready.into_iter().for_each(|queue| self.waiters.wake(queue));
-        confirm("publish", session, rows)
+        confirm("publish", session).map(|()| vec![Ok(()); rows.len()])
     }
 
     /// A constraint, a trigger or a policy can cause any error for a single row.
@@ -157,7 +157,7 @@ impl Outlet for Broadcaster {
         let queues = BTreeSet::from_iter(found.iter().map(|row| row.get::<_, &str>(0)));
         self.0.notifier.announce(session, &queues);
         queues.into_iter().for_each(|queue| self.0.waiters.wake(queue));
-        confirm("broadcast", session, rows)
+        confirm("broadcast", session).map(|()| vec![Ok(()); rows.len()])
     }
 
     fn may_concern_some(error: &Error, _: &[NewRow]) -> bool {
@@ -169,11 +169,11 @@ impl Outlet for Broadcaster {
     }
 }
 
-/// Returns the results of a batch whose commit has succeeded.
-fn confirm(operation: &'static str, session: &Session, rows: &[NewRow]) -> Result<Vec<Result<()>>> {
+/// Returns an error if a commit that has succeeded may lack its standbys.
+pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> {
     if session.is_cancelled() {
         let text = "another call has timed out, which may have ended the wait for a standby";
         return Err(Error::new(ErrorKind::Timeout, operation).with_message(text));
     }
-    Ok(vec![Ok(()); rows.len()])
+    Ok(())
 }

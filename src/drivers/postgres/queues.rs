@@ -31,6 +31,11 @@ const MISSING: &str = concat!(
 
 const ROW_KEY: &str = concat!("SELECT ", row_key_columns!());
 
+const PURGE_KEYS: &str = "
+DELETE FROM windlass.keys WHERE ctid = ANY(ARRAY(
+    SELECT ctid FROM windlass.keys WHERE queue = $1 LIMIT 10000 FOR UPDATE SKIP LOCKED
+)) RETURNING true";
+
 /// Waits for open transactions that have published or locked messages, and fails after 5 s.
 const DELETE: &str = "DELETE FROM windlass.queues WHERE name = $1";
 
@@ -61,6 +66,14 @@ pub(super) async fn delete(connection: &Connection, queue: &str) -> Result<()> {
     let values = [(&queue as _, Type::TEXT)];
     let key = row_key(connection, "delete queue").await?;
     while connection.query("delete queue", PURGE.by(key), &values).await?.len() == 10_000 {}
+    loop {
+        match connection.query("delete queue", PURGE_KEYS, &values).await {
+            Ok(deleted) if deleted.len() == 10_000 => {}
+            // An old schema has no keys. Without a grant, the trigger of the queue deletes them all at once.
+            Err(error) if !is_missing(&error) && !error.is_for_missing_permission() => return Err(error),
+            _ => break,
+        }
+    }
     connection.query("delete queue", DELETE, &values).await.map(drop)
 }
 

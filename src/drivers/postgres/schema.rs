@@ -36,7 +36,8 @@ SELECT
     EXISTS (
         SELECT FROM pg_catalog.pg_proc
         WHERE proname = 'publish' AND pronamespace = space.oid AND prosrc LIKE '%clock_timestamp%'
-    ) AS has_functions
+    ) AS has_functions,
+    EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'publish_once' AND pronamespace = space.oid) AS has_keys
 FROM pg_catalog.pg_namespace AS space
 JOIN pg_catalog.pg_class AS messages ON messages.relname = 'messages' AND messages.relnamespace = space.oid
 JOIN pg_catalog.pg_class AS queues ON queues.relname = 'queues' AND queues.relnamespace = space.oid
@@ -62,7 +63,7 @@ impl Found {
             _ if version > VERSION => Self::Current(version),
             (..=1, _) | (_, ..=6) => Self::Old(1),
             _ if !row.get::<_, bool>("has_functions") => Self::Replaced,
-            (VERSION, 8..) => Self::Current(version),
+            (VERSION, 8..) if row.get::<_, bool>("has_keys") => Self::Current(version),
             _ => Self::Old(2),
         }
     }
@@ -104,9 +105,22 @@ pub(super) async fn has_exclusive_queues(connection: &Connection, operation: &'s
     if row.get::<_, Option<i32>>("version") >= Some(3) && row.get::<_, i64>("triggers") >= 8 {
         return Ok(true);
     }
-    let text = "the schema `windlass` is too old for topics and claims; run `windlass migrate` or `Broker::migrate` as \
-                its owner, while your services keep running";
-    Err(Error::new(ErrorKind::Unsupported, operation).with_message(text))
+    Err(too_old(operation, "topics and claims"))
+}
+
+/// Returns an error with the fix if the tables exist, and are too old for `publish_once`.
+pub(super) async fn check_keys(connection: &Connection, operation: &'static str) -> Result<()> {
+    match connection.query(operation, INSPECT, &[]).await?.first() {
+        Some(row) if !row.get::<_, bool>("has_keys") => Err(too_old(operation, "`publish_once`")),
+        _ => Ok(()),
+    }
+}
+
+fn too_old(operation: &'static str, feature: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, operation).with_message(format!(
+        "the schema `windlass` is too old for {feature}; run `windlass migrate` or `Broker::migrate` as its owner, while \
+         your services keep running"
+    ))
 }
 
 /// Runs [`SCHEMA`], unless the schema is up to date. In that case, any user may call this.

@@ -92,6 +92,64 @@ BEGIN
         queue text, body anycompatible, properties jsonb, delay_seconds float8 DEFAULT 0
     ) RETURNS void LANGUAGE sql AS 'SELECT windlass.publish_value($1, $2, NULL::text, $3::text, $4)';
 
+    -- The keys of `publish_once`.
+    CREATE TABLE IF NOT EXISTS windlass.keys (
+        queue text,
+        key text,
+        -- The end of the window. From then on, the key is free, and any publisher may delete the row.
+        expires_at timestamptz NOT NULL,
+        CONSTRAINT keys_pkey PRIMARY KEY (queue, key)
+    );
+    IF to_regclass('windlass.keys_expiry') IS NULL THEN
+        CREATE INDEX IF NOT EXISTS keys_expiry ON windlass.keys (expires_at);
+    END IF;
+
+    -- Publishes a message in the transaction of the caller, unless its key is in use. Returns false for a duplicate. If an
+    -- open transaction has taken the key, waits for its end.
+    CREATE OR REPLACE FUNCTION windlass.publish_once(
+        queue text, key text, window_seconds float8,
+        body bytea, id text DEFAULT NULL, properties text DEFAULT NULL, delay_seconds float8 DEFAULT 0
+    ) RETURNS bool LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+    BEGIN
+        IF (octet_length(key) BETWEEN 1 AND 1024) IS NOT TRUE THEN
+            RAISE invalid_parameter_value USING MESSAGE = 'the key is empty or too long; use 1 to 1024 bytes';
+        ELSIF (window_seconds BETWEEN 0.001 AND 946080000) IS NOT TRUE THEN
+            RAISE invalid_parameter_value USING MESSAGE = 'window_seconds is out of range; use 1 ms to 30 years';
+        END IF;
+        -- The lock of `require_queue` must come before that of the key, because `remove_queue` takes them in this order.
+        PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(queue) & 1023);
+        -- The insert would lock the key for a duplicate, too, and so hold up the next one.
+        IF EXISTS (
+            SELECT FROM windlass.keys AS used
+            WHERE used.queue = publish_once.queue AND used.key = publish_once.key AND used.expires_at > clock_timestamp()
+        ) THEN
+            RETURN false;
+        END IF;
+        INSERT INTO windlass.keys AS used VALUES (queue, key, clock_timestamp() + make_interval(secs => window_seconds))
+        ON CONFLICT ON CONSTRAINT keys_pkey DO UPDATE
+        SET expires_at = clock_timestamp() + make_interval(secs => window_seconds) WHERE used.expires_at <= clock_timestamp();
+        IF NOT FOUND THEN
+            RETURN false;
+        END IF;
+        PERFORM windlass.publish(queue, body, id, properties, delay_seconds);
+
+        -- On average, a new key deletes up to 8 expired ones. Most calls skip this, because the index still has the rows
+        -- that were deleted before, and because the deleted rows stay locked until the caller commits.
+        IF random() < 1 / 16.0 THEN
+            BEGIN
+                DELETE FROM windlass.keys WHERE ctid = ANY(ARRAY(
+                    SELECT ctid FROM windlass.keys WHERE expires_at <= now()
+                    ORDER BY expires_at LIMIT 128 FOR UPDATE SKIP LOCKED
+                ));
+            EXCEPTION WHEN serialization_failure THEN
+                -- The snapshot of the caller is old, and another publisher has already deleted these rows.
+                NULL;
+            END;
+        END IF;
+        RETURN true;
+    END
+    $$;
+
     -- Acks a message in the transaction of its handler.
     CREATE OR REPLACE FUNCTION windlass.ack(claim text) RETURNS void LANGUAGE plpgsql
     SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
@@ -160,8 +218,8 @@ BEGIN
     END
     $$;
 
-    -- Waits for the open publishers of a queue. Then deletes its messages with it, or refuses to rename it if it has any.
-    -- The wait comes before the change of the row, because an open publisher could wait for that change in turn.
+    -- Waits for the open publishers of a queue. Then deletes its messages and keys with it, or refuses to rename it if it
+    -- has messages. The wait comes before the change of the row, because an open publisher could wait for that change in turn.
     CREATE OR REPLACE FUNCTION windlass.remove_queue() RETURNS trigger LANGUAGE plpgsql
     SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET row_security = off AS $$
     BEGIN
@@ -189,20 +247,26 @@ BEGIN
             PERFORM pg_advisory_xact_lock(hashtext('windlass'), hashtext(OLD.name) & 1023);
         ELSIF TG_OP = 'DELETE' THEN
             DELETE FROM windlass.messages WHERE queue = OLD.name;
+            DELETE FROM windlass.keys WHERE queue = OLD.name;
         ELSIF EXISTS (SELECT FROM windlass.messages WHERE queue = OLD.name) THEN
             RAISE foreign_key_violation USING
                 MESSAGE = format('queue "%s" has messages; move them before you rename it', OLD.name),
                 SCHEMA = 'windlass', TABLE = 'messages', CONSTRAINT = 'messages_queue_fkey';
+        ELSE
+            UPDATE windlass.keys SET queue = NEW.name WHERE queue = OLD.name;
         END IF;
         RETURN coalesce(NEW, OLD);
     END
     $$;
 
-    -- Truncates the messages with the queues, unless the same statement has done so.
+    -- Truncates the messages and the keys with the queues, unless the same statement has done so.
     CREATE OR REPLACE FUNCTION windlass.remove_all_queues() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN
         IF pg_relation_size('windlass.messages') > 0 THEN
             TRUNCATE windlass.messages;
+        END IF;
+        IF pg_relation_size('windlass.keys') > 0 THEN
+            TRUNCATE windlass.keys;
         END IF;
         RETURN NULL;
     END
@@ -286,11 +350,15 @@ BEGIN
         SELECT oid FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace AND proowner <> table_owner
         AND proname IN (
             'schema_version', 'publish_value', 'require_queue', 'remove_queue', 'remove_all_queues', 'free_name',
-            'subscribers', 'remove_expired'
+            'subscribers', 'remove_expired', 'publish_once'
         )
     LOOP
         EXECUTE format('ALTER FUNCTION %s OWNER TO %s', routine, table_owner);
     END LOOP;
+    -- `remove_queue` deletes keys as that role.
+    IF (SELECT relowner <> table_owner FROM pg_class WHERE oid = 'windlass.keys'::regclass) THEN
+        EXECUTE format('ALTER TABLE windlass.keys OWNER TO %s', table_owner);
+    END IF;
 
     -- Only this part locks the tables. It reads no message, so it takes the same time for any number of them.
     IF (

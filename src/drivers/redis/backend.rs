@@ -13,9 +13,9 @@ use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
 use super::{LOG, browse, retention, scripts};
-use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::broker::{Broker, ListedQueue, Published, QueueStats, Visitor};
 use crate::clock::SystemClock;
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::dialer::log_events;
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::exclusive::{Owner, Owners};
@@ -101,12 +101,12 @@ impl RedisBackend {
     }
 
     /// Sends to the queue that [`find`](Self::find) would return, and searches only if the usual key is missing.
-    async fn send_to<F: Future<Output = Result<()>>>(
+    async fn send_to<T, F: Future<Output = Result<T>>>(
         &self,
         name: &str,
         options: &SourceOptions,
         send: impl Fn(Queue) -> F,
-    ) -> Result<()> {
+    ) -> Result<T> {
         let own = Stream::of(name, self.profile.in_cluster);
         let has_braces = own.key != name;
         let sent = send(self.queue(name, own, options)).await;
@@ -145,6 +145,12 @@ impl BuiltinBackend for RedisBackend {
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
         let (message, delay) = (&message, delay.unwrap_or_default());
         let send = |queue| async move { self.publisher.publish(&queue, message, delay).await };
+        self.send_to(queue, &SourceOptions::default(), send).await
+    }
+
+    async fn publish_once(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
+        let message = &message;
+        let send = |queue| async move { self.publisher.publish_once(&queue, message, once).await };
         self.send_to(queue, &SourceOptions::default(), send).await
     }
 

@@ -60,6 +60,11 @@ impl Stream {
         format!("{}.delayed", self.prefix)
     }
 
+    /// Returns the sorted set with the keys of `publish_once`, and the ends of their windows.
+    pub(super) fn keys(&self) -> String {
+        format!("{}.keys", self.prefix)
+    }
+
     /// Returns the stream that wakes idle sources for a new delayed message.
     pub(super) fn signal(&self) -> String {
         format!("{}.delayed.signal", self.prefix)

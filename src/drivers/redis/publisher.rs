@@ -10,6 +10,7 @@ use super::message::Fields;
 use super::queue::Queue;
 use super::records::Records;
 use super::{message, scripts};
+use crate::broker::{Once, Published};
 use crate::drivers::common::redis::errors::Reply;
 use crate::drivers::common::redis::lua::milliseconds;
 use crate::drivers::common::redis::sender::{Addition, Sender};
@@ -45,11 +46,29 @@ impl Publisher {
             return self.add(queue, &add, false).await;
         };
         let record = records.take(stream);
-        add.arg("EVAL").arg(&*scripts::PUBLISH_ONCE).arg(1).arg(&stream.key);
+        add.arg("EVAL").arg(&*scripts::PUBLISH_IN_CLUSTER).arg(1).arg(&stream.key);
         add.arg(&record.key).arg(record.is_new).arg(Uuid::new_v4().to_string()).arg(&fields);
         self.add(queue, &add, true).await?;
         records.free(stream, record);
         Ok(())
+    }
+
+    pub(super) async fn publish_once(
+        &self,
+        queue: &Queue,
+        message: &Message,
+        once: &Once,
+    ) -> Result<Published> {
+        let (restored, properties) = (restore(queue, message)?, json::write(message)?);
+        let (stream, mut add) = (&queue.stream, cmd("EVAL"));
+        let keys = [stream.delayed(), stream.key.clone(), stream.signal(), stream.keys(), stream.owner()];
+        add.arg(&*scripts::PUBLISH_ONCE).arg(keys.len()).arg(&keys[..]);
+        add.arg(Uuid::new_v4().to_string()).arg(milliseconds(once.delay()));
+        add.arg(once.key()).arg(once.window().as_millis().to_string());
+        add.arg(fields(queue, message, restored.as_ref(), properties.as_deref())?);
+        // A repeated call would report the message as a duplicate of itself.
+        let addition = Addition { key: &stream.key, command: &add, may_repeat: false };
+        self.sender.send_once(&queue.connection, addition).await.map_err(|error| queue.explain(error))
     }
 
     /// Adds a message to the streams of all subscribers. `topic` is the queue with the name of the topic.
@@ -79,7 +98,7 @@ impl Publisher {
                 }
                 Box::pin(self.add(queue, &script(&[stream.delayed()]), false)).await
             }
-            sent => sent.map_err(|error| queue.explain(error)),
+            sent => sent.map(drop).map_err(|error| queue.explain(error)),
         }
     }
 

@@ -140,6 +140,7 @@ impl Queue {
             .arg(stream.trim())
             .arg(stream.delayed())
             .arg(stream.signal())
+            .arg(stream.keys())
             .arg(stream.owner());
         for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
             unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::names::Stream;
 use crate::clock::{Clock, SystemClock};
 
-/// The time for which a key is used again. It must still exist then, and `publish_once.lua` keeps it for 10 s.
+/// The time for which a key is used again. It must still exist then, and `publish_in_cluster.lua` keeps it for 10 s.
 const REUSE: Duration = Duration::from_secs(5);
 
 /// A key that serves one publish at a time.

@@ -24,8 +24,9 @@ scripts! {
     OWNERSHIP = "now" "ownership";
     PAGE = "page";
     PROBE = "probe";
-    PUBLISH_AFTER = "now" "signal" "claimed" "publish_after";
-    PUBLISH_ONCE = "publish_once";
+    PUBLISH_AFTER = "now" "signal" "claimed" "postpone" "publish_after";
+    PUBLISH_IN_CLUSTER = "publish_in_cluster";
+    PUBLISH_ONCE = "now" "signal" "claimed" "postpone" "publish_once";
     QUICK_FETCH = "now" "read" "quick_fetch";
     REPUBLISH = "stream" "claimed" "ids" "queue" "republish";
     RETENTION = "stream" "now" "ids" "retention";
@@ -34,6 +35,6 @@ scripts! {
 }
 
 /// Returns the long scripts that run for each message or batch.
-pub(super) fn frequent() -> [&'static str; 6] {
-    [&ACK, &FETCH, &PUBLISH_AFTER, &QUICK_FETCH, &REPUBLISH, &SETTLE]
+pub(super) fn frequent() -> [&'static str; 7] {
+    [&ACK, &FETCH, &PUBLISH_AFTER, &PUBLISH_ONCE, &QUICK_FETCH, &REPUBLISH, &SETTLE]
 }

@@ -11,13 +11,13 @@ use super::jobs::Access;
 use super::leases::Source;
 use super::options::{Mode, Options};
 use super::{browse, publisher, queues, schema};
-use crate::broker::{Broker, ListedQueue, Migration, QueueStats, Visitor};
+use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats, Visitor};
 use crate::clock::SystemClock;
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::drivers::common::endpoint::Endpoint;
 use crate::drivers::common::exclusive::{Owner, Owners};
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
 
@@ -40,6 +40,13 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
 }
 
 impl SqliteBackend {
+    /// Removes expired queues if a publish has missed its queue, which may be that of a crashed owner.
+    fn sweep_after(&self, error: &Error) {
+        if error.kind() == ErrorKind::Unroutable {
+            self.owners.sweep();
+        }
+    }
+
     async fn open_exclusive(&self, owner: Owner<SqliteRegistry>) -> Result<Arc<dyn MessageSource>> {
         let source = Source::exclusive(owner.ownership());
         owner.open(SqliteDriver::new(&self.database, source, self.options.retention)).await
@@ -57,11 +64,12 @@ impl BuiltinBackend for SqliteBackend {
 
     async fn publish(&self, request: Publish<'_>) -> Result<()> {
         let published = publisher::publish(&self.database, self.options.publish_limit, request).await;
-        // The queue may be that of a crashed owner.
-        if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable) {
-            self.owners.sweep();
-        }
-        published
+        published.inspect_err(|error| self.sweep_after(error))
+    }
+
+    async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
+        let published = publisher::publish_once(&self.database, self.options.publish_limit, request).await;
+        published.inspect_err(|error| self.sweep_after(error))
     }
 
     async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use super::database::{Call, Database};
-use super::errors::Outcome;
+use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::transaction::{Transaction, millis};
-use crate::drivers::common::backend::Publish;
+use crate::broker::{Once, Published};
+use crate::drivers::common::backend::{Publish, PublishOnce};
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -14,6 +15,16 @@ use crate::message::Message;
 const INSERT: &str = "INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 
 const SUBSCRIBERS: &str = "SELECT name FROM windlass_queues WHERE topic = ?1 AND expires_at > ?2";
+
+const FIND_KEY: &str = "SELECT 1 FROM windlass_keys WHERE queue = ?1 AND key = ?2 AND expires_at > ?3";
+
+const TAKE_KEY: &str = "INSERT OR REPLACE INTO windlass_keys (queue, key, expires_at) VALUES (?1, ?2, ?3)";
+
+/// Runs for each new key. It deletes more than one, so that the keys of a burst go away.
+const SWEEP_KEYS: &str = "
+DELETE FROM windlass_keys WHERE rowid IN (
+    SELECT rowid FROM windlass_keys INDEXED BY windlass_keys_expiry WHERE expires_at <= ?1 LIMIT 16
+)";
 
 /// The space that a message needs besides its content, roughly.
 const ROW_BYTES: usize = 128;
@@ -42,6 +53,32 @@ impl NewRow {
         }
         Ok(())
     }
+
+    /// Adds the message and its key, unless the key is in use.
+    fn insert_once(&self, transaction: &mut Transaction<'_>, queue: &str, once: &Once) -> Outcome<Published> {
+        let (key, now) = (once.key(), transaction.now);
+        if transaction.prepare(FIND_KEY).map_err(explain_old_schema)?.exists((queue, key, now))? {
+            return Ok(Published::Duplicate);
+        }
+        // The message comes before the key, because a rejection undoes nothing. An index has the key a second time.
+        transaction.reserve(2 * key.len() + ROW_BYTES)?;
+        self.insert(transaction, &[queue.to_owned()])?;
+        let window = i64::try_from(once.window().as_millis()).unwrap_or(i64::MAX);
+        transaction.execute(TAKE_KEY, (queue, key, now.saturating_add(window)))?;
+        transaction.execute(SWEEP_KEYS, [now])?;
+        Ok(Published::New)
+    }
+}
+
+/// Names the fix for a file that was created from an earlier copy of the schema.
+fn explain_old_schema(failure: Failure) -> Failure {
+    match failure {
+        Failure::Sqlite(error) if error.to_string().starts_with("no such table: windlass_keys") => {
+            let text = "the file has no table `windlass_keys`; run `windlass migrate` or `Broker::migrate`";
+            Failure::Rejected(Error::new(ErrorKind::Unsupported, "publish once").with_message(text))
+        }
+        failure => failure,
+    }
 }
 
 pub(super) async fn publish(database: &Database, limit: Duration, request: Publish<'_>) -> Result<()> {
@@ -52,6 +89,19 @@ pub(super) async fn publish(database: &Database, limit: Duration, request: Publi
             .has_queue(&queue)?
             .then(|| row.insert(transaction, std::slice::from_ref(&queue)))
             .transpose()
+    });
+    inserted.await?.flatten().ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))
+}
+
+pub(super) async fn publish_once(
+    database: &Database,
+    limit: Duration,
+    request: PublishOnce<'_>,
+) -> Result<Published> {
+    let (row, once) = (NewRow::new(request.message, request.once.delay())?, request.once.clone());
+    let (call, queue) = (Call { limit, ..Call::new("publish", Access::Durable) }, request.queue.to_owned());
+    let inserted = database.run_if_created(call, move |transaction| {
+        transaction.has_queue(&queue)?.then(|| row.insert_once(transaction, &queue, &once)).transpose()
     });
     inserted.await?.flatten().ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))
 }

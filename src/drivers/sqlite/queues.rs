@@ -17,6 +17,9 @@ DELETE FROM windlass_messages WHERE number IN (
     SELECT number FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 LIMIT ?2
 )";
 
+const PURGE_KEYS: &str =
+    "DELETE FROM windlass_keys WHERE rowid IN (SELECT rowid FROM windlass_keys WHERE queue = ?1 LIMIT ?2)";
+
 /// Creates a queue, its dead-letter queue, and the file and its tables if they are missing.
 pub(super) async fn create(database: &Database, queue: &str) -> Result<()> {
     let queues = [queue.to_owned(), dead_letter_queue(queue)];
@@ -50,9 +53,11 @@ pub(super) async fn delete(database: &Database, queue: &str) -> Result<()> {
     }
 }
 
-/// Deletes some messages, and the queue if no other is left. Returns true if the queue is gone.
+/// Deletes some messages or keys, and the queue if no other is left. Returns true if the queue is gone.
 pub(super) fn delete_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
-    let is_empty = transaction.execute(PURGE, (queue, BATCH as i64))? < BATCH;
+    let is_empty = transaction.execute(PURGE, (queue, BATCH as i64))? < BATCH
+        && (!schema::has_keys(transaction.connection)?
+            || transaction.execute(PURGE_KEYS, (queue, BATCH as i64))? < BATCH);
     if is_empty {
         transaction.delete_queue(queue)?;
     }

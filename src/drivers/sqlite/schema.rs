@@ -31,6 +31,11 @@ pub(super) fn create(connection: &Connection) -> Outcome<u32> {
     Ok(earlier)
 }
 
+/// Returns false for a file that was created from an earlier copy of the schema, without the table for `publish_once`.
+pub(super) fn has_keys(connection: &Connection) -> Outcome<bool> {
+    Ok(connection.prepare_cached("SELECT 1 FROM sqlite_master WHERE name = 'windlass_keys'")?.exists([])?)
+}
+
 /// Returns true if the file also has tables of an application.
 pub(super) fn is_shared(connection: &Connection) -> Outcome<bool> {
     let select = "SELECT 1 FROM sqlite_master

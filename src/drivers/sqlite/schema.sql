@@ -44,9 +44,22 @@ CREATE TABLE IF NOT EXISTS windlass_leases (
     unsettled INTEGER NOT NULL
 );
 
+-- The keys of `publish_once`.
+CREATE TABLE IF NOT EXISTS windlass_keys (
+    queue TEXT NOT NULL,
+    key TEXT NOT NULL,
+    -- The end of the window. From then on, the key is free, and any publisher may delete the row.
+    expires_at INTEGER NOT NULL,
+    PRIMARY KEY (queue, key)
+);
+CREATE INDEX IF NOT EXISTS windlass_keys_expiry ON windlass_keys (expires_at);
+
 -- Foreign keys would apply only to the connections that turn them on.
 CREATE TRIGGER IF NOT EXISTS windlass_queue_deleted AFTER DELETE ON windlass_queues BEGIN
     DELETE FROM windlass_messages WHERE queue = old.name;
+END;
+CREATE TRIGGER IF NOT EXISTS windlass_queue_keys_deleted AFTER DELETE ON windlass_queues BEGIN
+    DELETE FROM windlass_keys WHERE queue = old.name;
 END;
 CREATE TRIGGER IF NOT EXISTS windlass_message_deleted AFTER DELETE ON windlass_messages BEGIN
     DELETE FROM windlass_leases WHERE number = old.number;
@@ -71,6 +84,31 @@ CREATE TRIGGER IF NOT EXISTS windlass_published INSTEAD OF INSERT ON windlass_pu
         CASE typeof(new.id) WHEN 'null' THEN lower(hex(randomblob(16))) WHEN 'blob' THEN lower(hex(new.id)) ELSE new.id END,
         new.properties, new.body
     FROM (SELECT CAST(max(0, min(coalesce(new.delay_seconds, 0) * 1000, 946080000000)) AS INTEGER) AS delay);
+END;
+
+-- An insert into this view does the same, unless the key is in use. It also deletes a few expired keys.
+CREATE VIEW IF NOT EXISTS windlass_publish_once AS
+SELECT queue, '' AS key, 0.0 AS window_seconds, body, id, properties, 0.0 AS delay_seconds FROM windlass_messages WHERE 0;
+CREATE TRIGGER IF NOT EXISTS windlass_published_once INSTEAD OF INSERT ON windlass_publish_once BEGIN
+    SELECT RAISE(ABORT, 'windlass_publish_once: the key is empty or too long; use 1 to 1024 bytes')
+    WHERE coalesce(length(CAST(new.key AS BLOB)), 0) NOT BETWEEN 1 AND 1024;
+    SELECT RAISE(ABORT, 'windlass_publish_once: `window_seconds` is out of range; use 1 ms to 30 years')
+    WHERE coalesce(CAST(new.window_seconds AS REAL), 0) NOT BETWEEN 0.001 AND 946080000
+        OR new.window_seconds != CAST(new.window_seconds AS NUMERIC);
+    DELETE FROM windlass_keys WHERE queue = new.queue AND key = CAST(new.key AS TEXT)
+        AND expires_at <= round((julianday('now') - 2440587.5) * 86400000);
+    DELETE FROM windlass_keys WHERE rowid IN (
+        SELECT rowid FROM windlass_keys WHERE expires_at <= round((julianday('now') - 2440587.5) * 86400000) LIMIT 16
+    );
+    INSERT INTO windlass_publish (queue, body, id, properties, delay_seconds)
+    SELECT new.queue, new.body, new.id, new.properties, new.delay_seconds
+    WHERE NOT EXISTS (SELECT 1 FROM windlass_keys WHERE queue = new.queue AND key = CAST(new.key AS TEXT));
+    -- A conflict clause would not do, because that of the caller replaces it.
+    INSERT INTO windlass_keys (queue, key, expires_at)
+    SELECT
+        new.queue, CAST(new.key AS TEXT),
+        CAST(round((julianday('now') - 2440587.5) * 86400000 + new.window_seconds * 1000) AS INTEGER)
+    WHERE NOT EXISTS (SELECT 1 FROM windlass_keys WHERE queue = new.queue AND key = CAST(new.key AS TEXT));
 END;
 
 -- An insert into this view acks a message in the transaction of its handler. A claim is `<number>.<delivery>`.

@@ -19,9 +19,9 @@ use super::publisher::{Features, Publisher};
 use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
 use super::targets;
-use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::broker::{ListedQueue, Published, QueueStats, Visitor};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
+use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::driver::BuiltinDriver;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -153,6 +153,12 @@ impl BuiltinBackend for SqsBackend {
 
     async fn publish(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
         self.publisher.publish(queue, &message, delay.unwrap_or_default()).await
+    }
+
+    /// The facts have refused a standard queue, a delay, and any other window than that of SQS.
+    async fn publish_once(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
+        // SQS confirms a duplicate like a new message.
+        self.publisher.publish_once(queue, &message, once.key()).await.map(|()| Published::Unknown)
     }
 
     async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {

@@ -13,6 +13,7 @@ use super::names::Name;
 use super::sender::{Draft, Sender, for_caller};
 use super::{Properties, copy};
 use crate::drivers::common::batcher::{Batcher, Item as _};
+use crate::drivers::common::deduplication::deduplication_id;
 use crate::drivers::common::size::check_size;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -95,7 +96,7 @@ impl Publisher {
         }
         let (is_dead, delay) = (is_dead_letter_queue(queue), Some(delay).filter(|delay| !delay.is_zero()));
         if message.is_copy() && message.metadata::<Properties>().is_some() {
-            return self.send_copy(&self.new, queue, message, delay, is_dead).await.map(drop);
+            return self.send_copy(&self.new, queue, message, delay, is_dead, None).await.map(drop);
         }
         let body = message::body(message);
         let mut draft = Draft { delay, ..self.draft(queue, body, message, Attributes::new(), is_dead)? };
@@ -116,16 +117,28 @@ impl Publisher {
         self.new.send(queue, draft).await
     }
 
+    /// Sends a message to a FIFO queue, with a key in place of any other deduplication id.
+    pub(super) async fn publish_once(&self, queue: &str, message: &Message, key: &str) -> Result<()> {
+        let (is_dead, deduplication) = (is_dead_letter_queue(queue), Some(deduplication_id(key)));
+        if !message.is_copy() {
+            identifier(message, GROUP)?;
+        } else if message.metadata::<Properties>().is_some() {
+            return self.send_copy(&self.new, queue, message, None, is_dead, deduplication).await.map(drop);
+        }
+        let draft = self.draft(queue, message::body(message), message, Attributes::new(), is_dead)?;
+        self.new.send(queue, Draft { deduplication, ..draft }).await
+    }
+
     /// Sends a received message in the form in which it arrived. SQS never drops the copy as a duplicate.
     pub(super) async fn copy(&self, queue: &str, message: &Message, delay: Option<Duration>) -> Result<()> {
         let (delay, is_dead) =
             (delay.map(|delay| delay.min(LONGEST_DELAY)), DeadLetter::of(message).is_some());
-        self.send_copy(&self.copies, queue, message, delay, is_dead).await.map(drop)
+        self.send_copy(&self.copies, queue, message, delay, is_dead, None).await.map(drop)
     }
 
     /// Sends a dead letter, and warns if SQS has no room for a part of it.
     pub(super) async fn dead_letter(&self, queue: &str, letter: &Message) -> Result<()> {
-        let sent = self.send_copy(&self.copies, queue, letter, None, true).await;
+        let sent = self.send_copy(&self.copies, queue, letter, None, true, None).await;
         let sent = sent.map_err(|error| match error.kind() {
             ErrorKind::Unroutable => missing("dead-letter", queue),
             _ => error,
@@ -142,7 +155,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Sends the first [form](copy::forms) of a copy that is short enough, and returns it.
+    /// Sends the first [form](copy::forms) of a copy that is short enough, and returns it. Without a `deduplication` id,
+    /// the copy gets a random one.
     async fn send_copy(
         &self,
         lane: &Lane,
@@ -150,12 +164,14 @@ impl Publisher {
         message: &Message,
         delay: Option<Duration>,
         is_dead: bool,
+        deduplication: Option<String>,
     ) -> Result<Message> {
         let (body, message) = copy::restore(message);
         let message = message.into_copy();
         let (mut refusal, mut refused_bytes) = (Error::new(ErrorKind::Invalid, "publish"), usize::MAX);
         for (form, native) in copy::forms(&message, is_dead && !is_dead_letter_queue(queue))? {
-            let draft = Draft { delay, ..self.draft(queue, body.clone(), &form, native, is_dead)? };
+            let mut draft = Draft { delay, ..self.draft(queue, body.clone(), &form, native, is_dead)? };
+            draft.deduplication = deduplication.clone().or(draft.deduplication);
             let bytes = draft.bytes();
             if bytes < refused_bytes {
                 match lane.send(queue, draft).await {

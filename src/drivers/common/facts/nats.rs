@@ -1,10 +1,15 @@
-//! The names and subjects that NATS refuses.
+//! The names, subjects and windows that NATS refuses.
+
+use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::dead_letter_queue;
 
 /// The consumer of the queues that `create_queue` creates.
 pub(crate) const DEFAULT_GROUP: &str = "windlass";
+
+/// The time for which a new stream remembers the ids of messages.
+pub(crate) const DEFAULT_WINDOW: Duration = Duration::from_secs(120);
 
 /// The server ends a connection that sends a line of more than 4,096 bytes.
 const LONGEST_SUBJECT: usize = 2_048;
@@ -72,4 +77,17 @@ pub(crate) fn check_subject(operation: &'static str, subject: &str) -> Result<()
     let fix = "remove spaces, wildcards, empty words and a leading `$`, and use at most 2,048 bytes";
     let text = format!("the subject {subject:?} is invalid; {fix}");
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}
+
+/// Returns an error unless a stream remembers keys for exactly the `wanted` time. All its keys share one window, so
+/// windlass cannot change it for one publisher.
+pub(crate) fn check_window(stream: &str, window: Duration, wanted: Duration) -> Result<()> {
+    if window == wanted {
+        return Ok(());
+    }
+    let text = format!(
+        "stream \"{stream}\" remembers each key for {window:?}, and not for {wanted:?}; use its window, or change that \
+         with `nats stream edit --dupe-window={wanted:?}`"
+    );
+    Err(Error::new(ErrorKind::Invalid, "publish").with_message(text))
 }

@@ -1,4 +1,4 @@
-//! The names, delays and sizes that SQS refuses.
+//! The names, delays, windows and sizes that SQS refuses.
 
 use std::time::Duration;
 
@@ -14,6 +14,8 @@ const DEAD: &str = "-dlq";
 
 const LONGEST_NAME: usize = 80;
 const LONGEST_DELAY: Duration = Duration::from_secs(900);
+/// The time for which a FIFO queue remembers a deduplication id.
+const WINDOW: Duration = Duration::from_secs(300);
 const MAX_BYTES: usize = 1 << 20;
 
 /// Returns the name in SQS without its end, and that end: `.fifo`, or nothing. `queue` can be a URL or an ARN.
@@ -57,6 +59,23 @@ pub(super) fn check_delay(queue: &str, delay: Duration) -> Result<()> {
         return Ok(());
     };
     Err(Error::new(kind, "publish").with_message(text))
+}
+
+pub(super) fn check_window(queue: &str, window: Duration) -> Result<()> {
+    let error = if native(queue).1 != FIFO {
+        Error::new(ErrorKind::Unsupported, "publish once").with_message(
+            "a standard queue of SQS cannot recognize a duplicate; use a FIFO queue, or skip duplicates in the handler \
+             with `windlass::inbox`",
+        )
+    } else if window != WINDOW {
+        Error::new(ErrorKind::Invalid, "publish").with_message(format!(
+            "SQS remembers each key for {WINDOW:?}, and not for {window:?}; use that window, or skip duplicates in the \
+             handler with `windlass::inbox`"
+        ))
+    } else {
+        return Ok(());
+    };
+    Err(error.with_context("queue", queue))
 }
 
 pub(super) fn check_size(message: &Message) -> Result<()> {

@@ -10,6 +10,7 @@ use super::connection::{Connection, Link};
 use super::errors::Reply;
 use super::order::Order;
 use super::session::{LIMIT, Request};
+use crate::broker::Published;
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::window::Window;
 use crate::error::{Error, ErrorKind, Result};
@@ -61,24 +62,35 @@ impl Sender {
     }
 
     pub(crate) async fn send(&self, connection: &Connection, addition: Addition<'_>) -> Result<()> {
-        self.send_with(connection, addition, true).await
+        self.send_with(connection, addition, true).await.map(drop)
     }
 
-    /// Like [`send`](Self::send). Without `waits_for_move`, it returns `TRYAGAIN` at once while the slot is being moved.
+    /// Like [`send`](Self::send), for a script that returns `duplicate` if its key is in use.
+    pub(crate) async fn send_once(
+        &self,
+        connection: &Connection,
+        addition: Addition<'_>,
+    ) -> Result<Published> {
+        let reply = self.send_with(connection, addition, true).await?;
+        Ok(if reply == "duplicate" { Published::Duplicate } else { Published::New })
+    }
+
+    /// Returns the reply. Without `waits_for_move`, it returns `TRYAGAIN` at once while the slot is being moved.
     pub(crate) async fn send_with(
         &self,
         connection: &Connection,
         addition: Addition<'_>,
         waits_for_move: bool,
-    ) -> Result<()> {
+    ) -> Result<String> {
         let request =
             Request { limit: self.limit, waits_for_move, ..Request::new("publish", addition.command) };
         let places = addition.places(connection);
-        let (used, refusal) = (&OnceLock::new(), &OnceLock::new());
+        let mut reply = String::new();
+        let (used, refusal, kept) = (&OnceLock::new(), &OnceLock::new(), &mut reply);
         let send = |link: Arc<Link>, _| async move {
             used.get_or_init(|| link.watch.clone());
             let sent = self.send_on(link, connection, addition, request).await;
-            sent.inspect_err(|error| {
+            sent.map(|text| *kept = text).inspect_err(|error| {
                 if !is_unanswered(error) {
                     refusal.get_or_init(|| error.clone());
                 }
@@ -90,7 +102,7 @@ impl Sender {
             connection.link(addition.key).await
         };
         let published = self.window.publish(self.limit, places, prepare, send).await;
-        published.map_err(|error| {
+        published.map(|()| reply).map_err(|error| {
             // The refusal of a replica ends the connection, too, but its outcome is known. Slow replicas do not end it.
             if let Some(refusal) = refusal.get() {
                 return refusal.clone();
@@ -108,7 +120,7 @@ impl Sender {
         connection: &Connection,
         addition: Addition<'_>,
         request: Request<'_>,
-    ) -> Result<()> {
+    ) -> Result<String> {
         let (Addition { key, may_repeat, .. }, started) = (addition, SystemClock.now());
         let turn = connection.servers.in_cluster.load(Ordering::Relaxed).then(|| self.order.join(key));
         let mut entry = connection.follow::<Option<String>>(link, key, request, turn.as_ref()).await;
@@ -124,11 +136,13 @@ impl Sender {
         }
         drop(turn);
         let (entry, link) = entry?;
-        entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
+        let entry = entry.ok_or_else(|| Error::new(ErrorKind::Unroutable, "publish"))?;
         match connection.servers.options.replicas {
-            0 => Ok(()),
+            0 => Ok(entry),
             // A publish can stand behind two other waits. The other commands of the socket have `LIMIT`.
-            wanted => link.session.replicas.confirm(wanted, (self.limit / 4).min(LIMIT / 2)).await,
+            wanted => {
+                link.session.replicas.confirm(wanted, (self.limit / 4).min(LIMIT / 2)).await.map(|()| entry)
+            }
         }
     }
 }

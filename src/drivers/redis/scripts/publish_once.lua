@@ -1,18 +1,34 @@
--- Publishes a message in a cluster. Returns a text, or nil if the queue does not exist. `ARGV` has the key of a record,
--- 1 if that key is new, a unique text, and the fields of the message.
---
--- The call is repeated for 5 s after a lost connection. So the record keeps the unique text for 10 s.
---
--- The record is not in `KEYS`, because a call with two keys fails while their slot moves. Then it may be out of reach,
--- and the message is published without it.
-local record, is_new, unique = ARGV[1], ARGV[2] == '1', ARGV[3]
-local found = redis.pcall('GET', record)
-local is_usable = type(found) ~= 'table'
-if not is_usable and (string.find(found.err, 'permission') or string.find(found.err, 'user executing')) then
-  -- Only `call` raises an error in the form that each version of the server expects.
-  return redis.call('GET', record)
+-- Publishes a message unless its key is in use. `ARGV` has a unique text, the delay in milliseconds, the key, its window
+-- in milliseconds, and the fields of the message. Returns `new` or `duplicate`, or nil if the queue does not exist.
+local delayed, stream, signal, keys = unpack(KEYS)
+local key, window = ARGV[3], tonumber(ARGV[4])
+if redis.call('EXISTS', stream) == 0 then return end
+
+if (tonumber(redis.call('ZSCORE', keys, key)) or 0) > now then
+  -- `WAIT` covers the first message only if this connection has written something since.
+  local left = redis.call('PTTL', keys)
+  if left > 0 then redis.call('PEXPIRE', keys, left + 1) end
+  return 'duplicate'
 end
-if found ~= unique and not redis.call('XADD', KEYS[1], 'NOMKSTREAM', '*', unpack(ARGV, 4)) then return end
--- A key that is not new can still be on the old server of the slot, and a second one would stop the move.
-if is_usable and (found or is_new) then redis.call('SET', record, unique, 'PX', 10000) end
-return unique
+
+-- Lets the set end with its last key.
+local function keep_for_window()
+  if redis.call('PTTL', keys) < window then redis.call('PEXPIRE', keys, window) end
+end
+
+-- A script that fails is not undone. So each command that follows the message is tried before it, without an effect on
+-- any key. The first write also fails if the memory is full, and no later one does.
+redis.call('ZADD', keys, 'XX', 0, '')
+local expired = redis.call('ZRANGEBYSCORE', keys, '-inf', now, 'LIMIT', 0, 16)
+if expired[1] then redis.call('ZREM', keys, unpack(expired)) end
+keep_for_window()
+
+if ARGV[2] == '0' then
+  redis.call('XADD', stream, '*', unpack(ARGV, 5))
+else
+  postpone(delayed, stream, signal, 5)
+end
+redis.call('ZADD', keys, now + window, key)
+keep_for_window()
+expire_with_queue(stream, keys)
+return 'new'

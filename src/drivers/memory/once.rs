@@ -1,0 +1,73 @@
+//! Remembers the keys of `publish_once`.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Instant;
+
+use super::store::{Operation, Store};
+use crate::broker::{Once, Published};
+use crate::clock::after;
+use crate::drivers::common::backend::{BrokerFacts, PublishOnce};
+use crate::drivers::common::facts::nats;
+use crate::error::{Error, ErrorKind, Result};
+
+/// The number of expired keys that a new key removes. More than one, so that the keys of a burst go away.
+const SWEEP: usize = 16;
+
+/// The keys of a queue. Both collections have the same entries.
+#[derive(Default)]
+pub(super) struct Keys {
+    ends: HashMap<String, Instant>,
+    by_end: BTreeSet<(Instant, String)>,
+}
+
+impl Keys {
+    /// Starts the window of a key. Returns false if an earlier one is still open.
+    fn take(&mut self, once: &Once, now: Instant) -> bool {
+        if self.ends.get(once.key()).is_some_and(|end| now < *end) {
+            return false;
+        }
+        let (key, end) = (once.key().to_owned(), after(now, once.window()));
+        if let Some(earlier) = self.ends.insert(key.clone(), end) {
+            self.by_end.remove(&(earlier, key.clone()));
+        }
+        self.by_end.insert((end, key));
+        let expired = self.by_end.iter().take(SWEEP).take_while(|(end, _)| *end <= now).count();
+        for (_, key) in (0..expired).filter_map(|_| self.by_end.pop_first()) {
+            self.ends.remove(&key);
+        }
+        true
+    }
+}
+
+pub(super) fn publish(
+    facts: &BrokerFacts,
+    store: &mut Store,
+    PublishOnce { queue: name, message, once }: PublishOnce<'_>,
+    now: Instant,
+) -> Result<Published> {
+    let queue = store.queue(name).map_err(|_| Error::new(ErrorKind::Unroutable, "publish"))?;
+    if let Some(window) = facts.initial_window.filter(|_| queue.is_own) {
+        nats::check_window(&nats::stream(name), window, once.window())?;
+    }
+    queue.fail(Operation::Publish)?;
+    let is_new = queue.keys.take(once, now);
+    if is_new {
+        queue.publish_after(message.as_sent(), once.delay(), now);
+    }
+    Ok(match is_new {
+        _ if !facts.reports_duplicates => Published::Unknown,
+        true => Published::New,
+        false => Published::Duplicate,
+    })
+}
+
+#[test]
+fn new_keys_remove_the_expired_ones_and_keep_one_that_is_used_again() {
+    use crate::clock::{Clock, SystemClock};
+
+    let (mut keys, start, window) = (Keys::default(), SystemClock.now(), std::time::Duration::from_secs(1));
+    assert!((0..100).all(|number| keys.take(&Once::new(number.to_string(), window), start)));
+    assert!((90..100).all(|number| keys.take(&Once::new(number.to_string(), window), start + window)));
+    assert_eq!((keys.ends.len(), keys.by_end.len()), (10, 10));
+    assert!(!keys.take(&Once::new("90", window), start + window));
+}
