@@ -10,6 +10,14 @@ broker_tests! {
     skip a_message_is_published_after_its_delay: "only retries can be delayed over AMQP 1.0";
 }
 
+crate::support::cases::case!(
+    run,
+    once_cases,
+    tokio::test,
+    publishing_once_is_unsupported_and_points_to_the_inbox,
+    async { windlass::open(&url(&Node::shared().await.uri())).await.unwrap() }
+);
+
 crate::support::imitation_cases::imitation_tests!("amqp10", async {
     windlass::open(&url(&Node::shared().await.uri())).await.unwrap()
 });

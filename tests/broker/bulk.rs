@@ -47,6 +47,14 @@ impl Backend for Gated {
     }
 }
 
+crate::support::cases::case!(
+    run,
+    once_cases,
+    tokio::test,
+    publishing_once_is_unsupported_and_points_to_the_inbox,
+    async { Broker::new(Gated(Arc::new(Semaphore::new(0)))) }
+);
+
 #[tokio::test]
 async fn an_endless_iterator_is_read_only_up_to_the_limits() {
     for (queue, size, unconfirmed) in [("orders", 1, 4_096), ("orders", 1 << 20, 16), ("serial", 1, 1)] {

@@ -35,6 +35,7 @@ mod idle;
 mod interference;
 mod ledger;
 mod mixed;
+mod once;
 mod permissions;
 mod publishing;
 mod scenarios;

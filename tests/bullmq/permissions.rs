@@ -11,7 +11,7 @@ use crate::support::{Server, receive, until};
 use crate::{Shop, ack_next, counts, end_leases, plain, run, with_queue};
 
 /// Returns the rules in these rows of the manual's table, and those for all tasks.
-fn rules(tasks: &[&str]) -> String {
+pub(crate) fn rules(tasks: &[&str]) -> String {
     let row = |task: &&str| {
         let mut lines = include_str!("../../src/guide/brokers/bullmq.md").lines();
         lines.find(|line| line.starts_with(&format!("| {task}"))).unwrap().rsplit('`').nth(1).unwrap()
@@ -21,7 +21,7 @@ fn rules(tasks: &[&str]) -> String {
 
 const CONSUME: [&str; 3] = ["publish", "inspect", "consume"];
 
-async fn user(server: &Server, name: &str, rules: &str) -> Broker {
+pub(crate) async fn user(server: &Server, name: &str, rules: &str) -> Broker {
     run::<()>(&plain(server).await, &format!("ACL SETUSER {name} reset on >secret {rules}")).await;
     windlass::open(&format!("bullmq://{name}:secret@127.0.0.1:{}", server.port())).await.unwrap()
 }

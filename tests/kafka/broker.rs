@@ -32,6 +32,14 @@ crate::support::cases::case!(
     connect()
 );
 
+crate::support::cases::case!(
+    run,
+    once_cases,
+    tokio::test,
+    publishing_once_is_unsupported_and_points_to_the_inbox,
+    connect()
+);
+
 crate::support::imitation_cases::imitation_tests!("kafka", connect());
 
 #[tokio::test(flavor = "multi_thread")]

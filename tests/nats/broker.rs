@@ -8,7 +8,7 @@ use crate::steps::{ack_next, assert_error, assert_works, fill, group};
 use crate::support::broker_cases::{broker_tests, refused_names_leave_no_queue};
 use crate::support::nats::Nats;
 
-async fn connect() -> Broker {
+pub(crate) async fn connect() -> Broker {
     static SHARED: OnceCell<Nats> = OnceCell::const_new();
     SHARED.get_or_init(Nats::start).await.broker().await
 }

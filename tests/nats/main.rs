@@ -20,6 +20,7 @@ mod idle;
 mod ledger;
 mod messages;
 mod mixed;
+mod once;
 mod permissions;
 mod refusals;
 mod replays;

@@ -15,6 +15,7 @@ mod ledger;
 mod messages;
 mod migration;
 mod mixed;
+mod once;
 mod pgbouncer;
 mod processes;
 mod publishing;

@@ -9,6 +9,14 @@ broker_tests! {
     skip a_fetch_stops_at_the_limit_in_bytes: "the broker pushes messages, and limits only their number";
 }
 
+crate::support::cases::case!(
+    run,
+    once_cases,
+    tokio::test,
+    publishing_once_is_unsupported_and_points_to_the_inbox,
+    async { broker_with("any").await.1 }
+);
+
 crate::support::imitation_cases::imitation_tests!("rabbitmq", async { broker_with("any").await.1 });
 
 #[tokio::test]

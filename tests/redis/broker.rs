@@ -7,7 +7,7 @@ use crate::support::broker_cases::broker_tests;
 use crate::support::{Server, until};
 use crate::{plain, run, start, url};
 
-async fn connect() -> Broker {
+pub(crate) async fn connect() -> Broker {
     static SHARED: OnceCell<Server> = OnceCell::const_new();
     windlass::open(&url(SHARED.get_or_init(|| start(&[])).await)).await.unwrap()
 }

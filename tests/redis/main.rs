@@ -16,6 +16,7 @@ mod idle;
 mod ledger;
 mod messages;
 mod mixed;
+mod once;
 mod operators;
 mod permissions;
 mod publishing;

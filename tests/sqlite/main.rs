@@ -12,6 +12,7 @@ mod files;
 mod inbox;
 mod locks;
 mod mixed;
+mod once;
 mod processes;
 mod space;
 mod stored;

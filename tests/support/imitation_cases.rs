@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use windlass::broker::Once;
 use windlass::memory::MemoryBroker;
 use windlass::source::{Body, Nack, SourceOptions};
 use windlass::{Broker, Result};
@@ -52,6 +53,15 @@ async fn observe(name: &str, broker: &Broker) -> String {
         for queue in ["imitated_sink", "imitated.fifo"] {
             let published = broker.publish_after(queue, "{}", Duration::from_secs(seconds)).await;
             outcomes.add(&format!("delay of {seconds} s on {queue}"), published);
+        }
+    }
+    for (seconds, delay) in [(120, 0), (300, 0), (300, 1)] {
+        for queue in ["imitated_sink", "imitated.fifo"] {
+            let once = Once::new("key", Duration::from_secs(seconds)).after(Duration::from_secs(delay));
+            let published = broker.publish_once(queue, "{}", once).await;
+            let request = format!("window of {seconds} s, delay of {delay} s on {queue}");
+            let published = outcomes.add(&request, published);
+            writeln!(outcomes.0, "{request}: {published:?}").unwrap();
         }
     }
     // On these brokers, a setting of the server limits such sizes.

@@ -33,6 +33,7 @@ mod memory;
 pub(crate) mod mixed_cases;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
+pub(crate) mod once_cases;
 #[cfg(unix)]
 pub(crate) mod outages;
 mod ports;
