@@ -1,4 +1,4 @@
-//! Publishes a message with its key, in a transaction of its own.
+//! Publishes a message with its key, in a separate transaction.
 
 use std::collections::BTreeSet;
 
