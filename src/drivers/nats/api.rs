@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
 use super::connection::{LIMIT, Session};
-use super::errors::{Refusal, unready};
+use super::errors::{Refusal, reserved_key, unready};
 use super::names;
 use super::wire::Frame;
 use crate::clock::{Clock, SystemClock, after};
@@ -262,14 +262,27 @@ impl Api<'_> {
 
     /// Publishes a message, and waits without a time limit until a stream has stored it. Returns its sequence.
     pub(super) async fn store(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<u64> {
-        Ok(self.confirm(subject, headers, body).await?.seq)
+        Ok(self.confirm(subject, headers, body).await?.ok_or_else(|| reserved_key(self.operation))?.seq)
     }
 
     /// Like [`store`](Self::store), and returns the whole reply.
-    pub(super) async fn confirm(self, subject: Bytes, headers: &[u8], body: &[u8]) -> Result<Confirmation> {
+    ///
+    /// Returns `None` if a stream with replicas has reserved the `Nats-Msg-Id` for a message that it has not stored. That
+    /// message can still fail, so this one is no duplicate yet.
+    pub(super) async fn confirm(
+        self,
+        subject: Bytes,
+        headers: &[u8],
+        body: &[u8],
+    ) -> Result<Option<Confirmation>> {
         let (size, limit) = (headers.len() + body.len(), self.session.server.max_payload);
         check_size(self.operation, size, limit, "send less, or raise `max_payload` of the server")?;
-        self.request(subject, headers, body).await
+        match self.request(subject, headers, body).await {
+            // The reply of NATS 2.10.
+            Ok(Confirmation { seq: 0, duplicate: true }) => Ok(None),
+            Err(error) if Refusal::is(&error, &[Refusal::DUPLICATE_IN_FLIGHT]) => Ok(None),
+            reply => reply.map(Some),
+        }
     }
 
     /// Calls an endpoint. Returns `None` for an error with one of the `expected` codes.

@@ -69,6 +69,14 @@ pub(super) fn unready(operation: &'static str, text: impl Into<String>) -> Error
     Error::new(ErrorKind::Refused, operation).with_message(text).with_source(cause)
 }
 
+/// Returns the error for a key that belongs to no stored message. NATS 2.10 keeps the key of a message that has failed.
+pub(super) fn reserved_key(operation: &'static str) -> Error {
+    Error::new(ErrorKind::Refused, operation).with_transient(true).with_message(
+        "the stream has reserved the key for an earlier message, and has not stored that; try again, on NATS 2.10 when \
+         the window of the key has ended",
+    )
+}
+
 /// Returns true if a call may succeed when all servers have started, and have elected their leaders.
 pub(super) fn is_unready(error: &Error) -> bool {
     error.kind() == ErrorKind::Timeout || Refusal::is(error, &Refusal::UNREADY)

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::api::{Api, Confirmation, ELECTION_PAUSE, Stream};
 use super::claims;
 use super::connection::Session;
-use super::errors::{Refusal, is_unready, unready};
+use super::errors::{Refusal, is_unready, reserved_key, unready};
 use super::line::Line;
 use super::message::{self, Block};
 use super::names::{self, Names, redrive_queue};
@@ -223,11 +223,14 @@ impl Publisher {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
         let confirmation = &OnceLock::new();
         let store = |session: Arc<Session>| async move {
+            let end = after(SystemClock.now(), self.limit / 2);
             loop {
-                match api(&session).confirm(subject.clone(), headers, message.body()).await {
-                    // The earlier message can still fail, so this one is no duplicate yet.
-                    Err(error) if Refusal::is(&error, &[Refusal::DUPLICATE_IN_FLIGHT]) => {}
-                    stored => return stored.map(|stored| _ = confirmation.get_or_init(|| stored)),
+                if let Some(stored) = api(&session).confirm(subject.clone(), headers, message.body()).await? {
+                    confirmation.get_or_init(|| stored);
+                    return Ok(());
+                }
+                if end <= SystemClock.now() {
+                    return Err(reserved_key("publish"));
                 }
                 SystemClock.sleep(ELECTION_PAUSE).await;
             }
