@@ -1,7 +1,7 @@
 //! The consumer that publishes the messages of an outbox.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -10,18 +10,23 @@ use crate::backoff::Backoff;
 use crate::broker::Broker;
 use crate::codec::Raw;
 use crate::consumer::{QueueConsumer, RetryPolicy};
+use crate::error::{Chain, Error, Escaped};
 use crate::handler::{Context, Handler, HandlerError};
 use crate::source::MessageSource;
 
 /// The number of messages that wait for their confirmation at once. Drivers send such messages together.
 const MAX_CONCURRENT: usize = 512;
 
+/// The shortest time between two warnings about failed publishes.
+const WARNING_PAUSE: Duration = Duration::from_secs(30);
+
 /// Creates a consumer that publishes each message of an outbox to its destination on `broker`.
 ///
 /// A message leaves the outbox when the broker has confirmed it. After an error, it is published again without a limit, with
-/// delays that grow from 1 s to 30 s. That includes a missing queue or permission. The relay dead-letters a message only if
-/// the broker will never accept it: it is too large or invalid, or its exchange has no queue for its key. Like any consumer,
-/// the relay also dead-letters a message that it has held during 20 crashes in a row.
+/// delays that grow from 1 s to 30 s. That includes a missing queue or permission. The log has a warning every 30 s meanwhile.
+///
+/// The relay dead-letters a message only if the broker will never accept it: it is too large or invalid, or its exchange has
+/// no queue for its key. Like any consumer, the relay also dead-letters a message that it has held during 20 crashes in a row.
 ///
 /// Up to 512 messages are published at once. All settings of a consumer apply, such as
 /// [`on_event`](QueueConsumer::on_event), and [`ordered_by`](QueueConsumer::ordered_by) replaces the
@@ -45,7 +50,7 @@ const MAX_CONCURRENT: usize = 512;
 /// # }
 /// ```
 pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Relay, Bytes> {
-    QueueConsumer::with_codec(outbox, Raw, Relay { broker })
+    QueueConsumer::with_codec(outbox, Raw, Relay { broker, warned_at: Mutex::default() })
         .max_concurrent(MAX_CONCURRENT)
         .ordered_by(order_key)
         .retry_in_place()
@@ -56,6 +61,22 @@ pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Re
 #[derive(Debug)]
 pub struct Relay {
     broker: Broker,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl Relay {
+    /// A consumer warns only when a message is dead-lettered or all messages fail, and neither needs to happen here.
+    fn warn(&self, context: &Context, error: &Error) {
+        let (now, mut warned_at) =
+            (context.clock().now(), self.warned_at.lock().unwrap_or_else(PoisonError::into_inner));
+        if warned_at.is_none_or(|at| now.saturating_duration_since(at) >= WARNING_PAUSE) {
+            *warned_at = Some(now);
+            tracing::warn!(
+                target: "windlass::outbox", queue = context.queue(), id = context.message().id(),
+                error = %Escaped(Chain(error)), "a message could not be published, and stays in the outbox for a retry"
+            );
+        }
+    }
 }
 
 impl Handler<Bytes> for Relay {
@@ -69,7 +90,10 @@ impl Handler<Bytes> for Relay {
         match destination.publish(&self.broker, message).await {
             Ok(()) => Ok(()),
             Err(error) if destination.refuses_for_good(&error) => Err(HandlerError::terminal(error)),
-            Err(error) => Err(HandlerError::failed(error)),
+            Err(error) => {
+                self.warn(&context, &error);
+                Err(HandlerError::failed(error))
+            }
         }
     }
 }

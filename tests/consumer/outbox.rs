@@ -9,7 +9,7 @@ use windlass::outbox::{self, Destination, Outbox};
 use windlass::source::DeadLetter;
 use windlass::{ConsumerHandle, Error, ErrorKind, Message, Queue};
 
-use crate::support::receive;
+use crate::support::{Logs, log_to, receive};
 
 const OUTBOX: Outbox = Outbox::new("outbox");
 const MINUTE: Duration = Duration::from_secs(60);
@@ -89,12 +89,12 @@ async fn a_message_reaches_a_queue_an_exchange_or_a_topic_without_the_headers_of
 }
 
 #[tokio::test]
-async fn a_missing_queue_is_tried_for_hours_and_holds_up_no_other() {
+async fn a_missing_queue_is_tried_without_a_limit_and_holds_up_no_other() {
     let relay = Relay::to("kafka");
     let letters = relay.remote.queue("letters");
     relay.store("parcels", "without a key");
     relay.store(Destination::queue("parcels").ordered_by(7), "with a key");
-    relay.clock.advance(180 * MINUTE).await;
+    relay.clock.advance(30 * MINUTE).await;
     relay.store(Destination::queue("letters").ordered_by(7), "letter");
     relay.clock.advance(Duration::from_secs(1)).await;
     assert_eq!(bodies(&letters), ["letter"]);
@@ -104,6 +104,17 @@ async fn a_missing_queue_is_tried_for_hours_and_holds_up_no_other() {
         (parcels.messages().len(), relay.outbox.acked(), relay.outbox.dead_letters().len()),
         (2, 3, 0)
     );
+}
+
+#[tokio::test]
+async fn messages_that_cannot_be_published_cause_a_warning_every_30_s() {
+    let logs = Logs::default();
+    let (_guard, relay) = (log_to(logs.clone()), Relay::to("memory"));
+    (0..10).for_each(|_| relay.store("parcels", "lamp"));
+    relay.clock.advance(Duration::from_secs(29)).await;
+    assert_eq!(logs.count("WARN message=a message could not be published"), 1, "{}", logs.text());
+    relay.clock.advance(MINUTE).await;
+    assert!((2..=3).contains(&logs.count("stays in the outbox")), "{}", logs.text());
 }
 
 #[tokio::test]
@@ -120,7 +131,7 @@ async fn messages_with_one_key_keep_their_order_through_any_transient_error() {
             let row = OUTBOX.row("parcels", body).unwrap();
             relay.outbox.publish(row.message().clone().with_header(header, "order-7"));
         }
-        relay.clock.advance(60 * MINUTE).await;
+        relay.clock.advance(25 * MINUTE).await;
         assert_eq!(bodies(&parcels), ["created", "paid", "shipped"], "{header}");
     }
 }
