@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`first_consumer`] | a handler, a queue, and the lines between them |
 //! | [`failures`] | retries, outages and dead letters |
+//! | [`once`] | each effect once: duplicates, the crash test, the inbox and the outbox |
 //! | [`limits`] | calls per second, calls for each tenant, and the time for each call |
 //! | [`batches`] | one call for many messages |
 //! | [`http`] | one handler behind a queue and behind HTTP |
@@ -45,6 +46,8 @@ pub mod http {}
 pub mod limits {}
 #[doc = include_str!("guide/on_call.md")]
 pub mod on_call {}
+#[doc = include_str!("guide/once.md")]
+pub mod once {}
 #[doc = include_str!("guide/performance.md")]
 pub mod performance {}
 #[doc = include_str!("guide/prefetch.md")]

@@ -3,7 +3,7 @@
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
 //! If your program crashes, stops or loses its connection, no message is lost. A message can arrive twice, so handlers
-//! must tolerate that.
+//! must [tolerate that](guide::once).
 //!
 //! ```no_run
 //! # #[cfg(feature = "json")]
