@@ -45,6 +45,9 @@
 //!   when their lease ends, so later ones can overtake them.
 //! - The transactions for one key do not overlap when they store their messages. For example, each updates the same row first.
 //!
+//! A failing message holds up only its key. But the relay reads at most 2,000 messages
+//! ([`max_prefetch`](crate::QueueConsumer::max_prefetch)) past those that wait, so give an unreliable destination its own outbox.
+//!
 //! # Stored format
 //!
 //! A stored message has its destination in headers, which the relay removes. So any program can write to the outbox:
