@@ -38,6 +38,12 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(after(self.now(), duration))
     }
+
+    /// Waits like [`sleep`](Self::sleep), for the time limit of other work. A crash test skips sleeps, but not such limits.
+    #[doc(hidden)]
+    fn time_limit(&self, duration: Duration) -> Sleep {
+        self.sleep(duration)
+    }
 }
 
 /// The longest wait: 30 years. Some systems cannot represent a much later [`Instant`].
@@ -84,7 +90,7 @@ pub async fn within<F: Future>(clock: &dyn Clock, limit: Duration, work: F) -> O
     if let Poll::Ready(output) = poll!(work.as_mut()) {
         return Some(output);
     }
-    match future::select(work, clock.sleep(limit)).await {
+    match future::select(work, clock.time_limit(limit)).await {
         Either::Left((output, _)) => Some(output),
         Either::Right(((), _)) => None,
     }

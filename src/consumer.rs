@@ -29,6 +29,7 @@ pub(crate) mod log;
 mod losses;
 mod on_result;
 pub(crate) mod outage;
+pub(crate) mod probe;
 mod progress;
 mod release;
 mod reporter;

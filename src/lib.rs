@@ -57,6 +57,7 @@
 //! | [`message`], [`error`] | messages with their headers, and errors |
 //! | [`queue`], [`codec`] | typed queues and their payloads |
 //! | [`memory`], [`clock`] | tests without a broker and without sleeps |
+//! | [`crash_test`] | finding out if a handler survives duplicates and crashes |
 //! | [`source`] | receiving and settling messages without a consumer |
 //! | [`engine`] | writing a driver for another broker |
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | the settings and limits of each broker |
@@ -94,6 +95,7 @@ pub mod codec;
 pub mod conformance;
 pub mod connection;
 pub mod consumer;
+pub mod crash_test;
 pub mod deliveries;
 mod drivers;
 pub mod engine;

@@ -102,7 +102,7 @@ impl ControlledClock {
     }
 
     /// Moves to the next deadline, and ends its sleeps. If there is none up to `end`, moves to `end` and returns false.
-    fn step(&self, end: Instant) -> bool {
+    pub(crate) fn step(&self, end: Instant) -> bool {
         let mut woken = Vec::new();
         let more = {
             let mut state = self.lock();

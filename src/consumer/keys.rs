@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::in_flight::Place;
+use super::probe::{Probe, probed_key};
 use crate::error::panic_text;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
@@ -61,6 +62,8 @@ pub(super) enum KeyOf {
         keyless: AtomicU32,
     },
     Payload(OfPayload),
+    /// Reports each key to a crash test.
+    Probed(Box<KeyOf>, Arc<dyn Probe>),
 }
 
 fn hash(key: impl Hash) -> u64 {
@@ -100,6 +103,7 @@ impl KeyOf {
         let function = match self {
             Self::Message { function, keyless } => return of_message(function, keyless, queue, message),
             Self::Payload(function) => function,
+            Self::Probed(key_of, probe) => return probed_key(key_of, &**probe, queue, message).await,
         };
         match AssertUnwindSafe(function(message.clone())).catch_unwind().await {
             Ok(Ok(key)) => Some(key),

@@ -14,6 +14,7 @@ use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
 use super::log::{warn_about_output, warn_about_source};
+use super::probe;
 use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
@@ -117,15 +118,16 @@ impl Settings {
         if self.on_result.is_none() {
             warn_about_output(queue, self.output);
         }
+        let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
+        let (handler, key_of) = probe::attach(queue, self.handler, key_of, rules.per_key == 1);
         let caller = Caller {
             control: Arc::clone(&control),
-            handler: self.handler,
+            handler,
             timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
             on_result: self.on_result,
         };
         let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
-        let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
         tokio::spawn(supervisor::run(caller, key_of, reporter, self.drain_timeout));
         Ok(ConsumerHandle::new(control))
     }

@@ -5,17 +5,19 @@ mod checks;
 mod driver;
 mod exchange;
 mod history;
+mod interceptor;
 mod once;
 mod store;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 pub use history::{Ending, History, HistoryEntry};
+pub(crate) use interceptor::Interceptor;
 pub use store::Operation;
 
 #[doc(hidden)]
@@ -23,7 +25,7 @@ pub use store::Operation;
 pub use crate::renamed::FaultPoint;
 
 use self::backend::Connection;
-use self::driver::MemoryDriver;
+pub(crate) use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, until};
@@ -74,6 +76,7 @@ struct Shared {
     changed: Notify,
     /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
     is_watched: AtomicBool,
+    interceptor: OnceLock<Box<dyn Interceptor>>,
 }
 
 impl Shared {
@@ -96,7 +99,8 @@ impl MemoryBroker {
 
     fn create(clock: Arc<dyn Clock>, facts: BrokerFacts) -> Self {
         let (store, changed) = (Mutex::new(Store::new(&facts)), Notify::new());
-        Self(Arc::new(Shared { clock, facts, store, changed, is_watched: AtomicBool::new(false) }))
+        let (is_watched, interceptor) = (AtomicBool::new(false), OnceLock::new());
+        Self(Arc::new(Shared { clock, facts, store, changed, is_watched, interceptor }))
     }
 
     /// Makes a new broker [imitate another one](self#imitate-a-broker): it refuses the same requests, and counts attempts

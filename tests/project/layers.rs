@@ -12,6 +12,7 @@ const LAYERS: [&[&str]; 7] = [
     &[
         "admin",
         "conformance",
+        "crash_test",
         "dead_letters",
         "fuzz",
         "inbox",

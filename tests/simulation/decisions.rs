@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::consumer::{RetryPolicy, default_on_result};
+use windlass::crash_test::__private::Random;
 use windlass::memory::MemoryBroker;
 use windlass::source::{Nack, Settlement};
 use windlass::{Context, HandlerError, Message};
 
-use crate::faulty::{Faulty, Truth};
-use crate::random::Random;
+use crate::faulty::{Failures, Truth};
 use crate::shape::{Program, Shape};
 
 /// The settlements that `on_result` chooses for the calls of a message, whatever their results are.
@@ -105,13 +105,13 @@ async fn run(mut random: Random, verbose: bool) {
         }
     }
     let program = Arc::new(Deciding {
-        random: Mutex::new(Random::new(random.next())),
+        random: Mutex::new(Random::new(random.number())),
         down_until: clock.now() + random.millis(120_000),
         plans,
         calls: Mutex::default(),
     });
     let (ready, readiness) = watch::channel(true);
-    let source = Faulty::new(queue.driver(), &queue, &clock, &truth).into_source();
+    let source = Failures::new(&queue, &clock, &truth).into_source();
     let _consumer = shape.start(source, readiness, &program, verbose);
     for _ in 0..random.below(12) {
         clock.advance(random.millis(8_000)).await;

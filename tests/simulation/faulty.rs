@@ -1,16 +1,15 @@
-//! A driver with faults, which records the settlements that reach the broker.
+//! The faults of the driver, and the record of the settlements that reach the broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use windlass::clock::{Clock, ControlledClock};
+use windlass::crash_test::__private::{Faulty, Injector, Random};
 use windlass::engine::{Action, Driver, Engine};
 use windlass::memory::MemoryQueue;
-use windlass::source::{Capabilities, DeadLetter};
+use windlass::source::DeadLetter;
 use windlass::{Error, ErrorKind, Message, MessageSource, Result};
-
-use crate::random::Random;
 
 /// The settlements that the broker has carried out, even if it reported an error.
 #[derive(Default)]
@@ -56,9 +55,8 @@ impl Truth {
 /// The delay that handlers ask for. It is no attempt, and no retry has the same delay.
 pub(crate) const LATER: Duration = Duration::from_secs(3);
 
-/// A driver whose calls fail in every possible way.
-pub(crate) struct Faulty<D> {
-    pub(crate) driver: D,
+/// Makes the calls of a driver fail in every possible way.
+pub(crate) struct Failures {
     pub(crate) queue: MemoryQueue,
     pub(crate) leased: bool,
     /// The size of a fetch, if it is limited. Then several run at once.
@@ -86,17 +84,11 @@ pub(crate) enum Fault {
     Refused,
 }
 
-impl<D: Driver<Token = u64>> Faulty<D> {
-    /// Wraps a driver of `queue`. It has no faults until the fields set some.
-    pub(crate) fn new(
-        driver: D,
-        queue: &MemoryQueue,
-        clock: &ControlledClock,
-        truth: &Arc<Mutex<Truth>>,
-    ) -> Self {
+impl Failures {
+    /// There are no faults until the fields set some.
+    pub(crate) fn new(queue: &MemoryQueue, clock: &ControlledClock, truth: &Arc<Mutex<Truth>>) -> Self {
         Self {
-            leased: driver.capabilities().lease.is_some(),
-            driver,
+            leased: false,
             queue: queue.clone(),
             largest_fetch: None,
             clock: clock.clone(),
@@ -108,8 +100,9 @@ impl<D: Driver<Token = u64>> Faulty<D> {
     }
 
     pub(crate) fn into_source(self) -> Arc<dyn MessageSource> {
-        let clock = Arc::new(self.clock.clone());
-        Arc::new(Engine::new(self, clock))
+        let (driver, clock) = (self.queue.driver(), Arc::new(self.clock.clone()));
+        let leased = driver.capabilities().lease.is_some();
+        Arc::new(Engine::new(Faulty::new(driver, Self { leased, ..self }), clock))
     }
 
     fn draw(&self) -> Fault {
@@ -184,31 +177,17 @@ impl<D: Driver<Token = u64>> Faulty<D> {
     }
 }
 
-impl<D: Driver<Token = u64>> Driver for Faulty<D> {
-    type Token = u64;
-
-    fn queue_name(&self) -> &str {
-        self.driver.queue_name()
-    }
-
-    fn system(&self) -> &'static str {
-        self.driver.system()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.driver.capabilities()
-    }
-
-    async fn fetch(&self, max: usize) -> Result<Vec<(Message, u64)>> {
-        let fetched = self.with_fault(self.driver.fetch(max)).await?;
+impl<D: Driver<Token = u64>> Injector<D> for Failures {
+    async fn fetch(&self, driver: &D, max: usize, _: usize) -> Result<Vec<(Message, u64)>> {
+        let fetched = self.with_fault(driver.fetch(max)).await?;
         let ids = fetched.iter().map(|(message, delivery)| (*delivery, message.id().to_owned()));
         self.ids.lock().unwrap().extend(ids);
         Ok(fetched)
     }
 
-    async fn settle(&self, batch: &[(u64, Action)]) -> Result<Vec<Result<()>>> {
+    async fn settle(&self, driver: &D, batch: &[(u64, Action)]) -> Result<Vec<Result<()>>> {
         let settle = async {
-            let results = self.driver.settle(batch).await?;
+            let results = driver.settle(batch).await?;
             for ((delivery, action), result) in batch.iter().zip(&results) {
                 if result.is_ok() {
                     self.record(*delivery, action);
@@ -229,27 +208,11 @@ impl<D: Driver<Token = u64>> Driver for Faulty<D> {
         results
     }
 
-    fn largest_fetch(&self) -> usize {
+    fn largest_fetch(&self, _: &D) -> usize {
         self.largest_fetch.unwrap_or(usize::MAX)
     }
 
-    fn concurrent_fetches(&self, needs_order: bool) -> usize {
+    fn concurrent_fetches(&self, _: &D, needs_order: bool) -> usize {
         if needs_order { 1 } else { 4 }
-    }
-
-    async fn wait(&self) {
-        self.driver.wait().await;
-    }
-
-    fn poll_interval(&self) -> Duration {
-        self.driver.poll_interval()
-    }
-
-    fn is_lost(&self, delivery: &u64) -> bool {
-        self.driver.is_lost(delivery)
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.driver.close().await
     }
 }

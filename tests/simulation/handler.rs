@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use windlass::clock::{Clock, ControlledClock};
+use windlass::crash_test::__private::Random;
 use windlass::handler::BatchResult;
 use windlass::{Context, HandlerError};
 
 use crate::faulty::{LATER, Truth};
-use crate::random::Random;
 
 /// A record of the calls of handlers.
 #[derive(Default)]

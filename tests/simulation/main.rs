@@ -9,7 +9,6 @@ mod decisions;
 mod faulty;
 mod handler;
 mod progress;
-mod random;
 mod shape;
 mod stalls;
 mod stream;

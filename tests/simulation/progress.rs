@@ -8,11 +8,10 @@ use bytes::Bytes;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerEvent, ConsumerHandle, RetryPolicy};
+use windlass::crash_test::__private::Random;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Settlement;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
-
-use crate::random::Random;
 
 const SECOND: Duration = Duration::from_secs(1);
 

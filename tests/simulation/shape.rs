@@ -8,13 +8,12 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, RetryPolicy, default_on_result};
+use windlass::crash_test::__private::Random;
 use windlass::handler::{BatchResult, CircuitBreaker, Handler};
 use windlass::source::Settlement;
 use windlass::{
     BatchConsumer, BatchContext, Context, HandlerError, Message, MessageSource, QueueConsumer, Router,
 };
-
-use crate::random::Random;
 
 /// The user's code.
 pub(crate) trait Program: Send + Sync + 'static {

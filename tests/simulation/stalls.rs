@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use windlass::clock::ControlledClock;
 use windlass::consumer::{ConsumerHandle, Progress, RetryPolicy, StallReason};
+use windlass::crash_test::__private::Random;
 use windlass::handler::CircuitBreaker;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::{Context, HandlerError, Message};
 
-use crate::faulty::{Fault, Faulty, Truth};
-use crate::random::Random;
+use crate::faulty::{Failures, Fault, Truth};
 use crate::shape::{Program, Shape};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -133,9 +133,9 @@ impl Run {
             work: random.millis(8_000),
             calls: AtomicU64::new(0),
         });
-        let driver = Faulty::new(queue.driver(), &queue, &clock, &truth);
-        let (fault, ready) = (Arc::clone(&driver.lasting), watch::Sender::new(true));
-        let handle = shape.start(driver.into_source(), ready.subscribe(), &program, verbose);
+        let failures = Failures::new(&queue, &clock, &truth);
+        let (fault, ready) = (Arc::clone(&failures.lasting), watch::Sender::new(true));
+        let handle = shape.start(failures.into_source(), ready.subscribe(), &program, verbose);
         let published = Vec::new();
         Self {
             random,
@@ -218,7 +218,7 @@ impl Run {
             _ => 0,
         };
         let count = enough as u64 + 1 + self.random.below(10);
-        self.publish(count, |random| if trouble == Trouble::BusyKey { 0 } else { random.next() });
+        self.publish(count, |random| if trouble == Trouble::BusyKey { 0 } else { random.number() });
         let (mut lasted, end) = (Duration::ZERO, LIMIT + self.random.millis(90_000));
         while lasted < end {
             let (time, progress) = self.step().await;

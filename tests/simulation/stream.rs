@@ -8,14 +8,14 @@ use futures::StreamExt;
 use tokio::task::JoinHandle;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::consumer::RetryPolicy;
+use windlass::crash_test::__private::Random;
 use windlass::deliveries::StreamDelivery;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Nack;
 use windlass::{HandlerError, Message, MessageSource};
 
-use crate::faulty::{Faulty, LATER, Truth};
+use crate::faulty::{Failures, LATER, Truth};
 use crate::handler::Ledger;
-use crate::random::Random;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -125,9 +125,9 @@ impl Run {
         if random.percent(50) {
             queue.set_lease(Duration::from_secs(5 + random.below(60)));
         }
-        let faults = Arc::new(Mutex::new(Some(Random::new(random.next()))));
+        let faults = Arc::new(Mutex::new(Some(Random::new(random.number()))));
         let program = Arc::new(Loop {
-            random: Mutex::new(Random::new(random.next())),
+            random: Mutex::new(Random::new(random.number())),
             clock: clock.clone(),
             ledger: Ledger { verbose, ..Ledger::default() },
             unwanted: Mutex::default(),
@@ -176,12 +176,12 @@ impl Run {
     /// Starts a loop on a new source. Cancels the last loop, and closes or drops its source.
     fn replace_loop(&mut self) {
         self.note("start a loop");
-        let driver = Faulty {
+        let failures = Failures {
             largest_fetch: self.random.percent(25).then(|| 1 + self.random.below(2) as usize),
             faults: Arc::clone(&self.faults),
-            ..Faulty::new(self.queue.driver(), &self.queue, &self.clock, &self.truth)
+            ..Failures::new(&self.queue, &self.clock, &self.truth)
         };
-        let source = driver.into_source();
+        let source = failures.into_source();
         let task = tokio::spawn(Arc::clone(&self.program).run(Arc::clone(&source)));
         let Some((task, source)) = self.running.replace((task, source)) else { return };
         assert!(!task.is_finished(), "a stream has ended");

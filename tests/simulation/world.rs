@@ -7,12 +7,12 @@ use tokio::task::JoinSet;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, Journal, RetryPolicy, ShutdownReport};
+use windlass::crash_test::__private::Random;
 use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::{BatchConsumer, BatchContext, Context, Error, ErrorKind, Message, QueueConsumer};
 
-use crate::faulty::{Faulty, Truth};
+use crate::faulty::{Failures, Truth};
 use crate::handler::{Ledger, Limits, Simulated, key};
-use crate::random::Random;
 use crate::shape::two_routes;
 
 /// Runs one simulation, and panics if a message is lost or treated wrongly.
@@ -66,7 +66,7 @@ impl World {
         if random.percent(50) {
             queue.set_lease(Duration::from_secs(5 + random.below(60)));
         }
-        let faults = Arc::new(Mutex::new(Some(Random::new(random.next()))));
+        let faults = Arc::new(Mutex::new(Some(Random::new(random.number()))));
         let truth = Truth { hides_attempts: random.percent(30), ..Truth::default() };
         let (truth, journal) = (Arc::new(Mutex::new(truth)), Journal::new());
         let ledger = Arc::new(Ledger { verbose, ..Ledger::default() });
@@ -238,10 +238,10 @@ impl World {
     }
 
     fn start_consumer(&mut self) -> Running {
-        let driver = Faulty {
+        let failures = Failures {
             largest_fetch: self.random.percent(25).then(|| 1 + self.random.below(2) as usize),
             faults: Arc::clone(&self.faults),
-            ..Faulty::new(self.queue.driver(), &self.queue, &self.clock, &self.truth)
+            ..Failures::new(&self.queue, &self.clock, &self.truth)
         };
         let (workers, rate) = (1 + self.random.below(5) as usize, self.draw_rate());
         let per_key = self.random.percent(50).then(|| [1, 1, 2, 3][self.random.below(4) as usize]);
@@ -251,7 +251,7 @@ impl World {
         let outage = if hides_attempts { self.random.millis(120_000) } else { Duration::ZERO };
         let simulated = Arc::new(Simulated {
             down_until: self.clock.now() + outage,
-            random: Mutex::new(Random::new(self.random.next())),
+            random: Mutex::new(Random::new(self.random.number())),
             clock: self.clock.clone(),
             truth: Arc::clone(&self.truth),
             ledger: Arc::clone(&self.ledger),
@@ -279,7 +279,7 @@ impl World {
                     .unwrap()
             }};
         }
-        let source = driver.into_source();
+        let source = failures.into_source();
         let handle = if batch_size == 1 && self.random.percent(40) {
             let handler = move |_: Bytes, context: Context| {
                 let simulated = Arc::clone(&simulated);

@@ -96,18 +96,19 @@ impl BuiltinBackend for Connection {
         }
         let mut driver = MemoryDriver::new(Arc::clone(&self.memory.0), queue.to_owned(), queue);
         (driver.dead_letters, driver.elsewhere) = (options.dead_letters_of(queue), elsewhere.cloned());
-        Ok(Arc::new(Engine::new(AsDriver(driver), self.clock())) as Arc<dyn MessageSource>)
+        Ok(self.memory.open(driver))
     }
 
     async fn publish(&self, request: Publish<'_>) -> Result<()> {
         checks::destination(self.facts(), request.queue)?;
-        self.store(request)
+        self.memory.publishing(request.queue, || self.store(request)).await
     }
 
     async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
         checks::destination(self.facts(), request.queue)?;
-        let now = self.clock().now();
-        self.with(|store| once::publish(self.facts(), store, request, now))
+        let queue = request.queue;
+        let publish = |store: &mut Store| once::publish(self.facts(), store, request, self.clock().now());
+        self.memory.publishing(queue, || self.with(publish)).await
     }
 
     async fn republish(&self, View { queue, .. }: View<'_>, message: Message) -> Result<()> {
@@ -171,10 +172,11 @@ impl BuiltinBackend for Connection {
         (self.facts().check_key)("publish", key)?;
         if self.facts().routing == Routing::Subjects {
             checks::subject(&mut self.memory.0.lock(), exchange, key)?;
-            return self.store(Publish { queue: exchange, message, delay: None });
+            let request = Publish { queue: exchange, message, delay: None };
+            return self.memory.publishing(exchange, || self.store(request)).await;
         }
         let now = self.clock().now();
-        self.with(move |store| {
+        let route = move |store: &mut Store| {
             let found = store.exchanges.get(exchange).ok_or_else(|| missing_exchange("publish", exchange))?;
             let queues = found.queues(key);
             if queues.is_empty() {
@@ -184,7 +186,8 @@ impl BuiltinBackend for Connection {
             queues
                 .iter()
                 .try_for_each(|queue| store.queue(queue).map(|queue| queue.publish(message.as_sent(), now)))
-        })
+        };
+        self.memory.publishing(exchange, || self.with(route)).await
     }
 
     async fn bind(&self, Binding { queue, exchange, pattern }: Binding<'_>) -> Result<()> {
@@ -214,12 +217,13 @@ impl BuiltinBackend for Connection {
     async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
         (self.facts().check_name)("broadcast", topic)?;
         let now = self.clock().now();
-        self.with(move |store| {
+        let spread = move |store: &mut Store| {
             for queue in store.exchanges.get(topic).map(|exchange| exchange.queues("")).unwrap_or_default() {
                 store.queue(&queue)?.publish(message.as_sent(), now);
             }
             Ok(())
-        })
+        };
+        self.memory.publishing(topic, || self.with(spread)).await
     }
 
     async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {

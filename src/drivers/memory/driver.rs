@@ -20,7 +20,7 @@ use crate::source::{Capabilities, Settlement};
 const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(5);
 
 /// Fetches and settles the messages of one queue for one source.
-pub(super) struct MemoryDriver {
+pub(crate) struct MemoryDriver {
     shared: Arc<Shared>,
     queue: String,
     /// The name for events. Subscribers of a topic have different queues, and share a name.

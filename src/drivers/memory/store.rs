@@ -236,6 +236,21 @@ impl Queue {
         fetched.collect()
     }
 
+    /// Starts another delivery of a message in flight, which belongs to no source. `ends_first` ends the first one.
+    pub(super) fn deliver_again(&mut self, delivery: u64, ends_first: bool) -> Option<(Message, u64)> {
+        let Stored { position, ready_at, ref message } = self.in_flight.get(&delivery)?.stored;
+        let unsettled = message.unsettled_deliveries().saturating_add(1);
+        let message =
+            if ends_first { message.clone().with_unsettled_deliveries(unsettled) } else { message.as_sent() };
+        if ends_first {
+            self.in_flight.remove(&delivery);
+        }
+        let (stored, second) = (Stored { position, ready_at, message: message.clone() }, next_number());
+        self.in_flight
+            .insert(second, InFlight { stored, source: next_number(), lease: None, leased_until: None });
+        Some((message, second))
+    }
+
     /// Keeps an ack or a nack until its action arrives.
     pub(super) fn note(&mut self, delivery: u64, attempt: u32, settlement: &Settlement) {
         if self.in_flight.contains_key(&delivery) {

@@ -1,0 +1,88 @@
+//! Shows the calls and the keys of consumers to a crash test.
+//!
+//! A consumer looks for a probe only when it starts, so other consumers pay nothing for it.
+
+use std::cell::OnceCell;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::callee::{Callee, Failures, Results};
+use super::in_flight::{Batch, Place};
+use super::keys::KeyOf;
+use crate::handler::Context;
+use crate::message::Message;
+
+thread_local! {
+    static PROBE: OnceCell<Arc<dyn Probe>> = const { OnceCell::new() };
+}
+
+/// The key of a message that must keep its place among all others.
+pub(crate) const ANY_KEY: u64 = Place::ANY_KEY;
+
+/// Observes the consumers that start on one thread.
+pub(crate) trait Probe: Send + Sync {
+    /// Notes that a consumer has started.
+    fn note_consumer(&self, queue: &str, is_ordered: bool);
+
+    /// Notes the hash of the key of a message, in a consumer that keeps the order of each key.
+    fn note_key(&self, queue: &str, message: &Message, key: u64);
+
+    /// Runs a call of the handler.
+    fn call<'a>(&self, queue: &str, messages: Vec<Message>, call: BoxFuture<'a, ()>) -> BoxFuture<'a, ()>;
+}
+
+/// Sets the probe for the rest of the life of this thread.
+pub(crate) fn install(probe: Arc<dyn Probe>) {
+    PROBE.with(|installed| _ = installed.get_or_init(|| probe));
+}
+
+/// Wraps the handler and the function for keys, if this thread has a probe.
+pub(super) fn attach(
+    queue: &str,
+    handler: Box<dyn Callee>,
+    key_of: Option<KeyOf>,
+    has_one_turn_per_key: bool,
+) -> (Box<dyn Callee>, Option<KeyOf>) {
+    let Ok(Some(probe)) = PROBE.try_with(|probe| probe.get().cloned()) else { return (handler, key_of) };
+    let is_ordered = has_one_turn_per_key && key_of.is_some();
+    probe.note_consumer(queue, is_ordered);
+    let key_of = match key_of {
+        Some(key_of) if is_ordered => Some(KeyOf::Probed(Box::new(key_of), Arc::clone(&probe))),
+        other => other,
+    };
+    (Box::new(Probed { queue: queue.to_owned(), handler, probe }), key_of)
+}
+
+pub(super) fn probed_key<'a>(
+    key_of: &'a KeyOf,
+    probe: &'a dyn Probe,
+    queue: &'a str,
+    message: &'a Message,
+) -> BoxFuture<'a, Option<u64>> {
+    Box::pin(
+        async move { key_of.key(queue, message).await.inspect(|key| probe.note_key(queue, message, *key)) },
+    )
+}
+
+struct Probed {
+    queue: String,
+    handler: Box<dyn Callee>,
+    probe: Arc<dyn Probe>,
+}
+
+impl Callee for Probed {
+    fn call<'a>(
+        &'a self,
+        contexts: &'a mut Batch<Context>,
+        failures: &'a mut Failures,
+    ) -> BoxFuture<'a, Results> {
+        Box::pin(async move {
+            let messages = contexts.iter().map(|context| context.message().clone()).collect();
+            let mut results = Results::None;
+            let call = Box::pin(async { results = self.handler.call(contexts, failures).await });
+            self.probe.call(&self.queue, messages, call).await;
+            results
+        })
+    }
+}

@@ -1,0 +1,55 @@
+//! The clock of the broker in a run. It notes which calls sleep, so that the scheduler can skip that time.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use super::world::World;
+use crate::clock::{Clock, ControlledClock, Sleep};
+
+#[derive(Debug)]
+pub(super) struct RunClock(pub(super) ControlledClock);
+
+impl Clock for RunClock {
+    fn now(&self) -> Instant {
+        self.0.now()
+    }
+
+    fn wall(&self) -> SystemTime {
+        self.0.wall()
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Sleep {
+        let sleep = self.0.sleep_until(deadline);
+        Box::pin(async move {
+            let _sleeping = Sleeping::begin();
+            sleep.await;
+        })
+    }
+
+    /// The call waits for its work, and skipping the limit would end each real request with a timeout.
+    fn time_limit(&self, duration: Duration) -> Sleep {
+        self.0.sleep(duration)
+    }
+}
+
+/// Counts as a sleep of a call until it is dropped.
+struct Sleeping(Arc<World>, u64);
+
+impl Sleeping {
+    fn begin() -> Option<Self> {
+        let world = World::current()?;
+        let mut state = world.lock();
+        let call = state.current_call()?;
+        state.calls.get_mut(&call)?.sleeps += 1;
+        drop(state);
+        Some(Self(world, call))
+    }
+}
+
+impl Drop for Sleeping {
+    fn drop(&mut self) {
+        if let Some(call) = self.0.lock().calls.get_mut(&self.1) {
+            call.sleeps -= 1;
+        }
+    }
+}

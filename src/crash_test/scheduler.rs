@@ -1,0 +1,259 @@
+//! Drives one run. Whenever all tasks wait, it opens a gate, moves the clock, or waits for real I/O.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::gates;
+use super::instance::{Condition, Instance, Starting, Threads};
+use super::random::Random;
+use super::world::{InstanceId, State, World};
+use crate::broker::Broker;
+use crate::clock::{Clock, SystemClock, after};
+
+/// The time without traffic, on the clock of the broker, after which a run with empty queues ends.
+const QUIET: Duration = Duration::from_secs(5);
+
+/// The real time for which one instance waits for I/O before the other one does.
+const IO_SLICE: Duration = Duration::from_millis(1);
+
+/// The real time without any step after which the clock jumps, so that the time limits of a hanging call end.
+const HANG: Duration = Duration::from_secs(1);
+
+/// The largest jump of the clock.
+const LONGEST_JUMP: Duration = Duration::from_secs(3_600);
+
+/// The number of jumps of the clock after which held calls continue. The second instance may be waiting for them.
+const MAX_JUMPS_IN_HOLD: u32 = 50;
+
+/// The user's functions, with the state of this run.
+pub(super) struct Service {
+    pub(super) start: Box<dyn Fn(Broker) -> Starting + Send>,
+    pub(super) until: Option<Box<dyn Fn() -> Condition + Send>>,
+}
+
+enum Move {
+    Open(usize),
+    /// Moves the clock to its next deadline.
+    Jump,
+    WaitForIo,
+    /// Waits for I/O while nothing else can happen, and lets the clock follow the real time.
+    Stall,
+    EndHolds,
+    /// All queues are empty, and no call runs.
+    Finish,
+}
+
+struct Scheduler {
+    world: Arc<World>,
+    service: Service,
+    /// The first instance, and the second one once it has a message.
+    instances: Vec<Instance>,
+    threads: Arc<Threads>,
+    /// `None` if the gates open in turn.
+    random: Option<Random>,
+    jumps_in_hold: u32,
+    /// The number of steps of the service, and the real time at which it was reached.
+    last_step: (u64, Instant),
+}
+
+/// Runs the service on this thread until its work is done, and then ends it. Returns the reason if that fails.
+pub(super) fn run(world: Arc<World>, service: Service) -> Result<(), String> {
+    world.enter();
+    let (now, seed) = (SystemClock.now(), world.plan.seed);
+    let deadline = after(now, world.options.timeout);
+    let random = (seed != 0).then(|| Random::new(seed));
+    let (instances, threads) = (Vec::new(), Arc::default());
+    let mut scheduler =
+        Scheduler { world, service, instances, threads, random, jumps_in_hold: 0, last_step: (0, now) };
+    let result = scheduler.run_until(deadline);
+    scheduler.world.lock().end_generation();
+    result.and(scheduler.kill())
+}
+
+impl Scheduler {
+    fn run_until(&mut self, deadline: Instant) -> Result<(), String> {
+        loop {
+            self.run_until_idle(deadline)?;
+            match self.next_move() {
+                Move::Finish if self.is_finished()? => return Ok(()),
+                _ if SystemClock.now() >= deadline => return Err(self.explain_timeout()),
+                Move::Finish => {}
+                Move::Open(place) => gates::open(&self.world, place),
+                Move::Jump => self.jump(),
+                Move::WaitForIo => self.wait_for_io(),
+                Move::Stall => self.stall(),
+                Move::EndHolds => self.world.lock().holds.clear(),
+            }
+        }
+    }
+
+    /// Runs the instances in turn until none of them takes a step. Starts those that are missing, as after a crash.
+    fn run_until_idle(&mut self, deadline: Instant) -> Result<(), String> {
+        loop {
+            self.start_instances()?;
+            let before = self.world.lock().steps;
+            for instance in &mut self.instances {
+                instance.run_until_idle();
+                if let Some(Err(error)) = &instance.local.started {
+                    return Err(explain_start(instance.id, error));
+                }
+            }
+            let (steps, now) = (self.world.lock().steps, SystemClock.now());
+            if steps != self.last_step.0 {
+                self.last_step = (steps, now);
+            }
+            if steps == before || now >= deadline {
+                return Ok(());
+            }
+        }
+    }
+
+    fn start_instances(&mut self) -> Result<(), String> {
+        let generation = self.world.lock().generation;
+        if self.instances.first().is_some_and(|first| first.id.generation != generation) {
+            self.kill()?;
+        }
+        let needs_second = self.world.lock().deliveries.values().any(|delivery| delivery.instance.is_second);
+        while self.instances.len() < 1 + usize::from(needs_second) {
+            let id = InstanceId { generation, is_second: !self.instances.is_empty() };
+            let starting = (self.service.start)(self.world.memory.broker());
+            self.instances.push(Instance::start(&self.world, id, &self.threads, starting)?);
+        }
+        Ok(())
+    }
+
+    /// Ends all instances, and returns their messages to the queues.
+    fn kill(&mut self) -> Result<(), String> {
+        self.instances.drain(..).for_each(Instance::kill);
+        let limit = self.world.options.timeout;
+        if !self.threads.wait_for_end(limit) {
+            return Err(format!(
+                "A function in `spawn_blocking` still runs {limit:?} after the end of the service. The test cannot stop a \
+                 thread, so let the function return when its channel closes."
+            ));
+        }
+        let consumed = self.world.lock().consumed.clone();
+        consumed.iter().for_each(|queue| self.world.memory.queue(queue).cut_connections());
+        Ok(())
+    }
+
+    fn next_move(&mut self) -> Move {
+        let (mut state, now) = (self.world.lock(), SystemClock.now());
+        // Replies come first, so that the choice among the gates does not depend on their speed.
+        if state.trace.has_io
+            && !state.gates.is_empty()
+            && state.waiting_calls().any(|call| !call.is_overdue(now))
+        {
+            return Move::WaitForIo;
+        }
+        let free = state.free_gates();
+        if let Some(place) = self.random.as_mut().map_or(free.first(), |random| random.choose(&free)) {
+            return Move::Open(*place);
+        }
+        let is_sleeping = state.calls.values().any(|call| call.sleeps > 0);
+        let is_waiting = state.waiting_calls().next().is_some();
+        if !state.holds.is_empty() {
+            // The second instance can need time, as for a batch. If it only waits, it needs a lock of the held call.
+            self.jumps_in_hold += 1;
+            if self.jumps_in_hold <= MAX_JUMPS_IN_HOLD && (is_sleeping || !is_waiting) {
+                return Move::Jump;
+            }
+            self.jumps_in_hold = 0;
+            return Move::EndHolds;
+        }
+        if is_waiting && !is_sleeping {
+            state.trace.has_io = true;
+            Move::Stall
+        } else if state.trace.has_io && state.waiting_calls().any(|call| !call.is_overdue(now)) {
+            Move::WaitForIo
+        } else if is_sleeping || self.unfinished(&state).next().is_some() {
+            Move::Jump
+        } else {
+            Move::Finish
+        }
+    }
+
+    /// Returns the queues that still have messages for the service, with their numbers.
+    fn unfinished<'a>(&self, state: &'a State) -> impl Iterator<Item = (&'a String, u64)> {
+        let counts = state.consumed.iter().map(|queue| {
+            let stats = self.world.memory.queue(queue).stats();
+            (queue, stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0))
+        });
+        counts.filter(|(_, count)| *count > 0)
+    }
+
+    fn jump(&mut self) {
+        if !self.world.clock.step(after(self.world.clock.now(), LONGEST_JUMP)) {
+            self.wait_for_io();
+        }
+    }
+
+    fn wait_for_io(&mut self) {
+        self.instances.iter_mut().for_each(|instance| instance.wait(IO_SLICE));
+    }
+
+    fn stall(&mut self) {
+        let began = SystemClock.now();
+        self.wait_for_io();
+        let now = SystemClock.now();
+        let hangs = now > after(self.last_step.1, HANG) && self.world.lock().steps == self.last_step.0;
+        let passed = if hangs { LONGEST_JUMP } else { now.saturating_duration_since(began) };
+        self.world.clock.step(after(self.world.clock.now(), passed));
+    }
+
+    /// Gives background tasks their time. Returns true when they have had it.
+    fn is_finished(&mut self) -> Result<bool, String> {
+        let (Some(until), Some(first)) = (&self.service.until, self.instances.first_mut()) else {
+            let end = after(self.world.lock().last_traffic, QUIET);
+            return Ok(!self.world.clock.step(end));
+        };
+        match first.local.verdict.take().transpose()? {
+            Some(true) => return Ok(true),
+            Some(false) => {
+                self.world.clock.step(after(self.world.clock.now(), LONGEST_JUMP));
+                self.wait_for_io();
+            }
+            None if first.local.condition.is_some() => self.wait_for_io(),
+            None => first.local.condition = Some(until()),
+        }
+        Ok(false)
+    }
+
+    fn explain_timeout(&self) -> String {
+        let state = self.world.lock();
+        let mut text = format!("The run has not ended after {:?}.", self.world.options.timeout);
+        // Writing to a string cannot fail.
+        for call in state.waiting_calls() {
+            let _ = write!(text, "\nIt waits for {}.", state.describe(call));
+        }
+        if let Some(gate) = state.describe_last_gate() {
+            let _ = write!(
+                text,
+                "\nThe service was last {gate}. A task that polls must sleep on the clock of the broker."
+            );
+        }
+        let mut unfinished = self.unfinished(&state).peekable();
+        if unfinished.peek().is_none() && state.calls.is_empty() && self.service.until.is_some() {
+            text.push_str("\nThe condition of `until` is not true.");
+        }
+        for (queue, count) in unfinished {
+            let _ = write!(text, "\nUnhandled messages in {queue:?}: {count}.");
+            if state.calls.is_empty() {
+                text.push_str(" Start a consumer for this queue, return its handle, and limit its retries.");
+            }
+        }
+        text + "\nIf the service only needs more time, raise `CrashTest::timeout`."
+    }
+}
+
+fn explain_start(instance: InstanceId, error: &str) -> String {
+    if instance.is_second {
+        format!(
+            "The start function has failed for a second instance: {error}\nIf the service never runs twice at once, add \
+             `CrashTest::single_instance`."
+        )
+    } else {
+        format!("The start function has failed: {error}")
+    }
+}

@@ -1,0 +1,119 @@
+//! The record of a run. That of the run without faults shows which faults are possible.
+
+use std::collections::BTreeSet;
+
+use super::plan::{Fault, Plan, Site};
+use super::random::Random;
+use crate::message::Message;
+
+#[derive(Default)]
+pub(super) struct Trace {
+    /// The messages of the test, and then all others in the order in which the service got them.
+    pub(super) messages: Vec<Seen>,
+    /// The number of the messages of the test.
+    pub(super) given: usize,
+    /// The places at which the service can crash.
+    pub(super) sites: Vec<Site>,
+    /// The number of points and other waits.
+    pub(super) points: u64,
+    pub(super) crashes: u64,
+    /// The queues whose consumers keep the order of each key.
+    pub(super) ordered: BTreeSet<String>,
+    /// The queues whose messages must all keep their order.
+    pub(super) serial: BTreeSet<String>,
+    /// True if the service has waited for something that the test does not control.
+    pub(super) has_io: bool,
+    /// The faults that have happened, in plain words.
+    pub(super) faults: Vec<String>,
+    pub(super) dead_letters: Vec<(String, Message)>,
+}
+
+/// All messages with one id in one queue.
+pub(super) struct Seen {
+    pub(super) queue: String,
+    pub(super) id: String,
+    /// The hash of the key of `ordered_by`.
+    pub(super) key: Option<u64>,
+    pub(super) calls: usize,
+    /// The number of messages that were published with this id, and have not been fetched yet.
+    pub(super) unfetched: usize,
+}
+
+impl Trace {
+    /// Adds a message of the test. It has its own place even if its id is known, so that the user can count them.
+    pub(super) fn give(&mut self, queue: &str, message: &Message) {
+        self.add(queue, message).unfetched = 0;
+        self.given += 1;
+        let first = self.number(queue, message);
+        self.messages[first].unfetched += 1;
+    }
+
+    /// Returns the place of a message. Adds it if it is new.
+    pub(super) fn number(&mut self, queue: &str, message: &Message) -> usize {
+        let found = self.messages.iter().position(|seen| seen.id == message.id() && seen.queue == queue);
+        found.unwrap_or_else(|| {
+            self.add(queue, message);
+            self.messages.len() - 1
+        })
+    }
+
+    fn add(&mut self, queue: &str, message: &Message) -> &mut Seen {
+        let (queue, id, place) = (queue.to_owned(), message.id().to_owned(), self.messages.len());
+        self.messages.push(Seen { queue, id, key: None, calls: 0, unfetched: 1 });
+        &mut self.messages[place]
+    }
+
+    /// Returns words such as `message 2 of "orders"`. Most ids are random, and would mean nothing to the reader.
+    pub(super) fn name(&self, message: usize) -> String {
+        let queue = &self.messages[message].queue;
+        let place = self.messages[..=message].iter().filter(|seen| seen.queue == *queue).count();
+        format!("message {place} of {queue:?}")
+    }
+
+    /// Returns true if others may overtake a message of this or a later run.
+    ///
+    /// The key of a message that the service has published is unknown until it arrives, so it keeps its place.
+    pub(super) fn may_be_late(&self, message: usize, queue: &str) -> bool {
+        !self.serial.contains(queue) && (message < self.given || !self.ordered.contains(queue))
+    }
+
+    /// Returns true if `later` must not overtake `earlier`.
+    pub(super) fn follows(&self, later: usize, earlier: usize) -> bool {
+        let key = |message: usize| self.messages.get(message).and_then(|seen| Some((seen.key?, &seen.queue)));
+        earlier < later && later < self.given && key(earlier).is_some() && key(earlier) == key(later)
+    }
+
+    /// Returns each fault that can happen in this run, in one list for each kind. Those that are easy to understand come first.
+    pub(super) fn possible_faults(&self, has_second_instance: bool) -> Vec<Vec<Fault>> {
+        let handled = || self.messages.iter().enumerate().filter(|(_, seen)| seen.calls > 0);
+        let each = |fault: fn(usize) -> Fault| handled().map(|(message, _)| fault(message)).collect();
+        let late = handled().filter(|(message, seen)| self.may_be_late(*message, &seen.queue));
+        let waits = self.sites.iter().filter(|site| matches!(site, Site::Call { wait: 1.., .. }));
+        let kinds: [Vec<Fault>; 6] = [
+            each(Fault::Duplicate),
+            each(Fault::LostAck),
+            self.sites.iter().copied().map(Fault::Crash).collect(),
+            if has_second_instance { each(Fault::Concurrent) } else { Vec::new() },
+            waits.copied().map(Fault::LeaseEnd).collect(),
+            late.map(|(message, _)| Fault::Late(message)).collect(),
+        ];
+        kinds.into_iter().filter(|faults| !faults.is_empty()).collect()
+    }
+}
+
+/// Returns the plan of a seed, with some of the `possible` faults.
+pub(super) fn draw_plan(seed: u64, possible: &[Vec<Fault>]) -> Plan {
+    // The order of the calls has its own numbers, so that it does not depend on the faults that a reduction removes.
+    let (mut random, mut faults) = (Random::new(!seed), Vec::new());
+    for _ in 0..=random.below(Plan::MAX_FAULTS as u64) {
+        let Some(mut fault) = random.choose(possible).and_then(|kind| random.choose(kind)).copied() else {
+            break;
+        };
+        // The other faults cause further calls for a message, and those can crash, too.
+        if let Fault::Crash(Site::Call { call, .. }) | Fault::LeaseEnd(Site::Call { call, .. }) = &mut fault {
+            *call += random.below(faults.len() as u64 + 1).min(random.below(3)) as usize;
+        }
+        faults.push(fault);
+    }
+    Plan { seed, faults }
+}

@@ -1,0 +1,69 @@
+//! Lets a crash test stand between a memory broker and the program.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::driver::MemoryDriver;
+use super::{MemoryBroker, MemoryQueue};
+use crate::clock::Clock;
+use crate::drivers::common::driver::AsDriver;
+use crate::engine::Engine;
+use crate::error::Result;
+use crate::message::Message;
+use crate::source::MessageSource;
+
+/// Sees the sources and the publishes of all connections to a memory broker.
+pub(crate) trait Interceptor: Send + Sync {
+    /// Creates the source for a driver.
+    fn source(&self, driver: AsDriver<MemoryDriver>, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource>;
+
+    /// Waits before a message is stored.
+    fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, ()>;
+
+    /// Waits before the publisher gets the result.
+    fn after_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, ()>;
+}
+
+impl MemoryBroker {
+    /// Creates a broker with an interceptor.
+    pub(crate) fn intercepted(clock: impl Clock, interceptor: impl Interceptor + 'static) -> Self {
+        let memory = Self::with_clock(clock);
+        memory.0.interceptor.get_or_init(|| Box::new(interceptor));
+        memory
+    }
+
+    /// Returns the ready messages of each queue.
+    pub(crate) fn contents(&self) -> Vec<(String, Vec<Message>)> {
+        let names: Vec<String> = self.0.lock().names().into_iter().cloned().collect();
+        names.into_iter().map(|name| (name.clone(), self.queue(&name).messages())).collect()
+    }
+
+    pub(super) fn open(&self, driver: MemoryDriver) -> Arc<dyn MessageSource> {
+        let (driver, clock) = (AsDriver(driver), Arc::clone(&self.0.clock));
+        match self.0.interceptor.get() {
+            Some(interceptor) => interceptor.source(driver, clock),
+            None => Arc::new(Engine::new(driver, clock)),
+        }
+    }
+
+    /// Runs `store`, which publishes a message.
+    pub(super) async fn publishing<T>(
+        &self,
+        destination: &str,
+        store: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let Some(interceptor) = self.0.interceptor.get() else { return store() };
+        interceptor.before_publish(destination).await;
+        let result = store();
+        interceptor.after_publish(destination).await;
+        result
+    }
+}
+
+impl MemoryQueue {
+    /// Starts another delivery of a message in flight, and returns it with its token. `ends_first` ends the first one.
+    pub(crate) fn deliver_again(&self, token: u64, ends_first: bool) -> Option<(Message, u64)> {
+        self.with(|queue| queue.deliver_again(token, ends_first))
+    }
+}
