@@ -8,6 +8,8 @@ mod batches;
 mod bench;
 mod circuit_breaker;
 mod consumer;
+#[cfg(feature = "json")]
+mod crash_test;
 mod decisions;
 #[cfg(feature = "json")]
 mod decoding;
