@@ -60,7 +60,8 @@
 //! [`single_instance`](CrashTest::single_instance).
 //!
 //! With [`ordered_by`](crate::QueueConsumer::ordered_by), no message arrives before an earlier one of its key. A duplicate of an
-//! earlier message can still arrive after a later one, as in production.
+//! earlier message can still arrive after a later one, as in production. The second instance gets only messages that the first one
+//! has, too, because instances that share a queue keep no order.
 //!
 //! A run also fails if it dead-letters a message, or leaves one unhandled. A failure is reduced to the fewest faults that cause it.
 //! Its last line is a command that repeats it.
@@ -92,8 +93,9 @@
 //! The delays of retries, and sleeps on the clock of the [broker](crate::Broker::clock) or the [context](crate::Context::clock),
 //! take no real time. The timers of tokio do.
 //!
-//! A run ends when the queues of the service are empty, and no message has moved for 5 s on the clock of the broker. If a
-//! background task needs longer, or uses real I/O, set [`until`](CrashTest::until).
+//! A run ends when the queues of the service are empty, and no message has moved for 5 s on the clock of the broker. The
+//! service then ends as in a crash. If a background task needs longer, or uses real I/O, set
+//! [`until`](CrashTest::until).
 //!
 //! # Real databases
 //!

@@ -46,8 +46,8 @@ pub(super) struct Call {
     /// The first message, and the number of this call among those for it.
     subject: Option<(usize, usize)>,
     waits: usize,
-    /// The number of its sleeps on the clock of the broker.
-    pub(super) sleeps: usize,
+    /// The deadlines of its sleeps on the clock of the broker.
+    pub(super) sleeps: Vec<Instant>,
     /// The real time of its last step.
     last_step: Instant,
 }
@@ -89,7 +89,7 @@ impl State {
         let is_at_gate = |id: u64| self.gates.iter().any(|gate| gate.call == Some(id));
         self.calls
             .iter()
-            .filter(move |(id, call)| call.sleeps == 0 && !is_at_gate(**id))
+            .filter(move |(id, call)| call.sleeps.is_empty() && !is_at_gate(**id))
             .map(|(_, call)| call)
     }
 
@@ -128,7 +128,7 @@ impl World {
         let subject = messages.first().map(|first| (*first, state.trace.messages[*first].calls));
         state.calls.insert(
             id,
-            Call { instance, caller, subject, waits: 0, sleeps: 0, last_step: SystemClock.now() },
+            Call { instance, caller, subject, waits: 0, sleeps: Vec::new(), last_step: SystemClock.now() },
         );
         state.steps += 1;
         for &message in messages {

@@ -21,7 +21,7 @@ impl Clock for RunClock {
     fn sleep_until(&self, deadline: Instant) -> Sleep {
         let sleep = self.0.sleep_until(deadline);
         Box::pin(async move {
-            let _sleeping = Sleeping::begin();
+            let _sleeping = Sleeping::begin(deadline);
             sleep.await;
         })
     }
@@ -33,23 +33,29 @@ impl Clock for RunClock {
 }
 
 /// Counts as a sleep of a call until it is dropped.
-struct Sleeping(Arc<World>, u64);
+struct Sleeping {
+    world: Arc<World>,
+    call: u64,
+    deadline: Instant,
+}
 
 impl Sleeping {
-    fn begin() -> Option<Self> {
+    fn begin(deadline: Instant) -> Option<Self> {
         let world = World::current()?;
         let mut state = world.lock();
         let call = state.current_call()?;
-        state.calls.get_mut(&call)?.sleeps += 1;
+        state.calls.get_mut(&call)?.sleeps.push(deadline);
         drop(state);
-        Some(Self(world, call))
+        Some(Self { world, call, deadline })
     }
 }
 
 impl Drop for Sleeping {
     fn drop(&mut self) {
-        if let Some(call) = self.0.lock().calls.get_mut(&self.1) {
-            call.sleeps -= 1;
+        if let Some(call) = self.world.lock().calls.get_mut(&self.call)
+            && let Some(place) = call.sleeps.iter().position(|deadline| *deadline == self.deadline)
+        {
+            call.sleeps.swap_remove(place);
         }
     }
 }

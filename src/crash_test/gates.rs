@@ -137,7 +137,7 @@ impl State {
         let gate = &self.gates[place];
         match gate.site {
             Some(Site::Call { message, call, wait }) => {
-                format!("{} of {}", gate.stop.describe(wait), self.describe_call(message, call))
+                format!("{} in {}", gate.stop.describe(wait), self.describe_call(message, call))
             }
             _ => format!("{} outside of a handler", gate.stop.describe(0)),
         }

@@ -21,7 +21,7 @@ const IO_SLICE: Duration = Duration::from_millis(1);
 const HANG: Duration = Duration::from_secs(1);
 
 /// The largest jump of the clock.
-const LONGEST_JUMP: Duration = Duration::from_secs(3_600);
+const LONGEST_JUMP: Duration = Duration::from_secs(86_400);
 
 /// The number of jumps of the clock after which held calls continue. The second instance may be waiting for them.
 const MAX_JUMPS_IN_HOLD: u32 = 50;
@@ -34,7 +34,6 @@ pub(super) struct Service {
 
 enum Move {
     Open(usize),
-    /// Moves the clock to its next deadline.
     Jump,
     WaitForIo,
     /// Waits for I/O while nothing else can happen, and lets the clock follow the real time.
@@ -151,7 +150,7 @@ impl Scheduler {
         if let Some(place) = self.random.as_mut().map_or(free.first(), |random| random.choose(&free)) {
             return Move::Open(*place);
         }
-        let is_sleeping = state.calls.values().any(|call| call.sleeps > 0);
+        let is_sleeping = state.calls.values().any(|call| !call.sleeps.is_empty());
         let is_waiting = state.waiting_calls().next().is_some();
         if !state.holds.is_empty() {
             // The second instance can need time, as for a batch. If it only waits, it needs a lock of the held call.
@@ -162,6 +161,7 @@ impl Scheduler {
             self.jumps_in_hold = 0;
             return Move::EndHolds;
         }
+        self.jumps_in_hold = 0;
         if is_waiting && !is_sleeping {
             state.trace.has_io = true;
             Move::Stall
@@ -183,8 +183,20 @@ impl Scheduler {
         counts.filter(|(_, count)| *count > 0)
     }
 
+    /// Moves the clock to its next deadline, or further if no message has moved for long.
+    ///
+    /// Consumers have periodic timers, so a delay of a day would take many thousands of steps. Such timers and delays may
+    /// end late. The sleep of a call may not, because the call could then exceed its time limit.
     fn jump(&mut self) {
-        if !self.world.clock.step(after(self.world.clock.now(), LONGEST_JUMP)) {
+        let (clock, state) = (&self.world.clock, self.world.lock());
+        let now = clock.now();
+        let stride = (now.saturating_duration_since(state.last_traffic) / 2).min(LONGEST_JUMP);
+        let sleeps = state.calls.values().flat_map(|call| &call.sleeps);
+        let end = sleeps.copied().fold(after(now, stride), Instant::min);
+        drop(state);
+        if clock.step(after(now, LONGEST_JUMP)) {
+            while clock.step(end) {}
+        } else {
             self.wait_for_io();
         }
     }
@@ -211,7 +223,7 @@ impl Scheduler {
         match first.local.verdict.take().transpose()? {
             Some(true) => return Ok(true),
             Some(false) => {
-                self.world.clock.step(after(self.world.clock.now(), LONGEST_JUMP));
+                self.jump();
                 self.wait_for_io();
             }
             None if first.local.condition.is_some() => self.wait_for_io(),

@@ -132,4 +132,4 @@ fn assert_cause(result: Result<Report, Failure>, text: &str) -> Failure {
 const DUPLICATE: &str = r#"A duplicate of message 1 of "orders" arrives after its ack."#;
 const CONCURRENT: &str = r#"Two instances of the service handle message 1 of "orders" at the same time."#;
 const LATE: &str = r#"The broker delivers message 1 of "orders" after the others."#;
-const CRASH_AFTER_COMMIT: &str = r#"The service crashes at the point "after the commit" of the call for message 1 of "orders", and starts again."#;
+const CRASH_AFTER_COMMIT: &str = r#"The service crashes at the point "after the commit" in the call for message 1 of "orders", and starts again."#;

@@ -87,7 +87,7 @@ async fn check_invoices(test: CrashTest<Database>) -> Result<Report, Failure> {
 
 #[tokio::test]
 async fn a_publish_before_the_commit_is_found() {
-    let crash = r#"The service crashes after a publish to "invoices" of the call for message 1 of "orders", and starts again."#;
+    let crash = r#"The service crashes after a publish to "invoices" in the call for message 1 of "orders", and starts again."#;
     assert_faults(check_invoices(invoicing(true)).await, &[crash]);
 }
 
@@ -163,7 +163,7 @@ async fn two_writes_without_a_transaction_are_found() {
 }
 
 #[tokio::test]
-async fn two_writes_in_a_transaction_passes() {
+async fn a_transaction_around_two_writes_passes() {
     let test = handled_by(async |database, amount, context| {
         let mut transaction = database.begin().await;
         if transaction.tables.admit(&context) {

@@ -13,7 +13,7 @@ use super::{
     handled_by, orders,
 };
 
-const SHORT: Duration = Duration::from_millis(500);
+const SHORT: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 async fn the_report_counts_runs_and_points() {

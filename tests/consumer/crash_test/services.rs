@@ -171,13 +171,13 @@ async fn each_wait_of_a_loop_in_the_start_function_is_a_place_for_a_crash() {
         Ok(())
     });
     let crash =
-        r#"The service crashes after wait 1 of the call for message 1 of "orders", and starts again."#;
+        r#"The service crashes after wait 1 in the call for message 1 of "orders", and starts again."#;
     assert_faults(check_total(test).await, &[crash]);
 }
 
 #[tokio::test]
 async fn delays_and_sleeps_take_no_real_time() {
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
     let test = orders(async |broker, database| {
         let handler = move |amount, context: Context| {
             let database = database.clone();
@@ -191,7 +191,8 @@ async fn delays_and_sleeps_take_no_real_time() {
             }
         };
         QueueConsumer::new(broker.source("orders").await?, handler)
-            .retry_policy(RetryPolicy::delays([HOUR]))
+            .retry_policy(RetryPolicy::delays([WEEK]))
+            .timeout(Duration::from_secs(61))
             .start()
     });
     check_total(test.seeds(3)).await.unwrap();
