@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::in_flight::Place;
-use super::probe::{Probe, probed_key};
+use super::probe::Probe;
 use crate::error::panic_text;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
@@ -116,6 +116,17 @@ impl KeyOf {
             }
         }
     }
+}
+
+fn probed_key<'a>(
+    key_of: &'a KeyOf,
+    probe: &'a dyn Probe,
+    queue: &'a str,
+    message: &'a Message,
+) -> BoxFuture<'a, Option<u64>> {
+    Box::pin(
+        async move { key_of.key(queue, message).await.inspect(|key| probe.note_key(queue, message, *key)) },
+    )
 }
 
 fn of_message(function: &OfMessage, keyless: &AtomicU32, queue: &str, message: &Message) -> Option<u64> {

@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 
 use super::callee::{Callee, Failures, Results};
 use super::in_flight::{Batch, Place};
-use super::keys::KeyOf;
 use crate::handler::Context;
 use crate::message::Message;
 
@@ -37,38 +36,16 @@ pub(crate) fn install(probe: Arc<dyn Probe>) {
     PROBE.with(|installed| _ = installed.get_or_init(|| probe));
 }
 
-/// Wraps the handler and the function for keys, if this thread has a probe.
-pub(super) fn attach(
-    queue: &str,
-    handler: Box<dyn Callee>,
-    key_of: Option<KeyOf>,
-    has_one_turn_per_key: bool,
-) -> (Box<dyn Callee>, Option<KeyOf>) {
-    let Ok(Some(probe)) = PROBE.try_with(|probe| probe.get().cloned()) else { return (handler, key_of) };
-    let is_ordered = has_one_turn_per_key && key_of.is_some();
-    probe.note_consumer(queue, is_ordered);
-    let key_of = match key_of {
-        Some(key_of) if is_ordered => Some(KeyOf::Probed(Box::new(key_of), Arc::clone(&probe))),
-        other => other,
-    };
-    (Box::new(Probed { queue: queue.to_owned(), handler, probe }), key_of)
+/// Returns the probe of this thread.
+pub(super) fn current() -> Option<Arc<dyn Probe>> {
+    PROBE.try_with(|probe| probe.get().cloned()).ok().flatten()
 }
 
-pub(super) fn probed_key<'a>(
-    key_of: &'a KeyOf,
-    probe: &'a dyn Probe,
-    queue: &'a str,
-    message: &'a Message,
-) -> BoxFuture<'a, Option<u64>> {
-    Box::pin(
-        async move { key_of.key(queue, message).await.inspect(|key| probe.note_key(queue, message, *key)) },
-    )
-}
-
-struct Probed {
-    queue: String,
-    handler: Box<dyn Callee>,
-    probe: Arc<dyn Probe>,
+/// A handler whose calls a probe runs.
+pub(super) struct Probed {
+    pub(super) queue: String,
+    pub(super) handler: Box<dyn Callee>,
+    pub(super) probe: Arc<dyn Probe>,
 }
 
 impl Callee for Probed {

@@ -14,7 +14,7 @@ use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
 use super::log::{warn_about_output, warn_about_source};
-use super::probe;
+use super::probe::{self, Probed};
 use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
@@ -119,7 +119,7 @@ impl Settings {
             warn_about_output(queue, self.output);
         }
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
-        let (handler, key_of) = probe::attach(queue, self.handler, key_of, rules.per_key == 1);
+        let (handler, key_of) = attach_probe(queue, self.handler, key_of, rules.per_key == 1);
         let caller = Caller {
             control: Arc::clone(&control),
             handler,
@@ -187,4 +187,21 @@ impl Settings {
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),
         }
     }
+}
+
+/// Wraps the handler and the function for keys, if a crash test runs the consumer.
+fn attach_probe(
+    queue: &str,
+    handler: Box<dyn Callee>,
+    key_of: Option<KeyOf>,
+    has_one_turn_per_key: bool,
+) -> (Box<dyn Callee>, Option<KeyOf>) {
+    let Some(probe) = probe::current() else { return (handler, key_of) };
+    let is_ordered = has_one_turn_per_key && key_of.is_some();
+    probe.note_consumer(queue, is_ordered);
+    let key_of = match key_of {
+        Some(key_of) if is_ordered => Some(KeyOf::Probed(Box::new(key_of), Arc::clone(&probe))),
+        other => other,
+    };
+    (Box::new(Probed { queue: queue.to_owned(), handler, probe }), key_of)
 }
