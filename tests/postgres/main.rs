@@ -7,6 +7,8 @@ mod conformance;
 mod connecting;
 #[cfg(feature = "json")]
 mod copies;
+#[cfg(feature = "json")]
+mod crash_test;
 mod existing;
 mod functions;
 mod idle;

@@ -1,0 +1,106 @@
+//! The crash test with a real database, and without any point.
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use tokio_postgres::{Client, NoTls};
+use windlass::crash_test::{CrashTest, Failure, Report};
+use windlass::error::BoxError;
+use windlass::{Broker, Context, QueueConsumer};
+
+use crate::{connect, new_database};
+
+#[derive(Clone, Copy)]
+enum Style {
+    Transaction,
+    TwoStatements,
+    CheckThenAct,
+}
+
+const REMEMBER: &str = "INSERT INTO seen VALUES ($1) ON CONFLICT DO NOTHING";
+const ADD: &str = "UPDATE total SET amount = amount + $1";
+
+async fn add(
+    client: Arc<Mutex<Client>>,
+    style: Style,
+    amount: i64,
+    context: Context,
+) -> Result<(), BoxError> {
+    let (mut client, id) = (client.lock().await, context.message().id());
+    match style {
+        Style::Transaction => {
+            let transaction = client.transaction().await?;
+            if transaction.execute(REMEMBER, &[&id]).await? == 1 {
+                transaction.execute(ADD, &[&amount]).await?;
+            }
+            transaction.commit().await?;
+        }
+        Style::TwoStatements => {
+            if client.execute(REMEMBER, &[&id]).await? == 1 {
+                client.execute(ADD, &[&amount]).await?;
+            }
+        }
+        Style::CheckThenAct => {
+            if client.query_opt("SELECT FROM seen WHERE id = $1", &[&id]).await?.is_none() {
+                client
+                    .execute(
+                        &format!("WITH remembered AS ({REMEMBER}) {}", ADD.replace("$1", "$2")),
+                        &[&id, &amount],
+                    )
+                    .await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// With `shares_client`, all instances use one connection of the test. Otherwise, each opens its own.
+async fn check(name: &str, style: Style, shares_client: bool) -> Result<Report, Failure> {
+    let (_, url) = new_database(name).await;
+    let client = Arc::new(Mutex::new(connect(&url).await));
+    let tables = "CREATE TABLE seen (id text PRIMARY KEY); CREATE TABLE total AS SELECT 0::bigint AS amount";
+    client.lock().await.batch_execute(tables).await.unwrap();
+    let setup = async move || {
+        client.lock().await.batch_execute("DELETE FROM seen; UPDATE total SET amount = 0").await.unwrap();
+        Arc::clone(&client)
+    };
+    let start = async move |broker: Broker, mut client: Arc<Mutex<Client>>| -> Result<_, BoxError> {
+        if !shares_client {
+            let (own, connection) = tokio_postgres::connect(&url, NoTls).await?;
+            tokio::spawn(connection);
+            client = Arc::new(Mutex::new(own));
+        }
+        let handler = move |amount, context| add(Arc::clone(&client), style, amount, context);
+        Ok(QueueConsumer::new(broker.source("orders").await?, handler).start()?)
+    };
+    let test = CrashTest::new(setup, start).publish("orders", "1").publish("orders", "2").seeds(20);
+    test.try_check(async |client, _| {
+        let total: i64 = client.lock().await.query_one("SELECT amount FROM total", &[]).await?.get(0);
+        assert_eq!(total, 3);
+        Ok::<_, tokio_postgres::Error>(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_transaction_passes_with_connections_from_the_start_function() {
+    let report = check("crash_own", Style::Transaction, false).await.unwrap();
+    assert!(report.points >= 8 && report.crashes >= report.points, "{report}");
+}
+
+#[tokio::test]
+async fn a_transaction_passes_with_a_connection_of_the_test() {
+    check("crash_shared", Style::Transaction, true).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_crash_between_two_statements_is_found() {
+    let failure = check("crash_two", Style::TwoStatements, false).await.unwrap_err();
+    assert!(matches!(failure.faults(), [fault] if fault.contains("crashes after wait")), "{failure}");
+}
+
+#[tokio::test]
+async fn check_then_act_is_found() {
+    let failure = check("crash_check", Style::CheckThenAct, false).await.unwrap_err();
+    assert!(matches!(failure.faults(), [fault] if fault.contains("instance")), "{failure}");
+}
