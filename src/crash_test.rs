@@ -43,7 +43,7 @@
 //!
 //! # Faults
 //!
-//! The first run has no faults, and shows where the service waits. Then each possible fault happens alone, in a run of its own.
+//! The first run has no faults, and shows where the service waits. Then each possible fault happens alone, in a separate run.
 //! Finally, each [seed](CrashTest::seeds) combines up to four faults, and chooses the order in which concurrent calls continue.
 //!
 //! | fault | in the test | in production |

@@ -78,12 +78,15 @@ impl Instance {
         starting: Starting,
     ) -> Result<Self, String> {
         let idle = Arc::<Idle>::default();
-        let (parked, spawning, ending) = (Arc::clone(&idle), Arc::clone(threads), Arc::clone(threads));
+        // The waker in `idle` refers to the runtime, so a strong reference would keep its files open forever.
+        let (parked, spawning, ending) = (Arc::downgrade(&idle), Arc::clone(threads), Arc::clone(threads));
         let runtime = Builder::new_current_thread()
             .enable_all()
             .on_thread_park(move || {
-                parked.is_idle.store(true, Ordering::SeqCst);
-                parked.waker.wake();
+                if let Some(idle) = parked.upgrade() {
+                    idle.is_idle.store(true, Ordering::SeqCst);
+                    idle.waker.wake();
+                }
             })
             // Unlike `on_thread_start`, this runs before the thread exists, so no crash can miss it.
             .thread_name_fn(move || {

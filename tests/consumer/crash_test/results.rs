@@ -121,6 +121,16 @@ fn the_terminal_shows_one_panic_of_the_assertion_and_the_printed_line_repeats_it
     assert_eq!((failure(&repeated), repeated.matches("another thread").count()), (failure(&output), 1));
 }
 
+#[cfg(unix)]
+#[test]
+fn the_runtimes_of_ended_runs_leave_no_open_files() {
+    let script = r#"ulimit -n 64 && "$0" crash_test::handlers::an_increment_with_an_inbox_passes --exact"#;
+    let mut command = Command::new("sh");
+    command.args(["-c", script]).arg(std::env::current_exe().unwrap()).env("WINDLASS_CRASH_SEEDS", "50");
+    let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    assert!(output.contains("1 passed"), "{output}");
+}
+
 #[tokio::test]
 async fn a_service_without_any_wait_fails_with_the_fix() {
     let test = handled_by(async |database, amount, context| {
