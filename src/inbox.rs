@@ -43,7 +43,7 @@
 //! | on RabbitMQ | nothing: the message is dead-lettered, unless you use [`custom_key`](Inbox::custom_key) |
 //!
 //! A retry, a dead letter, a move, an export and a [forwarded](crate::handler::Forward) message have this origin of their
-//! id in the header `windlass-id-origin`.
+//! id in the header `windlass-id-origin`, which handlers do not see.
 //!
 //! # Stored format
 //!

@@ -62,6 +62,8 @@ struct Content {
     route: Option<Box<Route>>,
     /// The integers in headers that are too large for `I64`. Handlers see them as text, and JSON gets them as numbers.
     large_numbers: Vec<u64>,
+    /// The hash of the body that the message had at the position in its id, if a copy has stored it.
+    first_hash: Option<Box<str>>,
     /// True if a command publishes a stored message again.
     is_copy: bool,
 }
@@ -99,6 +101,7 @@ impl Message {
             correlation_id: None,
             route: None,
             large_numbers: Vec::new(),
+            first_hash: None,
             is_copy: false,
         };
         Self {

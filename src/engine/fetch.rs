@@ -190,7 +190,8 @@ impl<D: Driver> Shared<D> {
                 self.start(state, claim, Action::DeadLetter(letter));
             } else {
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
-                state.buffer.push(message.with_attempt(attempt).with_received_at(received_at), claim, now);
+                let message = message.without_origin_header().with_attempt(attempt);
+                state.buffer.push(message.with_received_at(received_at), claim, now);
             }
         }
         self.start_reviews(state);

@@ -48,7 +48,8 @@ impl<D: Driver> Shared<D> {
         self.driver.set_in_use(&claim.token, false);
         let wait = if refusal.is_transient() { delay.min(NEXT_OFFER) } else { delay };
         let (end, bytes) = (after(now, wait), message.size() + HOLD_OVERHEAD);
-        let receipt = state.buffer.hold(message.with_unsettled_deliveries(0), claim, end);
+        let receipt =
+            state.buffer.hold(message.without_origin_header().with_unsettled_deliveries(0), claim, end);
         // At once, because the broker may have stored an earlier try of this retry, whose reply was lost.
         self.renew(state, receipt.number(), Reply::Unwanted);
         self.delay(state, end, Delay::Hold { receipt, bytes, rest: delay - wait });

@@ -1,7 +1,8 @@
 //! The origin of an id, which decides if the id can reveal a duplicate.
 //!
 //! A driver knows the origin when it receives a message. A copy stores the id like one from a publisher, so the copy gets
-//! the origin in a header. That header also has the id, because programs pass headers on to other messages.
+//! the origin in a header. The engine removes that header again, so a handler sees the same ones in each attempt. The header
+//! also has the id, because other programs pass headers on to their own messages.
 
 use std::borrow::Cow;
 
@@ -22,6 +23,8 @@ pub(super) enum IdOrigin {
     /// The publisher has set none, so each delivery from RabbitMQ gets a random one.
     FirstDelivery,
     Redelivery,
+    /// A copy has stored such a random id.
+    Invented,
 }
 
 /// The part of a message that shows if two deliveries are the same message.
@@ -63,7 +66,7 @@ impl Message {
 
     /// Returns false if each delivery gets another id. Then only its content identifies the message.
     pub(crate) fn has_stored_id(&self) -> bool {
-        matches!(self.id_origin, IdOrigin::Stored | IdOrigin::Position)
+        !matches!(self.id_origin, IdOrigin::FirstDelivery | IdOrigin::Redelivery)
     }
 
     /// Returns false if an earlier delivery with the same content must have been another message.
@@ -72,14 +75,15 @@ impl Message {
     }
 
     pub(crate) fn identity(&self) -> Identity<'_> {
-        if !self.has_stored_id() || self.id().is_empty() || self.is_unnamed() {
+        if self.id().is_empty() || self.is_unnamed() {
             return Identity::None;
         }
-        match self.identity_in_header() {
-            Some(identity) => identity,
-            None if self.id_origin == IdOrigin::Position => Identity::IdAndHash(hash(self.body()).into()),
-            None => Identity::Id,
-        }
+        self.identity_in_header().unwrap_or_else(|| match (self.id_origin, &self.content.first_hash) {
+            (IdOrigin::Stored, _) => Identity::Id,
+            (IdOrigin::Position, Some(hash)) => Identity::IdAndHash(Cow::Borrowed(hash)),
+            (IdOrigin::Position, None) => Identity::IdAndHash(hash(self.body()).into()),
+            (IdOrigin::FirstDelivery | IdOrigin::Redelivery | IdOrigin::Invented, _) => Identity::None,
+        })
     }
 
     fn identity_in_header(&self) -> Option<Identity<'_>> {
@@ -100,6 +104,22 @@ impl Message {
         }
         let original = self.clone();
         self.with_identity(&original.identity())
+    }
+
+    /// Undoes [`with_id_origin`](Self::with_id_origin) for a message that is received.
+    pub(crate) fn without_origin_header(self) -> Self {
+        if self.headers().get(Self::ID_ORIGIN).is_none() {
+            return self;
+        }
+        let (id_origin, first_hash) = match self.identity_in_header().filter(|_| self.has_stored_id()) {
+            Some(Identity::IdAndHash(hash)) => (IdOrigin::Position, Some(hash.into())),
+            Some(Identity::None) => (IdOrigin::Invented, None),
+            Some(Identity::Id) | None => (self.id_origin, None),
+        };
+        Self { id_origin, ..self }.edit(|content| {
+            content.headers.remove(Self::ID_ORIGIN);
+            content.first_hash = first_hash;
+        })
     }
 
     /// Sets an id that stands for `original`, and so is no more reliable than the id of that message.
@@ -131,6 +151,9 @@ mod tests {
         for original in [Message::new("lamp"), positioned, Message::without_id("lamp".into(), true)] {
             let copy = original.as_sent().with_body("compressed");
             assert_eq!(copy.identity(), original.identity());
+            let received = copy.without_origin_header();
+            assert_eq!((received.identity(), received.headers()), (original.identity(), original.headers()));
+            assert_eq!(received.as_sent().identity(), original.identity());
         }
         assert_eq!(Message::unnamed("lamp".into()).into_copy().identity(), Identity::None);
     }

@@ -11,8 +11,8 @@ use super::Message;
 /// The number of messages in each generation.
 const GENERATION: usize = 100_000;
 
-/// The headers that can change with each delivery from RabbitMQ.
-const CHANGING: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::ID_ORIGIN];
+/// The headers that RabbitMQ changes with each delivery.
+const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
 
 impl Message {
     /// Returns a hash that all deliveries of this message share. It is cheap, and other messages may share it, too.
@@ -29,7 +29,8 @@ impl Message {
         if self.has_stored_id() {
             self.id().hash(&mut hasher);
         } else {
-            let headers = Vec::from_iter(self.headers().iter().filter(|(name, _)| !CHANGING.contains(name)));
+            let headers =
+                Vec::from_iter(self.headers().iter().filter(|(name, _)| !DELIVERY_COUNTS.contains(name)));
             format!("{headers:?} {:?} {:?}", self.correlation_property(), self.route()).hash(&mut hasher);
         }
         self.body().hash(&mut hasher);

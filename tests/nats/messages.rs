@@ -121,9 +121,7 @@ async fn a_changed_header_of_a_forwarded_message_replaces_the_received_one() {
     let headers = [("step", "2"), ("kept", "1")].into_iter().collect();
     let changed = ack_next(&source).await.with_headers(headers);
     broker.publish("orders", changed.clone()).await.unwrap();
-    let mut headers = ack_next(&source).await.headers().clone();
-    assert!(headers.remove("windlass-id-origin").is_some());
-    assert_eq!(&headers, changed.headers());
+    assert_eq!(ack_next(&source).await.headers(), changed.headers());
 }
 
 #[tokio::test]

@@ -265,7 +265,7 @@ impl Stored {
             message = message.with_correlation_id(id);
         }
         let topic = shared(first_topic(topic, &public));
-        let raw = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE].contains(name));
+        let raw = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE, Message::ID_ORIGIN].contains(name));
         let raw = raw.map(|(name, value)| (name.to_owned(), value.map(|value| record.to_bytes(value))));
         message
             .with_attempt(attempt.and_then(|attempt| attempt.parse().ok()).unwrap_or(1))
