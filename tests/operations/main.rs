@@ -8,6 +8,8 @@ mod compression;
 mod consuming;
 mod copies;
 mod dashboard;
+#[cfg(feature = "kafka")]
+mod effects_ledger;
 mod inbox;
 mod kinds;
 mod listing;
