@@ -135,6 +135,23 @@ async fn a_handler_acks_in_its_transaction() {
     }
 }
 
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn a_handler_with_an_inbox_skips_a_duplicate_and_its_parcel_is_relayed() {
+    let server = Server::start("POSTGRES_SERVER", &[]).await;
+    let url = format!("postgres://postgres@127.0.0.1:{}/postgres", server.port());
+    let connect = async || tokio_postgres::connect(&url, tokio_postgres::NoTls).await.ok();
+    let (client, connection) = crate::support::until_some("the server is ready", connect).await;
+    tokio::spawn(connection);
+
+    let output = bounded("the example", example("inbox").env("DATABASE_URL", &url).output()).await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(printed, "skipped a duplicate of the lamp\nto ship: \"lamp\"\n");
+    assert_eq!(client.query("SELECT FROM orders", &[]).await.unwrap().len(), 1);
+    assert_eq!(client.query("SELECT FROM windlass.messages", &[]).await.unwrap().len(), 0);
+}
+
 #[cfg(feature = "cli")]
 #[tokio::test]
 async fn the_orders_of_the_quickstart_survive_its_kill_in_a_file() {
