@@ -9,6 +9,7 @@ mod copies;
 mod dead_letters;
 mod disk;
 mod files;
+mod guide;
 mod inbox;
 mod locks;
 mod mixed;
