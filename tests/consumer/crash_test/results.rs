@@ -87,8 +87,8 @@ async fn seeds_repeat_their_runs_exactly() {
 }
 
 #[tokio::test]
-#[ignore = "fails on purpose, in the process that the next test starts"]
-async fn failing() {
+#[ignore = "started by the next test"]
+async fn child_that_fails() {
     let other = async || assert!(std::thread::spawn(|| panic!("another thread")).join().is_err());
     handled_by(forget_at_third_call)
         .single_instance()
@@ -107,7 +107,7 @@ async fn failing() {
 fn the_terminal_shows_one_panic_of_the_assertion_and_the_printed_line_repeats_it() {
     let run = |replay: &str| {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["crash_test::results::failing", "--exact", "--ignored", "--nocapture"]);
+        command.args(["crash_test::results::child_that_fails", "--exact", "--ignored", "--nocapture"]);
         let output = command.env("WINDLASS_CRASH_REPLAY", replay).output().unwrap();
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()
