@@ -44,6 +44,12 @@ pub(crate) enum Task {
     },
     #[cfg(feature = "postgres")]
     Aged(aging::Past, aging::Work),
+    /// Relays `count` messages from the PostgreSQL at `port`.
+    #[cfg(feature = "postgres")]
+    Relay {
+        port: u16,
+        count: usize,
+    },
     #[cfg(feature = "bullmq")]
     Outages,
 }
@@ -55,6 +61,16 @@ impl Task {
             Self::Idle(_) | Self::Burst(_) => true,
             #[cfg(feature = "kafka")]
             Self::Status => true,
+            _ => false,
+        }
+    }
+
+    /// Returns true if the measured messages end up in the queue.
+    pub(crate) fn fills_queue(&self) -> bool {
+        match self {
+            Self::Publish(..) | Self::Burst(_) => true,
+            #[cfg(feature = "postgres")]
+            Self::Relay { .. } => true,
             _ => false,
         }
     }
@@ -100,6 +116,8 @@ impl Job {
             }
             #[cfg(feature = "postgres")]
             Task::Aged(past, work) => aging::run(self, past, work).boxed_local(),
+            #[cfg(feature = "postgres")]
+            Task::Relay { port, count } => crate::workloads::relay::run(self, port, count).boxed_local(),
             #[cfg(feature = "bullmq")]
             Task::Outages => crate::workloads::outages::run().boxed_local(),
         };

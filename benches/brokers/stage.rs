@@ -104,7 +104,7 @@ impl<'a> Stage<'a> {
         let broker = host.open(&job.queue).await;
         host.server.create(&broker, &job.queue, task.traffic()).await;
         let measurement = side.spawn(&job, host.server.port()).finish().await;
-        if let Task::Publish(..) | Task::Burst(_) = task {
+        if task.fills_queue() {
             let published = (measurement.warm_up + measurement.messages) as u64;
             let has_all = async || broker.stats(&job.queue).await.unwrap().ready == published;
             until("the queue has all published messages", has_all).await;

@@ -11,6 +11,8 @@ pub(crate) mod clients;
 mod dead_letters;
 mod drain;
 pub(crate) mod idle;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod inbox;
 pub(crate) mod latency;
 mod limits;
 mod mixed;
@@ -19,6 +21,8 @@ pub(crate) mod outages;
 #[cfg(feature = "json")]
 pub(crate) mod overhead;
 pub(crate) mod publish;
+#[cfg(feature = "postgres")]
+pub(crate) mod relay;
 
 use futures::future::LocalBoxFuture;
 
@@ -157,6 +161,20 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "PostgreSQL: drain and latency with misleading statistics, and behind an old snapshot",
         runs_on: |broker| broker == "postgres",
         measure: |stage| Box::pin(aging::measure(stage)),
+    },
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    Workload {
+        name: "inbox",
+        summary: "PostgreSQL and SQLite: a small transaction with and without the inbox, at 0 and 10 million ids",
+        runs_on: |broker| matches!(broker, "postgres" | "sqlite"),
+        measure: |stage| Box::pin(inbox::measure(stage)),
+    },
+    #[cfg(feature = "postgres")]
+    Workload {
+        name: "relay",
+        summary: "from an outbox on PostgreSQL to another server, beside the drain and the publishes alone",
+        runs_on: |broker| !matches!(broker, "memory" | "postgres" | "sqlite"),
+        measure: |stage| Box::pin(relay::measure(stage)),
     },
     #[cfg(feature = "cli")]
     Workload {

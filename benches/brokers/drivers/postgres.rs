@@ -14,7 +14,7 @@ use crate::support::{self, until};
 use crate::tally::Tally;
 use crate::traffic::{Traffic, body};
 
-pub(super) const DRIVER: Driver = Driver {
+pub(crate) const DRIVER: Driver = Driver {
     name: "postgres",
     start: Some(|_| Box::pin(start())),
     connect: Some(|address, queue| Box::pin(Table::connect(address.port, queue))),
@@ -40,7 +40,7 @@ const DELETE: &str = "DELETE FROM windlass.messages WHERE number = ANY($1)";
 const STATEMENTS: &str =
     "SELECT sum(calls)::bigint FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'";
 
-fn url(port: u16) -> String {
+pub(crate) fn url(port: u16) -> String {
     format!("postgres://postgres@127.0.0.1:{port}/postgres")
 }
 
