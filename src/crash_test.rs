@@ -49,7 +49,7 @@
 //! | fault | in the test | in production |
 //! |---|---|---|
 //! | duplicate | A copy of a message arrives after its ack. | A publisher repeats a request. |
-//! | lost ack | The message returns to its queue. | The connection is lost. |
+//! | lost ack | The message arrives again a moment later, as its next attempt. | The connection is lost. |
 //! | crash | The service ends at one of its waits, or before a settlement, and starts again. | The process is killed. |
 //! | concurrent duplicate | A second instance handles a copy at the same time. | The service has replicas. |
 //! | end of a lease | A call stands still at a wait while a second instance handles its message. Then it continues. | A process is slow, or cut off. |
@@ -70,7 +70,7 @@
 //!
 //! Each instance has its own tokio runtime. A crash ends the runtimes of all instances, with every task that the service has
 //! spawned. Nothing is drained or settled. Only the state from the setup function survives, so keep there only what survives in
-//! production, such as a database.
+//! production, such as a database. A `static` survives, too, although a real crash would reset it.
 //!
 //! Destructors still run, which lets a transaction roll back. They cannot reach the broker. Threads cannot be stopped, so a crash
 //! waits for the functions in `spawn_blocking`, and threads of your own continue.
@@ -116,7 +116,7 @@
 //! - All instances share one thread. A call that blocks it while it waits for another call fails the run, and
 //!   `block_in_place` panics.
 //! - Sources from `subscribe` and `claim` get no messages from the test, and no faults of the broker.
-//! - Your fakes and your database never fail by themselves. Test their errors separately.
+//! - Publishes, your fakes and your database never fail by themselves. Test their errors separately.
 
 mod broker;
 mod calls;

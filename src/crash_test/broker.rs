@@ -160,11 +160,14 @@ impl Link {
         let (Action::Remove, Some(delivery)) = (action, state.deliveries.get(&token)) else {
             return (action.clone(), None);
         };
-        let (number, message) = (delivery.number, delivery.message.as_sent());
+        let (number, attempt, message) =
+            (delivery.number, delivery.message.attempt(), delivery.message.as_sent());
         if state.take_fault(Fault::LostAck(number)) {
             let fault =
                 format!("The ack of {} is lost, so the message arrives again.", state.trace.name(number));
-            (Action::Requeue, Some(fault))
+            // As on SQS and NATS, so that a handler can rely neither on the attempt nor on the time of the delivery.
+            let message = message.with_attempt(attempt.saturating_add(1));
+            (Action::Retry { message, delay: Duration::from_millis(1) }, Some(fault))
         } else if state.take_fault(Fault::Duplicate(number)) {
             let fault = format!("A duplicate of {} arrives after its ack.", state.trace.name(number));
             (Action::Retry { message, delay: Duration::ZERO }, Some(fault))

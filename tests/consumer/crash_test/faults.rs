@@ -86,6 +86,26 @@ async fn a_lost_ack_delivers_the_message_again() {
 }
 
 #[tokio::test]
+async fn a_key_with_the_attempt_or_the_time_of_the_delivery_does_not_pass() {
+    let keys: [fn(&Message) -> String; 2] =
+        [|message| message.attempt().to_string(), |message| format!("{:?}", message.received_at())];
+    for key in keys {
+        let test = orders(async move |broker, database| {
+            let handler = move |amount, context: Context| {
+                let (database, key) = (database.clone(), key(context.message()) + context.message().id());
+                async move {
+                    database.add_once(amount, &key).await;
+                    Handled::Ok(())
+                }
+            };
+            QueueConsumer::new(broker.source("orders").await?, handler).start()
+        });
+        let lost = r#"The ack of message 1 of "orders" is lost, so the message arrives again."#;
+        assert_faults(check_total(test).await, &[lost]);
+    }
+}
+
+#[tokio::test]
 async fn a_call_continues_after_its_lease_has_ended() {
     // Calls that take turns both set "working" before either sets "done". Only one that stands still overwrites the result.
     let test = handled_by(async |database, _, context| {
