@@ -17,15 +17,29 @@ BEGIN
     );
     CREATE INDEX windlass_inbox_expiry ON windlass_inbox (expires_at);
 
+    -- The second up to which expired rows are deleted. While any old transaction is open, as for a backup, deleted rows stay in
+    -- the index, and each search from its start would pass them all. A sequence needs no lock.
+    CREATE SEQUENCE windlass_inbox_removed_until MINVALUE 0 OWNED BY windlass_inbox.expires_at;
+
     -- Deletes a few expired rows, and waits for none. Runs as the owner, so that handlers need no `DELETE`.
     CREATE OR REPLACE FUNCTION windlass_inbox_remove_expired() RETURNS trigger LANGUAGE plpgsql
     SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+    DECLARE
+        removed_until regclass := format('%I.windlass_inbox_removed_until', TG_TABLE_SCHEMA);
+        start_at timestamptz := '-infinity';
     BEGIN
+        -- One call in 256 searches from the start, because a rollback brings rows back.
+        IF NEW.key >= '00040000-0000-0000-0000-000000000000' THEN
+            EXECUTE format('SELECT to_timestamp(last_value) FROM %s', removed_until) INTO start_at;
+        END IF;
         EXECUTE format(
-            'DELETE FROM %1$s WHERE ctid = ANY(ARRAY(
-                SELECT ctid FROM %1$s WHERE expires_at <= now() ORDER BY expires_at LIMIT 256 FOR UPDATE SKIP LOCKED
-            ))', TG_RELID::regclass
-        );
+            'WITH removed AS (
+                DELETE FROM %1$s WHERE ctid = ANY(ARRAY(
+                    SELECT ctid FROM %1$s WHERE expires_at BETWEEN $1 AND now() ORDER BY expires_at LIMIT 256 FOR UPDATE SKIP LOCKED
+                )) RETURNING expires_at
+            ) SELECT setval($2, floor(extract(epoch FROM greatest(max(expires_at), $3)))::bigint) FROM removed HAVING count(*) > 0',
+            TG_RELID::regclass
+        ) USING start_at, removed_until, timestamptz 'epoch';
         RETURN NULL;
     EXCEPTION WHEN serialization_failure THEN
         -- Another transaction has deleted these rows since the snapshot of this one.

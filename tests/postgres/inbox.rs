@@ -124,6 +124,43 @@ async fn deleting_expired_rows_neither_holds_up_nor_fails_another_transaction() 
 }
 
 #[tokio::test]
+async fn an_open_transaction_does_not_make_each_search_for_expired_rows_longer() {
+    let (url, owner) = set_up("inbox_backup").await;
+    let (user, backup, mut keys) = (connect(&url).await, connect(&url).await, sweeping_keys());
+    add_expired(&owner, 20_000).await;
+    owner
+        .batch_execute("UPDATE windlass_inbox SET expires_at = now() - random() * interval '1 h'")
+        .await
+        .unwrap();
+    backup.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
+    for key in keys.by_ref().take(60) {
+        assert!(is_new(&user, &key).await);
+    }
+    let read = "SELECT pg_stat_get_xact_tuples_returned('windlass_inbox_expiry'::regclass)";
+    user.batch_execute("BEGIN").await.unwrap();
+    let before: i64 = user.query_one(read, &[]).await.unwrap().get(0);
+    assert!(is_new(&user, &keys.next().unwrap()).await);
+    let entries = user.query_one(read, &[]).await.unwrap().get::<_, i64>(0) - before;
+    assert!((256..1_000).contains(&entries), "{entries}");
+}
+
+#[tokio::test]
+async fn expired_rows_that_a_rollback_has_brought_back_are_deleted_later() {
+    let (url, owner) = set_up("inbox_rollback").await;
+    let user = connect(&url).await;
+    add_expired(&owner, 100).await;
+    owner
+        .batch_execute("UPDATE windlass_inbox SET expires_at = now() - random() * interval '1 h'")
+        .await
+        .unwrap();
+    user.batch_execute("BEGIN").await.unwrap();
+    assert!(is_new(&user, &sweeping_keys().next().unwrap()).await);
+    user.batch_execute("ROLLBACK").await.unwrap();
+    assert!(is_new(&user, &sweeping_keys().find(|key| key.as_str() < "0004").unwrap()).await);
+    assert_eq!(count(&owner, "windlass_inbox").await, 1);
+}
+
+#[tokio::test]
 async fn many_services_create_the_table_at_once_in_their_own_schema() {
     let (user, owner) = new_database("inbox_schema").await;
     let url = format!("{owner}?options=-csearch_path%3D%22Shop%22");
