@@ -315,6 +315,13 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self
     }
 
+    /// Like [`ordered_by`](Self::ordered_by), for a queue in which it is normal that no message has a key.
+    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+    pub(crate) fn ordered_by_optional(mut self, key: fn(&Message) -> Option<String>) -> Self {
+        self.settings.ordered_by = Some(KeyOf::optional(key));
+        self
+    }
+
     /// Like [`ordered_by`](Self::ordered_by), with a key from the payload. It can be a number, a text or a tuple.
     ///
     /// ```

@@ -37,12 +37,14 @@
 //!
 //! Messages have no order, unless they have a key: that of [`Destination::ordered_by`], the key of a record on Kafka, or the
 //! `MessageGroupId` on SQS. Messages with the same key and destination are published one by one, in the order in which they
-//! were stored, also through failures. A duplicate can arrive after a later message.
+//! were stored, also if the destination fails or the relay is restarted. A duplicate can arrive after a later message.
 //!
-//! That holds under two conditions:
+//! The order holds under three conditions:
 //!
-//! - Only one relay runs. Several relays do not wait for each other. After a crash, the messages that the relay held return
-//!   when their lease ends, so later ones can overtake them.
+//! - Only one relay runs, because several do not wait for each other.
+//! - The relay neither crashes nor loses its connection to the database. Otherwise, the messages that it has held return when
+//!   their lease ends, so later ones can overtake them. The relay then logs a warning. If that must do no harm, give the
+//!   messages of each key a version, and let the receiver ignore older ones.
 //! - The transactions for one key do not overlap when they store their messages. For example, each updates the same row first.
 //!
 //! A failing message holds up only its key. But the relay reads at most 2,000 messages
@@ -111,7 +113,8 @@ impl Outbox {
 
     /// Returns the values that store a message for a destination. A text is the name of a queue.
     ///
-    /// In a handler, pass the message through [`Context::carry`](crate::Context::carry) first, so that it has the
+    /// The message keeps its id, and so does a clone of it. An inbox takes two messages with one id for duplicates, so create a
+    /// new message for each body. In a handler, pass it through [`Context::carry`](crate::Context::carry), which adds the
     /// correlation id of its cause.
     ///
     /// # Errors

@@ -86,6 +86,13 @@ impl KeyOf {
         Self::Message { function, keyless: AtomicU32::new(0) }
     }
 
+    /// Leaves out the warning about messages without keys, for a function that the program has not chosen.
+    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+    pub(super) fn optional(key: fn(&Message) -> Option<String>) -> Self {
+        let function = Box::new(move |message: &Message| key(message).map(hash));
+        Self::Message { function, keyless: AtomicU32::new(KEYLESS_WARNING) }
+    }
+
     /// The payload is not kept for the call, because the limits of the prefetch cover only the size of the body.
     pub(super) fn of_payload<T: 'static, K: Hash>(
         decoder: Decoder<T>,

@@ -10,14 +10,16 @@ use crate::backoff::Backoff;
 use crate::broker::Broker;
 use crate::codec::Raw;
 use crate::consumer::{QueueConsumer, RetryPolicy};
-use crate::error::{Chain, Error, Escaped};
+use crate::error::{Chain, Escaped};
 use crate::handler::{Context, Handler, HandlerError};
 use crate::source::MessageSource;
+
+const LOG: &str = "windlass::outbox";
 
 /// The number of messages that wait for their confirmation at once. Drivers send such messages together.
 const MAX_CONCURRENT: usize = 512;
 
-/// The shortest time between two warnings about failed publishes.
+/// The shortest time between two warnings of one kind.
 const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
 /// Creates a consumer that publishes each message of an outbox to its destination on `broker`.
@@ -50,32 +52,40 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Relay, Bytes> {
-    QueueConsumer::with_codec(outbox, Raw, Relay { broker, warned_at: Mutex::default() })
-        .max_concurrent(MAX_CONCURRENT)
-        .ordered_by(order_key)
-        .retry_in_place()
-        .retry_policy(RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), u32::MAX))
+    QueueConsumer::with_codec(
+        outbox,
+        Raw,
+        Relay { broker, failures: Warning::default(), overtaken: Warning::default() },
+    )
+    .max_concurrent(MAX_CONCURRENT)
+    .ordered_by_optional(order_key)
+    .retry_in_place()
+    // The rule for outages would slow down all destinations for one that fails. Retries without a limit need no such rule.
+    .circuit_breaker(None)
+    .retry_policy(RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), u32::MAX))
 }
 
 /// The handler of a [`relay`].
 #[derive(Debug)]
 pub struct Relay {
     broker: Broker,
-    warned_at: Mutex<Option<Instant>>,
+    failures: Warning,
+    overtaken: Warning,
 }
 
-impl Relay {
-    /// A consumer warns only when a message is dead-lettered or all messages fail, and neither needs to happen here.
-    fn warn(&self, context: &Context, error: &Error) {
-        let (now, mut warned_at) =
-            (context.clock().now(), self.warned_at.lock().unwrap_or_else(PoisonError::into_inner));
-        if warned_at.is_none_or(|at| now.saturating_duration_since(at) >= WARNING_PAUSE) {
-            *warned_at = Some(now);
-            tracing::warn!(
-                target: "windlass::outbox", queue = context.queue(), id = context.message().id(),
-                error = %Escaped(Chain(error)), "a message could not be published, and stays in the outbox for a retry"
-            );
+/// The time at which a warning was last logged.
+#[derive(Debug, Default)]
+struct Warning(Mutex<Option<Instant>>);
+
+impl Warning {
+    /// Returns true at most once in each [`WARNING_PAUSE`].
+    fn is_due(&self, context: &Context) -> bool {
+        let (now, mut last) = (context.clock().now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let is_due = last.is_none_or(|last| now.saturating_duration_since(last) >= WARNING_PAUSE);
+        if is_due {
+            *last = Some(now);
         }
+        is_due
     }
 }
 
@@ -83,17 +93,29 @@ impl Handler<Bytes> for Relay {
     type Output = ();
 
     async fn handle(&self, _: Bytes, context: Context) -> Result<(), HandlerError> {
-        let destination = Destination::of(context.message()).map_err(HandlerError::invalid_input)?;
-        let message = context.message().as_sent();
+        let (queue, stored) = (context.queue(), context.message());
+        let destination = Destination::of(stored).map_err(HandlerError::invalid_input)?;
+        if stored.unsettled_deliveries() > 0 && order_key(stored).is_some() && self.overtaken.is_due(&context)
+        {
+            tracing::warn!(
+                target: LOG, queue, id = stored.id(),
+                "a message has returned after a crash or a lost connection, so later ones with its key may have overtaken it"
+            );
+        }
+        let message = stored.as_sent();
         #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
         let message = super::amqp::restore(message);
-        match destination.publish(&self.broker, message).await {
-            Ok(()) => Ok(()),
-            Err(error) if destination.refuses_for_good(&error) => Err(HandlerError::terminal(error)),
-            Err(error) => {
-                self.warn(&context, &error);
-                Err(HandlerError::failed(error))
-            }
+        let Err(error) = destination.publish(&self.broker, message).await else { return Ok(()) };
+        if destination.refuses_for_good(&error) {
+            return Err(HandlerError::terminal(error));
         }
+        // The consumer would warn only about the last attempt, and there is none.
+        if self.failures.is_due(&context) {
+            tracing::warn!(
+                target: LOG, queue, id = stored.id(), error = %Escaped(Chain(&error)),
+                "a message could not be published, and stays in the outbox for a retry"
+            );
+        }
+        Err(HandlerError::failed(error))
     }
 }

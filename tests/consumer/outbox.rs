@@ -107,6 +107,47 @@ async fn a_missing_queue_is_tried_without_a_limit_and_holds_up_no_other() {
 }
 
 #[tokio::test]
+async fn many_messages_for_a_missing_queue_do_not_slow_down_the_others() {
+    for has_keys in [false, true] {
+        let relay = Relay::to("memory");
+        let letters = relay.remote.queue("letters");
+        for number in 0..600 {
+            let missing = Destination::queue("parcels");
+            relay.store(if has_keys { missing.ordered_by(number) } else { missing }, "lamp");
+        }
+        relay.store("letters", "letter");
+        relay.clock.until_idle().await;
+        assert_eq!(bodies(&letters), ["letter"]);
+    }
+}
+
+#[tokio::test]
+async fn a_relay_warns_about_the_order_only_if_a_message_with_a_key_has_returned() {
+    let logs = Logs::default();
+    let (_guard, database, remote) = (log_to(logs.clone()), MemoryBroker::new(), MemoryBroker::new());
+    let (stored, _parcels) = (database.queue("outbox"), remote.queue("parcels"));
+    let (plain, keyed) = (Destination::queue("parcels"), Destination::queue("parcels").ordered_by(7));
+    for (destination, acked, warnings) in [(plain, 20, 0), (keyed, 40, 1)] {
+        (0..20)
+            .for_each(|_| stored.publish(OUTBOX.row(destination.clone(), "lamp").unwrap().message().clone()));
+        let crashed = stored.source();
+        let _held = receive(&crashed).await;
+        stored.cut_connections();
+        crashed.close().await.unwrap();
+        let before = logs.count("WARN");
+        let relay = outbox::relay(stored.source(), remote.broker()).start().unwrap();
+        stored.until(|stored| stored.acked() == acked).await.unwrap();
+        relay.stop().await;
+        assert_eq!(
+            (logs.count("WARN") - before, logs.count("may have overtaken")),
+            (warnings, warnings),
+            "{}",
+            logs.text()
+        );
+    }
+}
+
+#[tokio::test]
 async fn messages_that_cannot_be_published_cause_a_warning_every_30_s() {
     let logs = Logs::default();
     let (_guard, relay) = (log_to(logs.clone()), Relay::to("memory"));
