@@ -1,11 +1,15 @@
 //! The crash test with a real database, and without any point.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use tokio_postgres::{Client, NoTls};
 use windlass::crash_test::{CrashTest, Failure, Report};
 use windlass::error::BoxError;
+use windlass::handler::WithState;
+use windlass::inbox::Inbox;
+use windlass::outbox::{self, Outbox};
 use windlass::{Broker, Context, QueueConsumer};
 
 use crate::{connect, new_database};
@@ -103,4 +107,53 @@ async fn a_crash_between_two_statements_is_found() {
 async fn check_then_act_is_found() {
     let failure = check("crash_check", Style::CheckThenAct, false).await.unwrap_err();
     assert!(matches!(failure.faults(), [fault] if fault.contains("instance")), "{failure}");
+}
+
+async fn ship(client: Arc<Mutex<Client>>, amount: i64, context: Context) -> Result<(), BoxError> {
+    let (key, row) = (Inbox::new("shipping").key(&context)?, Outbox::new("outbox").row("parcels", "box")?);
+    let mut client = client.lock().await;
+    let transaction = client.transaction().await?;
+    if transaction.execute(Inbox::POSTGRES, &[&key]).await? == 1 {
+        transaction.execute(ADD, &[&amount]).await?;
+        transaction
+            .execute(Outbox::POSTGRES, &[&row.queue(), &row.body(), &row.id(), &row.properties()])
+            .await?;
+    }
+    Ok(transaction.commit().await?)
+}
+
+#[tokio::test]
+async fn a_service_with_an_inbox_an_outbox_and_its_relay_passes() {
+    let (_, url) = new_database("crash_relay").await;
+    windlass::open(&url).await.unwrap().create_queue("outbox").await.unwrap();
+    let client = Arc::new(connect(&url).await);
+    client.batch_execute(Inbox::POSTGRES_SCHEMA).await.unwrap();
+    client.batch_execute("CREATE TABLE total AS SELECT 0::bigint AS amount").await.unwrap();
+    let setup = async move || {
+        let empty = "DELETE FROM windlass_inbox; DELETE FROM windlass.messages; UPDATE total SET amount = 0";
+        client.batch_execute(empty).await.unwrap();
+        Arc::clone(&client)
+    };
+    let start = async move |broker: Broker, _| -> Result<_, BoxError> {
+        let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
+        tokio::spawn(connection);
+        let handler = WithState::new(Arc::new(Mutex::new(client)), ship);
+        let outbox = windlass::open(&format!("{url}?lease_ms=1000")).await?.source("outbox").await?;
+        let relay = outbox::relay(outbox, broker.clone()).start()?;
+        Ok((QueueConsumer::new(broker.source("orders").await?, handler).start()?, relay))
+    };
+    let is_relayed = async |client: Arc<Client>| {
+        client.query("SELECT FROM windlass.messages", &[]).await.unwrap().is_empty()
+    };
+    let test =
+        CrashTest::new(setup, start).publish("orders", "3").queue("parcels").until(is_relayed).seeds(3);
+    let report = test
+        .check(async |client, queues| {
+            let total: i64 = client.query_one("SELECT amount FROM total", &[]).await.unwrap().get(0);
+            let ids =
+                BTreeSet::from_iter(queues.messages("parcels").iter().map(|parcel| parcel.id().to_owned()));
+            assert_eq!((total, ids.len()), (3, 1));
+        })
+        .await;
+    assert!(report.crashes >= 5, "{report}");
 }
