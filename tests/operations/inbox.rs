@@ -55,6 +55,31 @@ async fn a_position_that_comes_again_on_redis_is_a_new_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_entry_of_redis_keeps_its_key_through_a_requeue_and_the_end_of_its_lease() {
+    let site = Site::redis().await;
+    let broker = windlass::open(&format!("{}?lease_ms=1000", site.url)).await.unwrap();
+    for (queue, is_trimmed) in [("kept", false), ("trimmed", true)] {
+        broker.create_queue(queue).await.unwrap();
+        redis_command(&site, &["XADD", queue, "*", "body", "lamp"]).await;
+        let source = broker.source(queue).await.unwrap();
+        let first = receive(&source).await;
+        if is_trimmed {
+            redis_command(&site, &["XTRIM", queue, "MAXLEN", "0"]).await;
+        }
+        source.nack(first.receipt, Nack::requeue_now("test")).await.unwrap();
+        // This delivery is never settled.
+        let requeued = receive(&source).await;
+        let expired = take(&broker, queue, None).await;
+        assert_eq!(
+            [key(&requeued.message), key(&expired)],
+            [key(&first.message), key(&first.message)],
+            "{queue}"
+        );
+        source.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_position_that_comes_again_on_bullmq_is_a_new_message() {
     let site = Site::bullmq().await;
     check_recreated_queue(&site, async |body| {
@@ -100,6 +125,15 @@ async fn an_invented_id_stays_unusable_in_each_copy_and_on_another_broker() {
         let channel = plain.create_channel().await.unwrap();
         let (options, properties) = Default::default();
         channel.basic_publish("".into(), "orders".into(), options, b"lamp", properties).await.unwrap();
+
+        // Before RabbitMQ 4.3, a copy replaces a message that is requeued often.
+        let source = site.broker.source("orders").await.unwrap();
+        for _ in 0..25 {
+            let delivery = receive(&source).await;
+            assert_eq!(key(&delivery.message), None);
+            source.nack(delivery.receipt, Nack::requeue_now("test")).await.unwrap();
+        }
+        source.close().await.unwrap();
 
         let retry = Nack::retry_after(std::time::Duration::from_millis(10), "test");
         let letters = DeadLetters::new(&site.broker, "orders");

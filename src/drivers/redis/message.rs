@@ -137,7 +137,7 @@ pub(super) fn text(bytes: &[u8]) -> String {
 
 /// Returns all [`OWN_FIELDS`] of a message that was received before, and the fields of its producer.
 pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fields> {
-    let properties = json::write(message)?.unwrap_or_else(|| "{}".into());
+    let properties = json::write(&message.clone().with_id_origin())?.unwrap_or_else(|| "{}".into());
     let [attempt, unsettled] = [attempt, unsettled].map(|count| count.to_string().into());
     let values =
         [message.id().to_owned().into(), message.body().clone(), properties.into(), attempt, unsettled];

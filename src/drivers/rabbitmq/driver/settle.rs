@@ -98,7 +98,7 @@ impl RabbitDriver {
                 return self.with(token, |open| open.restore(message, token));
             }
             if is_requeued_as_copy(message, reading.safe_requeues) {
-                match self.replace(token, &self.queue(), None, message).await {
+                match self.replace(token, &self.queue(), None, &message.clone().with_id_origin()).await {
                     Ok(()) => return Ok(()),
                     Err(_) if self.setup().profile.is_unlimited() => {}
                     Err(_) => return self.with(token, |open| open.restore(message, token)),

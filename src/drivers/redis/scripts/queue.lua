@@ -45,7 +45,8 @@ local function find(key, id, lost)
   for i = 1, #entry[2], 2 do message[entry[2][i]] = entry[2][i + 1] end
   -- In an entry of another format, the plain names can have another meaning.
   local mark = has_standard_body and message.body and '' or 'windlass-'
-  message[mark .. 'id'] = message[mark .. 'id'] or id
+  -- A position never goes into `id`, because an inbox must tell it from the id of a publisher.
+  if mark ~= '' or not message.id then message['windlass-id'] = message['windlass-id'] or id end
   if lost then message[mark .. 'unsettled'] = (tonumber(message[mark .. 'unsettled']) or 0) + lost end
   return message
 end
