@@ -43,7 +43,8 @@
 //! | on RabbitMQ | nothing: the message is dead-lettered, unless you use [`custom_key`](Inbox::custom_key) |
 //!
 //! A retry, a dead letter, a move, an export and a [forwarded](crate::handler::Forward) message have this origin of their
-//! id in the header `windlass-id-origin`, which handlers do not see.
+//! id in the header `windlass-id-origin`, which handlers do not see. On SQS, a message with 10 attributes has no room for its
+//! id in a copy, so it has another key after a redrive. Use `custom_key` for such messages.
 //!
 //! # Stored format
 //!

@@ -92,7 +92,7 @@ async fn a_forwarded_record_reaches_java_unchanged_and_a_new_one_inherits_no_key
     consumer.stop().await;
     let mut found = java::read("relay-out").await;
     for record in &mut found {
-        let ours = ["windlass-id", "windlass-for-topic", "windlass-correlation-id"];
+        let ours = ["windlass-id", "windlass-id-origin", "windlass-for-topic", "windlass-correlation-id"];
         record.headers.retain(|(name, _)| !ours.contains(&&**name));
     }
     assert_eq!(found, Vec::from_iter(odd_records().into_iter().flat_map(|same| [same, Raw::new("")])));
@@ -160,7 +160,7 @@ async fn a_hundred_retries_change_no_byte_and_pile_up_no_headers() {
     }
     source.close().await.unwrap();
     let copies = java::read("hundred.hundred.retry").await;
-    assert_eq!(Vec::from_iter(copies.iter().map(|copy| copy.headers.len())), [7; 100]);
+    assert_eq!(Vec::from_iter(copies.iter().map(|copy| copy.headers.len())), [8; 100]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

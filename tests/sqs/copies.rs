@@ -103,12 +103,26 @@ impl Peer for Sdk {
     }
 
     async fn send(&self, queue: &str) -> usize {
-        let messages =
-            [("bare", 0), ("typed", 6), ("nine", 9), ("ten", 10), (ENVELOPE, 2), ("data:;base64,aGk=", 0)];
+        let mut messages = vec![
+            ("bare", 0),
+            ("typed", 6),
+            ("nine", 9),
+            ("ten", 10),
+            (ENVELOPE, 2),
+            ("data:;base64,aGk=", 0),
+        ];
+        if queue.contains("inbox") {
+            // The copy of a message with 10 attributes has no room for the id.
+            messages.retain(|(_, attributes)| *attributes < 10);
+        }
         let (url, is_fifo) = (self.url(queue).await, queue.ends_with(".fifo"));
         // The simulator shows one message of each group.
-        let groups = if queue.contains("export") || queue.contains("retry") { messages.len() } else { 2 };
-        for (index, (body, count)) in messages.into_iter().enumerate() {
+        let groups = if ["export", "retry", "inbox"].iter().any(|name| queue.contains(name)) {
+            messages.len()
+        } else {
+            2
+        };
+        for (index, (body, count)) in messages.iter().copied().enumerate() {
             let trace = MessageSystemAttributeValue::builder().data_type("String");
             let trace = trace.string_value(format!("Root=1-5759e988-bd862e3fe1be46a99427279{index}"));
             let request = self.client.send_message().queue_url(&url).message_body(body);
