@@ -19,9 +19,10 @@ pub(crate) fn options(endpoint: Endpoint) -> Result<()> {
 fn check(input: &[u8]) -> Option<()> {
     for (id, fields) in unpack(input)? {
         for place in [Body::Standard, Body::Field("data".into()), Body::AllFields] {
-            let message = read(&id, fields.clone(), &place, "orders");
+            let receive = |id, fields| read(id, fields, &place, "orders").without_origin_header();
+            let message = receive(&id, fields.clone());
             let copy = must("write a copy", copy(&message, 2, 0));
-            assert_same(&read("9-9", copy, &place, "orders"), &message);
+            assert_same(&receive("9-9", copy), &message);
         }
     }
     Some(())
