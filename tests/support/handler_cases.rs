@@ -196,8 +196,9 @@ pub(crate) async fn a_failing_route_and_an_unknown_kind_hold_up_no_other(broker:
     let consumer = consumer.retry_policy(policy).on_event(journal.recorder()).start().unwrap();
     until("the healthy route is done", async || consumer.stats().acked == 20).await;
     let stats = bounded("the consumer stops", consumer.stop()).await.stats;
-    assert_eq!((stats.dead_lettered, stats.not_settled), (0, 0));
     let events = journal.events();
+    let failed = Vec::from_iter(events.iter().filter_map(|event| event.settle_error.as_ref()));
+    assert_eq!((stats.dead_lettered, stats.not_settled), (0, 0), "{failed:?}");
     let is_uncalled = |event: &ConsumerEvent| {
         event.call.is_none() && event.settlement.to_string().contains("suspected_outage")
     };
