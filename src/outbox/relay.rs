@@ -89,6 +89,7 @@ impl Warning {
     }
 }
 
+#[diagnostic::do_not_recommend]
 impl Handler<Bytes> for Relay {
     type Output = ();
 
