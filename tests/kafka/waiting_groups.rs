@@ -1,9 +1,12 @@
 //! Groups whose rebalance waits for a silent member. A join then holds up each commit that follows it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::types::RDKafkaRespErr;
+use rdkafka::{ClientContext, TopicPartitionList};
 use windlass::MessageSource;
 use windlass::clock::{Clock, SystemClock};
 
@@ -16,30 +19,51 @@ use crate::support::{Direction, receive, until};
 /// With this pause, a repeated commit is always behind the next join. That also happens with a broker that is very near.
 const LATE_COMMITS: &str = "retry.backoff.ms=500";
 
+/// The context of a member that is polled only while it is dropped, so it takes part in no second rebalance.
+///
+/// The drop finds two events: the pending assignment, and its own revocation. librdkafka ends the member after the first
+/// answer. The default context also answers the second event, and about one such call in 1,000 never returns.
+#[derive(Default)]
+struct Silent {
+    has_answered: AtomicBool,
+}
+
+impl Silent {
+    fn join(kafka: &Kafka, queue: &str) -> BaseConsumer<Self> {
+        let mut config = kafka.config();
+        config.set("group.id", queue).set("partition.assignment.strategy", "cooperative-sticky");
+        let consumer: BaseConsumer<Self> = config.create_with_context(Self::default()).unwrap();
+        consumer.subscribe(&[queue]).unwrap();
+        consumer
+    }
+}
+
+impl ClientContext for Silent {}
+
+impl ConsumerContext for Silent {
+    fn rebalance(&self, consumer: &BaseConsumer<Self>, _: RDKafkaRespErr, _: &mut TopicPartitionList) {
+        if !self.has_answered.swap(true, SeqCst) {
+            consumer.incremental_unassign(&TopicPartitionList::new()).unwrap();
+        }
+    }
+}
+
 /// A source that has handled 100 records since its group began to wait.
 struct Waiting<'a> {
     kafka: &'static Kafka,
     queue: &'a str,
     source: Arc<dyn MessageSource>,
-    silent: BaseConsumer,
-    _newcomer: BaseConsumer,
+    silent: BaseConsumer<Silent>,
+    _newcomer: BaseConsumer<Silent>,
 }
 
 impl<'a> Waiting<'a> {
     async fn start(kafka: &'static Kafka, queue: &'a str, url: &str) -> Self {
         kafka.queue(queue, 1).await;
         let source = windlass::open(url).await.unwrap().source(queue).await.unwrap();
-        // These consumers are never polled, so they take part in no second rebalance.
-        let join = || {
-            let mut config = kafka.config();
-            config.set("group.id", queue).set("partition.assignment.strategy", "cooperative-sticky");
-            let consumer: BaseConsumer = config.create().unwrap();
-            consumer.subscribe(&[queue]).unwrap();
-            consumer
-        };
-        let silent = join();
+        let silent = Silent::join(kafka, queue);
         until("both have joined", async || group_state(kafka, queue) == ("Stable".into(), 2)).await;
-        let _newcomer = join();
+        let _newcomer = Silent::join(kafka, queue);
         until("the group waits", async || group_state(kafka, queue) == ("PreparingRebalance".into(), 3))
             .await;
         // The time is the input: the source learns of the rebalance from its next heartbeat.
