@@ -322,6 +322,13 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self
     }
 
+    /// Dead-letters no message for its number of unsettled deliveries. A message that may kill the process still runs alone.
+    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+    pub(crate) fn without_delivery_limit(mut self) -> Self {
+        self.settings.limits_deliveries = false;
+        self
+    }
+
     /// Like [`ordered_by`](Self::ordered_by), with a key from the payload. It can be a number, a text or a tuple.
     ///
     /// ```

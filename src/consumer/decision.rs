@@ -98,8 +98,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
             }
             // The broker delivers earlier messages of its key again, too. They must be handled first.
             Nack::requeue_now(loss.code())
-        } else if let Some(nack) =
-            too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
+        } else if rules.limits_deliveries
+            && let Some(nack) = too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
         {
             nack
         } else if let Turn::Refused(delay) = in_flight.place.turn {

@@ -55,6 +55,7 @@ pub(super) struct Settings {
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
     pub(super) watches_outages: bool,
+    pub(super) limits_deliveries: bool,
     pub(super) ordered_by: Option<KeyOf>,
     /// All calls of `max_per_key`. Only one is valid, but dropping a limit silently would be worse than an error.
     pub(super) per_key: Vec<(usize, KeyOf)>,
@@ -88,6 +89,7 @@ impl Settings {
             readiness: None,
             circuit_breaker: None,
             watches_outages: true,
+            limits_deliveries: true,
             ordered_by: None,
             per_key: Vec::new(),
             retries_in_place: false,
@@ -184,6 +186,7 @@ impl Settings {
             shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,
             watches_outages: self.watches_outages,
+            limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),
         }
     }

@@ -28,7 +28,7 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// delays that grow from 1 s to 30 s. That includes a missing queue or permission. The log has a warning every 30 s meanwhile.
 ///
 /// The relay dead-letters a message only if the broker will never accept it: it is too large or invalid, or its exchange has
-/// no queue for its key. Like any consumer, the relay also dead-letters a message that it has held during 20 crashes in a row.
+/// no queue for its key.
 ///
 /// Up to 512 messages are published at once. All settings of a consumer apply, such as
 /// [`on_event`](QueueConsumer::on_event), and [`ordered_by`](QueueConsumer::ordered_by) replaces the
@@ -62,6 +62,8 @@ pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Re
     .retry_in_place()
     // The rule for outages would slow down all destinations for one that fails. Retries without a limit need no such rule.
     .circuit_breaker(None)
+    // While the destination is down, the relay holds the same good messages through each of its crashes.
+    .without_delivery_limit()
     .retry_policy(RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), u32::MAX))
 }
 

@@ -9,7 +9,7 @@ use windlass::outbox::{self, Destination, Outbox};
 use windlass::source::DeadLetter;
 use windlass::{ConsumerHandle, Error, ErrorKind, Message, Queue};
 
-use crate::support::{Logs, log_to, receive};
+use crate::support::{Logs, log_to, receive, until};
 
 const OUTBOX: Outbox = Outbox::new("outbox");
 const MINUTE: Duration = Duration::from_secs(60);
@@ -145,6 +145,24 @@ async fn a_relay_warns_about_the_order_only_if_a_message_with_a_key_has_returned
             logs.text()
         );
     }
+}
+
+/// A relay holds its messages while the destination is down, and a probe may restart it for that reason.
+#[tokio::test]
+async fn a_message_that_was_held_during_many_crashes_is_still_published() {
+    let (database, remote) = (MemoryBroker::new(), MemoryBroker::new());
+    let (stored, parcels) = (database.queue("outbox"), remote.queue("parcels"));
+    stored.publish(OUTBOX.row("parcels", "lamp").unwrap().message().clone());
+    for crashes in 0..25 {
+        let crashed = stored.source();
+        let held = receive(&crashed).await;
+        assert_eq!(held.message.unsettled_deliveries(), crashes);
+        stored.cut_connections();
+        crashed.close().await.unwrap();
+    }
+    let relay = outbox::relay(stored.source(), remote.broker()).start().unwrap();
+    until("the message is settled", async || relay.stats().acked + relay.stats().dead_lettered == 1).await;
+    assert_eq!(bodies(&parcels), ["lamp"]);
 }
 
 #[tokio::test]

@@ -24,6 +24,8 @@ pub(crate) struct Rules {
     /// False if the broker counts each delivery as an attempt.
     pub(crate) has_exact_attempts: bool,
     pub(crate) watches_outages: bool,
+    /// True if a message is dead-lettered after too many deliveries without a settlement.
+    pub(crate) limits_deliveries: bool,
     /// The number of routes. 0 without a router.
     pub(crate) routes: usize,
 }

@@ -22,6 +22,7 @@ const RULES: Rules = Rules {
     shares_backlog: false,
     has_exact_attempts: true,
     watches_outages: true,
+    limits_deliveries: true,
     routes: 0,
 };
 
