@@ -27,6 +27,7 @@ pub use error::{Direction, HandlerError};
 pub use event::{CallEvent, Outcome};
 pub use failure::Failure;
 pub use forward::Forward;
+pub(crate) use forward::note_inbox;
 pub use policies::WithPolicies;
 #[doc(hidden)]
 pub use routes::Routes;

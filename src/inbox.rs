@@ -49,7 +49,7 @@
 //! # Stored format
 //!
 //! The table `windlass_inbox` has a `key` and the time `expires_at`. The key is a UUID of version 5, so it has the same
-//! size for any id. Some inserts also delete expired rows, so the table needs no job for that.
+//! size for any id. Inserts also delete expired rows, so the table needs no job for that.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -58,7 +58,7 @@ use uuid::Uuid;
 
 use crate::clock::LONGEST_WAIT;
 use crate::error::{Error, ErrorKind};
-use crate::handler::{Context, HandlerError};
+use crate::handler::{Context, HandlerError, note_inbox};
 use crate::message::{Identity, Message};
 
 /// The namespace of the keys.
@@ -119,6 +119,7 @@ impl Inbox {
     ///
     /// A [terminal](HandlerError::terminal) error if the message has no [usable id](self#ids), or if the retention is 0.
     pub fn key(&self, context: &Context) -> Result<String, HandlerError> {
+        // The context also reaches the call from another task.
         context.note_inbox();
         self.message_key(context.queue(), context.message())
     }
@@ -158,6 +159,7 @@ impl Inbox {
         if self.retention.is_zero() {
             return Err(self.refusal("the retention is 0, so no duplicate would be found; set a longer one"));
         }
+        note_inbox();
         let mut bytes = Vec::new();
         for part in [&*self.name].iter().chain(parts) {
             // Without the lengths, the queue `a` with the id `bc` would have the key of `ab` with `c`.

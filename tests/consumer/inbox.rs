@@ -119,19 +119,27 @@ async fn scopes_give_groups_their_own_ids() {
 
 #[tokio::test]
 async fn a_handler_with_an_inbox_that_forwards_causes_one_warning() {
-    let (memory, logs) = (MemoryBroker::new(), Logs::default());
-    let (_guard, orders, _parcels) = (log_to(logs.clone()), memory.queue("orders"), memory.queue("parcels"));
     let pack = async |item: Bytes, context: Context| {
-        if item == "with an inbox" {
-            INBOX.key(&context)?;
-        }
+        let own = context.clone();
+        match &item[..] {
+            b"key" => INBOX.key(&context)?,
+            b"key in another task" => tokio::spawn(async move { INBOX.key(&own) }).await.unwrap()?,
+            b"message_key" => INBOX.message_key(context.queue(), context.message())?,
+            b"custom_key" => INBOX.custom_key(context.queue(), 7)?,
+            _ => String::new(),
+        };
         pack((), context).await
     };
-    let pack = Forward::with(memory.broker(), pack);
-    let _consumer = QueueConsumer::with_codec(orders.source(), Raw, pack).start().unwrap();
-    for (acked, item, warnings) in [(1, "plain", 0), (2, "with an inbox", 1), (3, "with an inbox", 1)] {
-        orders.publish(item);
-        orders.until(|orders| orders.acked() == acked).await.unwrap();
-        assert_eq!(logs.count("store them in an `Outbox`"), warnings);
+    for key in ["key", "key in another task", "message_key", "custom_key"] {
+        let (memory, logs) = (MemoryBroker::new(), Logs::default());
+        let (_guard, orders, _parcels) =
+            (log_to(logs.clone()), memory.queue("orders"), memory.queue("parcels"));
+        let pack = Forward::with(memory.broker(), pack);
+        let _consumer = QueueConsumer::with_codec(orders.source(), Raw, pack).start().unwrap();
+        for (acked, item, warnings) in [(1, "no inbox", 0), (2, key, 1), (3, key, 1)] {
+            orders.publish(item);
+            orders.until(|orders| orders.acked() == acked).await.unwrap();
+            assert_eq!(logs.count("store them in an `Outbox`"), warnings, "{item}");
+        }
     }
 }
