@@ -5,12 +5,12 @@ CREATE TABLE IF NOT EXISTS windlass_inbox (
     -- From this time on, the message counts as new again. In milliseconds since the Unix epoch.
     expires_at INTEGER NOT NULL
 ) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS windlass_inbox_expiry ON windlass_inbox (expires_at);
 
--- One key in 64 is below this value. So rows can be deleted four times as fast as they are added.
-CREATE TRIGGER IF NOT EXISTS windlass_inbox_remove_expired AFTER INSERT ON windlass_inbox WHEN new.key < '04' BEGIN
-    DELETE FROM windlass_inbox WHERE key IN (
-        SELECT key FROM windlass_inbox WHERE expires_at <= (julianday('now') - 2440587.5) * 86400000
-        ORDER BY expires_at LIMIT 256
-    );
+-- Each insert deletes the expired ones among the next 8 keys. Keys are hashes, so every row gets its turn, and about one row
+-- in eight waits for it. The neighbours are on a page that the commit writes anyway. An index of times would add pages.
+CREATE TRIGGER IF NOT EXISTS windlass_inbox_remove_expired AFTER INSERT ON windlass_inbox BEGIN
+    DELETE FROM windlass_inbox
+    WHERE key > new.key
+        AND key <= coalesce((SELECT key FROM windlass_inbox WHERE key > new.key ORDER BY key LIMIT 1 OFFSET 7), 'g')
+        AND expires_at <= (julianday('now') - 2440587.5) * 86400000;
 END;

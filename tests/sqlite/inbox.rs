@@ -64,17 +64,23 @@ fn a_key_is_kept_for_its_retention_and_no_longer() {
 }
 
 #[test]
-fn inserts_delete_expired_rows() {
+fn inserts_delete_expired_rows_and_no_others() {
     let file = create();
     let mut connection = file.connect();
-    for ids in [0..1_000, 1_000..2_000] {
-        file.execute("UPDATE windlass_inbox SET expires_at = 0");
+    // Each round is a tenth of the retention. After ten of them, 1,000 keys expire for each 1,000 new ones.
+    for round in 0..30 {
+        file.execute("UPDATE windlass_inbox SET expires_at = expires_at - 3 * 24 * 3600000 - 1");
         let transaction = connection.transaction().unwrap();
-        ids.for_each(|id| assert!(is_new(&transaction, &INBOX, id)));
+        (0..1_000).for_each(|id| assert!(is_new(&transaction, &INBOX, round * 1_000 + id)));
         transaction.commit().unwrap();
     }
-    assert_eq!(file.select::<u32>("SELECT count(*) FROM windlass_inbox"), 1_000);
-    assert_eq!(file.select::<u32>("SELECT count(*) FROM windlass_inbox WHERE expires_at = 0"), 0);
+    let count = |sign| {
+        file.select::<u32>(&format!(
+            "SELECT count(*) FROM windlass_inbox WHERE expires_at {sign} unixepoch() * 1000 + 1000"
+        ))
+    };
+    assert_eq!(count(">"), 10_000);
+    assert!(count("<=") < 1_500, "{} rows have expired", count("<="));
 }
 
 #[tokio::test]
