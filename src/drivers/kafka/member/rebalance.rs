@@ -69,8 +69,8 @@ impl ConsumerContext for Context<Group> {
             matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative),
         );
         // A close adds its own event behind one that is pending, but takes the first answer as giving up all partitions.
-        let is_last =
-            is_cooperative && self.cluster.options.has_classic_protocol() && group.is_closing.load(SeqCst);
+        // That holds for both protocols.
+        let is_last = is_cooperative && group.is_closing.load(SeqCst);
         if is_last {
             moved = lock(&group.owned).clone();
             group.is_released.store(true, SeqCst);
