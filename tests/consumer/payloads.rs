@@ -1,5 +1,4 @@
 use bytes::Bytes;
-use proptest::prelude::*;
 use windlass::codec::{Codec, ContentType, Raw};
 use windlass::error::ErrorKind;
 use windlass::memory::MemoryBroker;
@@ -76,9 +75,10 @@ mod json {
 
 #[cfg(feature = "lz4")]
 mod lz4 {
+    use proptest::prelude::*;
     use windlass::codec::Lz4;
 
-    use super::{Bytes, Codec, ContentType, Message, Raw, any, prop, proptest};
+    use super::{Bytes, Codec, ContentType, Message, Raw};
 
     fn refusal(codec: &impl Codec<Bytes>, body: impl Into<Message>) -> String {
         codec.decode(&body.into().with_content_encoding("lz4")).unwrap_err().to_string()
