@@ -59,6 +59,29 @@ async fn a_source_that_stays_subscribed_keeps_its_order_and_leaves_messages_to_o
 }
 
 #[tokio::test]
+async fn an_ordered_source_warns_if_and_only_if_the_queue_requeues_at_its_end() {
+    let (logs, node) = (Logs::default(), Node::shared().await);
+    let _guard = log_to(logs.clone());
+    // Earlier releases refuse a negative limit.
+    let unlimited = (node.series() >= Series(4, 0)).then_some(Some(-1));
+    for limit in [None, Some(1_000)].into_iter().chain(unlimited) {
+        let mut arguments = json!({"x-queue-type": "quorum"});
+        limit.into_iter().for_each(|limit| arguments["x-delivery-limit"] = limit.into());
+        let queue = Foreign::on(node, &format!("requeues-{}", limit.unwrap_or(0)), arguments).await;
+        queue.fill(0..100, 10).await;
+        let (broker, before) = (queue.connect(ALL).await, logs.count("lose their order"));
+        let source = broker.source(&queue.name).await.unwrap();
+        source.set_prefetch(Prefetch::default().with_messages(1).with_ordered(true));
+        ack_in_order(&source, 0..10).await;
+        source.nack(receive(&source).await.receipt, Nack::requeue_now("test")).await.unwrap();
+        source.release().await.unwrap();
+        queue.until_counts(90, 0).await;
+        let is_first = receive(&source).await.message.id() == "10";
+        assert_eq!(logs.count("lose their order") - before, usize::from(!is_first), "{limit:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_single_active_consumer_stays_active_and_in_order() {
     for (kind, (user, permissions)) in
         ["classic", "quorum"].into_iter().flat_map(|kind| USERS.map(|user| (kind, user)))

@@ -12,7 +12,7 @@ mod vigil;
 use std::borrow::Cow;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -66,6 +66,7 @@ pub(super) struct RabbitDriver {
     vigil: Mutex<Option<AbortOnDropHandle<()>>>,
     /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
     changing: Arc<tokio::sync::Mutex<()>>,
+    order_warning: Once,
     closed: AtomicBool,
 }
 
@@ -94,6 +95,7 @@ impl RabbitDriver {
             subscription: Arc::default(),
             vigil: Mutex::default(),
             changing: Arc::default(),
+            order_warning: Once::new(),
             closed: AtomicBool::new(false),
         }
     }

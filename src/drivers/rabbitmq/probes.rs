@@ -74,8 +74,8 @@ impl Probe<'_> {
             None => limited(Box::pin(self.connection.channel())).await,
         };
         let (error, answer) = match opened {
-            Ok(channel) => match limited(get(&channel, self.queue)).await {
-                Ok(()) => {
+            Ok(channel) => match limited(Box::pin(self.get(channel))).await {
+                Ok(channel) => {
                     self.channel = Some(channel);
                     return Answer::Works;
                 }
@@ -89,17 +89,26 @@ impl Probe<'_> {
         tracing::debug!(target: LOG, queue = self.queue, error = %Escaped(Chain(&error)), "a probe has failed");
         answer
     }
+
+    /// Asks for a message, and returns any to the front of the queue. Returns the channel for the next probe.
+    async fn get(&self, mut channel: Channel) -> Result<Channel> {
+        let taking = channel.basic_get(self.queue.into(), BasicGetOptions::default());
+        let Some(taken) = channel.answer("probe", taking).await? else { return Ok(channel) };
+        if self.connection.version() >= Some([4, 3, 0]) {
+            // A closed channel would count as a failed delivery.
+            let requeue = BasicNackOptions { requeue: true, multiple: false };
+            channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
+        } else {
+            // A nack would put the message at the end of a queue without a delivery limit.
+            channel.answer("probe", channel.close(200, "".into())).await?;
+            channel = Box::pin(self.connection.channel()).await?;
+        }
+        // Neither way is confirmed by the queue. It has the message again when it replies to the next command.
+        channel.answer("probe", count(&channel, self.queue)).await?;
+        Ok(channel)
+    }
 }
 
 async fn limited<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "probe")))
-}
-
-async fn get(channel: &Channel, queue: &str) -> Result<()> {
-    let taking = channel.basic_get(queue.into(), BasicGetOptions::default());
-    let Some(taken) = channel.answer("probe", taking).await? else { return Ok(()) };
-    let requeue = BasicNackOptions { requeue: true, multiple: false };
-    channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
-    // A nack has no reply. The queue has the message again when it replies to the next command.
-    channel.answer("probe", count(channel, queue)).await.map(drop)
 }

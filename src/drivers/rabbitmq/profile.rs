@@ -136,6 +136,16 @@ impl Profile {
         }
     }
 
+    /// Returns true if the queue puts a requeued message behind all others, unless a policy gives it a delivery limit.
+    pub(super) fn requeues_at_end(&self) -> bool {
+        let is_before = |fixed| self.version.is_some_and(|version| version < fixed);
+        self.kind == Kind::Quorum
+            && match self.number("x-delivery-limit") {
+                None => is_before([4, 0, 0]),
+                Some(limit) => limit < 0 && is_before([4, 3, 0]),
+            }
+    }
+
     /// Returns true if the queue delays a message that is requeued.
     pub(super) fn delays_requeues(&self) -> bool {
         matches!(self.text("x-delayed-retry-type"), Some("all" | "returned"))

@@ -119,7 +119,9 @@ impl RabbitDriver {
         }
         // If the queue delays requeued messages, the source takes no more than it needs, and keeps those that it has.
         let is_frugal = self.setup().profile.delays_requeues();
-        self.use_up_credit(|open| is_frugal || limits.ordered && open.may_have_returns).await;
+        let requeues_at_end = self.setup().profile.requeues_at_end();
+        self.use_up_credit(|open| is_frugal || limits.ordered && (open.may_have_returns || requeues_at_end))
+            .await;
         self.unsubscribe().await?;
         self.requeue_pushed(if shrinks && !limits.ordered && !is_frugal { 0 } else { usize::MAX }).await?;
         let grows = (1..wanted).contains(&limit) && !is_frugal;
@@ -140,7 +142,8 @@ impl RabbitDriver {
 
     /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
     ///
-    /// A quorum queue takes back the messages that cross a cancel. They would be out of order with other returned ones.
+    /// A quorum queue takes back the messages that cross a cancel. They would be out of order with other returned ones,
+    /// or with all others if it requeues at its end.
     async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
         let withhold = || {
             let mut subscription = self.lock();

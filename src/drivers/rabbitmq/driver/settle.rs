@@ -11,6 +11,7 @@ use crate::drivers::common::driver::BuiltinDriver;
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::rabbitmq::LOG;
 use crate::rabbitmq::client::count_until;
 use crate::rabbitmq::profile::{Tenure, is_requeued_as_copy};
 use crate::rabbitmq::subscription::{Subscription, Token};
@@ -104,6 +105,12 @@ impl RabbitDriver {
                     Err(_) => return self.with(token, |open| open.restore(message, token)),
                 }
             }
+        }
+        if self.with(token, |open| open.is_ordered)? && self.setup().profile.requeues_at_end() {
+            self.order_warning.call_once(|| tracing::warn!(
+                target: LOG, queue = self.queue,
+                "returned messages lose their order if this quorum queue has no delivery limit; set a high `delivery-limit` in a policy"
+            ));
         }
         self.with(token, |open| open.requeue(token.tag))
     }
