@@ -125,14 +125,16 @@ async fn a_distant_queue_of_each_type_is_scanned_and_stays_whole() {
     for (queue, kind) in [("classic", QueueType::Classic), ("quorum", QueueType::Quorum)] {
         raw.declare(&format!("{queue}.dlq"), kind, FieldTable::default()).await;
         site.fill(&format!("{queue}.dlq"), numbered(3_000)).await;
-        let before = proxy.counts().requests;
-        for _ in 0..2 {
+        for is_first in [true, false] {
+            let before = proxy.counts().requests;
             let summary = DeadLetters::new(&far, queue).breakdown().await.unwrap().summary;
             assert_eq!((summary.total, summary.done, summary.ended_early), (3_000, 3_000, false), "{queue}");
+            let requests = proxy.counts().requests - before;
+            // A classic queue gets a request for each message, without waiting for the last reply. So does a quorum
+            // queue before 4.3, if copies must replace the messages that were requeued before.
+            let has_pages = queue == "quorum" && (is_first || node.series() >= Series(4, 3));
+            assert!(!has_pages || requests < 1_000, "{requests} requests for {queue}");
         }
-        let requests = proxy.counts().requests - before;
-        // A classic queue gets a request for each message, without waiting for the last reply.
-        assert!(queue == "classic" || requests < 1_000, "{requests} requests for {queue}");
         let letters = DeadLetters::new(&site.broker, queue);
         assert_eq!(letters.clone().id("2999").purge().await.unwrap().done, 1);
         assert_eq!(letters.count().await.unwrap(), 2_999, "{queue}");
