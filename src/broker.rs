@@ -1,11 +1,14 @@
 //! Brokers: create queues, publish messages, and open sources.
 
 mod backend;
+mod builtin;
 mod bulk;
 mod caveats;
 mod compression;
 mod creation;
+mod health;
 mod listing;
+mod live;
 mod migration;
 mod once;
 mod scan;
@@ -20,14 +23,15 @@ use tracing::{Instrument, Span};
 
 pub use backend::{Backend, QueueStats};
 pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
+pub(crate) use builtin::{Builtin, PrivateMethods};
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
 pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
+pub(crate) use live::{Change, Emptying, Key, LiveFacts, Part, Presence, Survey};
 pub use migration::Migration;
-pub(crate) use migration::{Migrating, Migrator};
 pub(crate) use once::cannot_deduplicate;
 pub use once::{Once, Published};
 pub use scan::Visitor;

@@ -14,6 +14,7 @@
 //! | [`existing_queues`] | queues that other programs have set up, and few permissions |
 //! | [`drills`] | restarts, failovers and edits of the broker |
 //! | [`on_call`] | the program `windlass` and its dashboard |
+//! | [`monitoring`] | metrics, alerts, Grafana and KEDA |
 //! | [`shutdown`] | stopping without loss, and Kubernetes |
 //! | [`prefetch`] | `max_concurrent`, and how much a consumer holds |
 //! | [`performance`] | figures, and how they were measured |
@@ -44,6 +45,8 @@ pub mod from_a_client_loop {}
 pub mod http {}
 #[doc = include_str!("guide/limits.md")]
 pub mod limits {}
+#[doc = include_str!("guide/monitoring.md")]
+pub mod monitoring {}
 #[doc = include_str!("guide/on_call.md")]
 pub mod on_call {}
 #[doc = include_str!("guide/once.md")]

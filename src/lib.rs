@@ -51,7 +51,8 @@
 //! | [`deliveries`] | a plain loop instead of a handler |
 //! | [`inbox`], `outbox` | each effect once: recognizing duplicates, and publishing with a transaction |
 //! | [`dead_letters`] | counting, listing, redriving and purging dead letters |
-//! | [`overview`], [`transfer`], `json_lines`, `dashboard` | counting all queues, moving messages, files of messages, and a view in the browser |
+//! | [`live`] | listing and repairing the messages that wait in a queue |
+//! | [`overview`], [`transfer`], `json_lines`, `dashboard` | counting all queues, their metrics, moving messages, files of messages, and a view in the browser |
 //! | [`broker`] | publishing, creating and binding queues |
 //! | [`connection`] | settings, certificates, credentials and connection events |
 //! | [`message`], [`error`] | messages with their headers, and errors |
@@ -151,7 +152,7 @@ pub use open::{ConnectRequest, Connector, open, register_scheme};
 pub use operations::dashboard;
 #[cfg(feature = "json")]
 pub use operations::json_lines;
-pub use operations::{dead_letters, overview, transfer};
+pub use operations::{dead_letters, live, overview, transfer};
 pub use queue::{Queue, Topic};
 #[doc(hidden)]
 #[allow(deprecated)]

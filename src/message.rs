@@ -8,9 +8,11 @@ mod id;
 mod recent;
 mod route;
 pub(crate) mod trace;
+mod waiting;
 
 use std::any::Any;
 use std::fmt;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -45,6 +47,8 @@ pub struct Message {
     metadata: Option<Arc<dyn Any + Send + Sync>>,
     retry_rule: Option<Arc<RetryRule>>,
     received_at: SystemTime,
+    /// In milliseconds since the Unix epoch.
+    ready_at: Option<NonZeroU64>,
     attempt: u32,
     unsettled_deliveries: u32,
     id_origin: IdOrigin,
@@ -66,6 +70,9 @@ struct Content {
     first_hash: Option<Box<str>>,
     /// True if a command publishes a stored message again.
     is_copy: bool,
+    /// True if an operator has changed that copy.
+    is_edited: bool,
+    last_error: Option<Box<str>>,
 }
 
 impl Message {
@@ -103,12 +110,15 @@ impl Message {
             large_numbers: Vec::new(),
             first_hash: None,
             is_copy: false,
+            is_edited: false,
+            last_error: None,
         };
         Self {
             content: Arc::new(content),
             metadata: None,
             retry_rule: None,
             received_at: SystemTime::UNIX_EPOCH,
+            ready_at: None,
             attempt: 1,
             unsettled_deliveries: 0,
             id_origin: IdOrigin::Stored,
@@ -126,6 +136,15 @@ impl Message {
 
     pub(crate) fn is_copy(&self) -> bool {
         self.content.is_copy
+    }
+
+    pub(crate) fn into_edited(self) -> Self {
+        self.edit(|content| content.is_edited = true)
+    }
+
+    #[cfg(feature = "bullmq")]
+    pub(crate) fn is_edited(&self) -> bool {
+        self.content.is_edited
     }
 
     #[allow(dead_code)] // only JSON needs it
@@ -283,6 +302,10 @@ impl Message {
         self.edit(|content| content.content_encoding = Some(encoding.into()))
     }
 
+    pub(crate) fn without_content_encoding(self) -> Self {
+        self.edit(|content| content.content_encoding = None)
+    }
+
     /// Sets the property `correlation_id`. A correlation id in the headers takes precedence over it.
     #[must_use]
     pub fn with_correlation_id(self, id: impl Into<String>) -> Self {
@@ -336,11 +359,15 @@ impl Message {
             metadata: None,
             retry_rule: None,
             received_at: SystemTime::UNIX_EPOCH,
+            ready_at: None,
             attempt: 1,
             unsettled_deliveries: 0,
             id_origin: IdOrigin::Stored,
         };
-        if sent.is_copy() { sent.edit(|content| content.is_copy = false) } else { sent }
+        if !sent.is_copy() && sent.last_error().is_none() {
+            return sent;
+        }
+        sent.edit(|content| (content.is_copy, content.is_edited, content.last_error) = (false, false, None))
     }
 
     fn edit(mut self, change: impl FnOnce(&mut Content)) -> Self {

@@ -17,6 +17,7 @@
 //! | `windlass_messages_total` | counter | `queue`, `outcome`, `settlement` | deliveries |
 //! | `windlass_dead_letters_total` | counter | `queue`, `cause` | dead-lettered messages |
 //! | `windlass_settle_errors_total` | counter | `queue`, `kind` | settlements that failed |
+//! | `windlass_message_wait_seconds` | histogram | `queue` | [from the publish to the first call](ConsumerEvent::waited) |
 //! | `windlass_handler_duration_seconds` | histogram | `queue`, `outcome` | from receiving to the end of the handler |
 //! | `windlass_settle_duration_seconds` | histogram | `queue` | from the end of the handler to the settlement |
 //! | `windlass_last_success_timestamp_seconds` | gauge | `queue` | Unix time of the last ack |
@@ -35,7 +36,8 @@
 //! of the message, or `other` if that has no route.
 //!
 //! Each consumer sets the last two gauges by itself, with the name of its queue. The other metrics need the recorder,
-//! and change only when a message is settled.
+//! and change only when a message is settled. So they say nothing about a queue without a consumer:
+//! [`QueueMetrics`](crate::overview::QueueMetrics) asks the broker.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -48,13 +50,18 @@ use crate::source::{Cause, Nack, Settlement};
 const MESSAGES: &str = "windlass_messages_total";
 const DEAD_LETTERS: &str = "windlass_dead_letters_total";
 const SETTLE_ERRORS: &str = "windlass_settle_errors_total";
+const WAIT: &str = "windlass_message_wait_seconds";
 const HANDLER_DURATION: &str = "windlass_handler_duration_seconds";
 const SETTLE_DURATION: &str = "windlass_settle_duration_seconds";
 const LAST_SUCCESS: &str = "windlass_last_success_timestamp_seconds";
 
-/// Suggested buckets for the histograms, from 100 µs to a minute.
+/// Suggested buckets for the durations, from 100 µs to a minute.
 pub const SECONDS_BUCKETS: [f64; 14] =
     [0.000_1, 0.000_5, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0];
+
+/// Suggested buckets for `windlass_message_wait_seconds`, from 10 ms to a day.
+pub const WAIT_BUCKETS: &[f64] =
+    &[0.01, 0.05, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0, 86_400.0];
 
 /// The causes that consumers set by themselves. Others are labelled `other`.
 const CAUSES: [&str; 8] = [
@@ -88,6 +95,7 @@ fn describe() {
             Seconds,
             "time from receiving a message to the end of the handler"
         );
+        describe_histogram!(WAIT, Seconds, "time from the publish to the first call of the handler");
         describe_histogram!(SETTLE_DURATION, Seconds, "time from the end of the handler to the settlement");
         describe_gauge!(LAST_SUCCESS, Seconds, "Unix time of the last ack");
     });
@@ -115,6 +123,9 @@ fn record(queue: &Arc<str>, event: &ConsumerEvent) {
         counter!(MESSAGES, labels(&[("outcome", outcome), ("settlement", settlement)])).increment(1);
         if !matches!(event.outcome, Outcome::NotCalled) {
             histogram!(HANDLER_DURATION, labels(&[("outcome", outcome)])).record(event.handling);
+        }
+        if let Some(waited) = event.waited {
+            histogram!(WAIT, "queue" => queue()).record(waited);
         }
         histogram!(SETTLE_DURATION, "queue" => queue()).record(event.settling);
         match (&event.settlement, &event.settle_error) {

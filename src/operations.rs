@@ -2,12 +2,14 @@
 //!
 //! The modules are public at the top of the crate.
 
-mod body;
+mod conditions;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
 pub mod dead_letters;
 #[cfg(feature = "json")]
 pub mod json_lines;
+pub mod live;
 pub mod overview;
 mod pacer;
 pub mod transfer;
+mod wording;

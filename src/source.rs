@@ -297,17 +297,18 @@ impl Capabilities {
     }
 }
 
-/// The state of a source, for health checks.
+/// The state of a source or a [broker](crate::Broker::health), for health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
-    /// Messages can arrive.
+    /// Messages can arrive, or the broker answers.
     Ready,
-    /// The last fetch, settlement or dead-lettering failed less than a minute ago. The source keeps trying.
+    /// The check of a broker has failed. For a source, the last fetch, settlement or dead-lettering failed less than a minute
+    /// ago, and it keeps trying.
     NotReady {
         /// The text of the last error.
         reason: String,
     },
-    /// The source was closed.
+    /// The source or the broker was closed.
     Closed,
 }

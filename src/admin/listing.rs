@@ -12,7 +12,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 const OPERATION: &str = "list queues";
 
-const COLUMNS: &str = "name,messages_ready,messages_unacknowledged,head_message_timestamp";
+const COLUMNS: &str = "name,messages_ready,messages_unacknowledged,consumers,head_message_timestamp";
 
 impl Admin {
     pub(crate) async fn list_queues(&self, vhost: &str) -> Result<Vec<ListedQueue>> {
@@ -53,6 +53,7 @@ fn read(found: &[Value], now: Duration) -> Vec<ListedQueue> {
         ListedQueue {
             stats: ready.map(|ready| QueueStats { ready, delayed, in_flight }),
             oldest: published.and_then(|published| now.checked_sub(published)),
+            has_consumers: queue["consumers"].as_u64().map(|count| count > 0),
             ..ListedQueue::new(name)
         }
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 
-use super::{ListedQueue, Migrator, Once, Published, Visitor, cannot_deduplicate};
+use super::{Builtin, ListedQueue, Once, Published, Visitor, cannot_deduplicate};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -206,7 +206,7 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     #[doc(hidden)]
-    fn migrator(&self) -> Option<Migrator<'_>> {
+    fn builtin(&self) -> Option<Builtin<'_>> {
         None
     }
 }

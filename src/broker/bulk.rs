@@ -1,6 +1,7 @@
 //! Publishes many messages with one call.
 
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures::stream::{self, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
@@ -50,7 +51,7 @@ impl Broker {
         I: IntoIterator<Item: Into<Message>>,
     {
         let messages = stream::iter(messages).map(|message| (message.into(), ()));
-        self.publish_stream(queue, messages, usize::MAX).map(|((), result)| result)
+        self.publish_stream(queue, messages, usize::MAX, None).map(|((), result)| result)
     }
 
     /// Like [`publish_all`](Self::publish_all), with a tag for each message, and at most `max_count` unconfirmed ones.
@@ -59,6 +60,7 @@ impl Broker {
         queue: &'a str,
         messages: S,
         max_count: usize,
+        delay: Option<Duration>,
     ) -> impl Stream<Item = (T, Result<()>)> + Unpin
     where
         S: Stream<Item = (Message, T)> + Unpin,
@@ -75,7 +77,10 @@ impl Broker {
                 let size = message.size();
                 bytes += size;
                 // A forced yield of tokio would let later messages overtake this one.
-                let published = unconstrained(self.publish(queue, message));
+                let published = unconstrained(match delay {
+                    None => self.publish(queue, message).left_future(),
+                    Some(delay) => Box::pin(self.publish_after(queue, message, delay)).right_future(),
+                });
                 unconfirmed.push_back(published.map(move |result| (tag, result, size)));
             }
             match ready!(unconfirmed.poll_next_unpin(context)) {

@@ -22,12 +22,13 @@ pub struct ListedQueue {
     /// The numbers from a [`Catalog`]. They can be several seconds old.
     pub(crate) stats: Option<QueueStats>,
     pub(crate) oldest: Option<Duration>,
+    pub(crate) has_consumers: Option<bool>,
 }
 
 impl ListedQueue {
     /// Creates an entry. For authors of a [`Backend`](super::Backend).
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), group: None, stats: None, oldest: None }
+        Self { name: name.into(), group: None, stats: None, oldest: None, has_consumers: None }
     }
 
     /// Sets [`group`](Self::group).

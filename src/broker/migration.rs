@@ -1,7 +1,5 @@
 //! Updates the schema of a broker that keeps its queues in tables.
 
-use futures::future::BoxFuture;
-
 use super::Broker;
 use crate::error::Result;
 
@@ -27,17 +25,9 @@ impl Broker {
     /// `Refused` if the user does not own the schema. A [transient](crate::Error::is_transient) error if other
     /// transactions keep the tables locked. Nothing has changed then, so call it again.
     pub async fn migrate(&self) -> Result<Option<Migration>> {
-        match self.backend("migrate")?.migrator() {
-            Some(migrator) => migrator.0.migrate().await,
+        match self.builtin("migrate")? {
+            Some(backend) => backend.migrate().await,
             None => Ok(None),
         }
     }
 }
-
-pub(crate) trait Migrating: Sync {
-    fn migrate(&self) -> BoxFuture<'_, Result<Option<Migration>>>;
-}
-
-/// Leads from a built-in [`Backend`](super::Backend) to its private methods. Other crates cannot name it.
-#[allow(missing_debug_implementations, unnameable_types)]
-pub struct Migrator<'a>(pub(crate) &'a dyn Migrating);

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use futures::future::BoxFuture;
 
-use super::{Backend, Broker};
+use super::{Backend, Broker, Key, Part};
 use crate::error::Result;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -15,9 +15,12 @@ use crate::source::SourceOptions;
 const FIRST_PAGE: usize = 10;
 const LARGEST_PAGE: usize = 500;
 
+type Visit<'a> = dyn FnMut(Message, Key) -> ControlFlow<()> + Send + 'a;
+
 /// Takes the messages of a [`Backend::scan`], and sets the size of its pages.
 pub struct Visitor<'a> {
-    visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send),
+    visit: &'a mut Visit<'a>,
+    part: Part,
     left: usize,
     seen: usize,
     /// The size of the recent large messages.
@@ -28,8 +31,13 @@ impl<'a> Visitor<'a> {
     /// The size at which a page should end.
     pub(crate) const PAGE_BYTES: usize = 8 << 20;
 
-    pub(crate) fn new(limit: usize, visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send)) -> Self {
-        Self { visit, left: limit, seen: 0, typical_bytes: 1 }
+    /// Only the [`LiveFacts`](super::LiveFacts) of a broker allow another part than `Browsed`.
+    pub(crate) fn new(part: Part, limit: usize, visit: &'a mut Visit<'a>) -> Self {
+        Self { visit, part, left: limit, seen: 0, typical_bytes: 1 }
+    }
+
+    pub(crate) fn part(&self) -> Part {
+        self.part
     }
 
     /// Returns the number of messages to read next, or 0 if the scan must end.
@@ -42,12 +50,18 @@ impl<'a> Visitor<'a> {
 
     /// Takes a message. Ignores it if no more are [wanted](Self::wanted).
     pub fn visit(&mut self, message: Message) {
+        self.visit_at(message, Key::Fixed("the broker cannot change this message in its place"));
+    }
+
+    /// Takes a message with the key by which it can be changed.
+    pub(crate) fn visit_at(&mut self, message: Message, key: Key) {
         if self.left == 0 {
             return;
         }
         self.seen += 1;
         self.typical_bytes = message.size().max(self.typical_bytes - self.typical_bytes / LARGEST_PAGE);
-        self.left = if (self.visit)(message).is_break() { 0 } else { self.left - 1 };
+        self.left =
+            if (self.visit)(message.without_error_header(), key).is_break() { 0 } else { self.left - 1 };
     }
 
     /// Returns the highest number of messages that may still be wanted.
@@ -117,18 +131,18 @@ async fn collect(
     limit: usize,
 ) -> Result<Vec<Message>> {
     let mut messages = Vec::new();
-    let mut keep = |message| {
+    let mut keep = |message, _| {
         messages.push(message);
         ControlFlow::Continue(())
     };
-    backend.scan(queue, options, Visitor::new(limit, &mut keep)).await?;
+    backend.scan(queue, options, Visitor::new(Part::Browsed, limit, &mut keep)).await?;
     Ok(messages)
 }
 
 #[test]
 fn pages_grow_and_shrink_with_the_size_of_their_messages() {
-    let mut ignore = |_| ControlFlow::Continue(());
-    let mut visitor = Visitor::new(5_000, &mut ignore);
+    let mut ignore = |_, _| ControlFlow::Continue(());
+    let mut visitor = Visitor::new(Part::Browsed, 5_000, &mut ignore);
     let mut after = |count, bytes| {
         let message = Message::new(vec![0; bytes]);
         (0..count).for_each(|_| visitor.visit(message.clone()));

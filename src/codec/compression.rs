@@ -127,6 +127,23 @@ pub(crate) fn plain_body(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
     plain_body_within(message, MAX_BYTES)
 }
 
+/// Removes the labels that name a compression, for a message that gets a plain body.
+pub(crate) fn without_labels(message: Message) -> Message {
+    let names_compression = |label: &str| Format::all_in(label).next().is_some();
+    let mut headers = message.headers().clone();
+    for name in HEADERS {
+        if headers.get(name).and_then(|label| label.as_str()).is_some_and(names_compression) {
+            headers.remove(name);
+        }
+    }
+    let message = message.with_headers(headers);
+    if message.content_encoding().is_some_and(names_compression) {
+        message.without_content_encoding()
+    } else {
+        message
+    }
+}
+
 /// Like [`plain_body`], with another limit. The limit does not apply to a body that is not compressed.
 pub(crate) fn plain_body_within(message: &Message, max_bytes: usize) -> Result<Cow<'_, [u8]>, BoxError> {
     let body = &message.body()[..];

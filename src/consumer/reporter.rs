@@ -19,6 +19,9 @@ use crate::error::{Chain, Error, ErrorKind, Result, catch_async};
 use crate::handler::{CallEvent, HandlerError, Observer, Outcome, emit};
 use crate::source::{Nack, Settlement};
 
+/// A message from further in the future has a wrong time, such as milliseconds in place of seconds.
+const MAX_SKEW: Duration = Duration::from_secs(60);
+
 /// Messages whose settlements have started together.
 pub(super) struct Settling {
     pub(super) messages: Vec<Box<InFlight>>,
@@ -103,8 +106,19 @@ impl Reporter {
             outcome: decision.outcome.clone(),
             settlement: decision.settlement.clone(),
             settle_error: result.clone().err(),
+            waited: self.waited(in_flight, now),
             handling: decision.ended.saturating_duration_since(*since),
             settling: now.saturating_duration_since(decision.ended),
+        }
+    }
+
+    fn waited(&self, InFlight { message, decision, .. }: &InFlight, now: Instant) -> Option<Duration> {
+        let is_first_call = message.attempt() == 1 && !matches!(decision.outcome, Outcome::NotCalled);
+        let ready_at = message.ready_at().filter(|_| is_first_call && message.last_error().is_none())?;
+        let began = self.control.clock.wall().checked_sub(now.saturating_duration_since(decision.began))?;
+        match began.duration_since(ready_at) {
+            Ok(waited) => Some(waited),
+            Err(early) => (early.duration() <= MAX_SKEW).then_some(Duration::ZERO),
         }
     }
 }

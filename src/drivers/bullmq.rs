@@ -1,5 +1,6 @@
 #![doc = include_str!("../guide/brokers/bullmq.md")]
 
+mod activity;
 mod backend;
 mod browse;
 mod checks;

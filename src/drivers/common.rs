@@ -21,6 +21,8 @@ pub(crate) mod facts;
 pub(crate) mod fuzz;
 #[cfg(any(feature = "kafka", feature = "sqlite"))]
 pub(crate) mod logs;
+#[cfg(any(feature = "bullmq", feature = "kafka"))]
+pub(crate) mod memo;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod pushed;
 #[cfg(feature = "_network")]

@@ -1,5 +1,6 @@
 #![doc = include_str!("../guide/brokers/kafka.md")]
 
+mod activity;
 mod admin;
 mod backend;
 mod browse;

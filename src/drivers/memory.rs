@@ -208,7 +208,7 @@ impl MemoryQueue {
 
     /// Returns the messages that wait for a consumer, oldest first.
     pub fn messages(&self) -> Vec<Message> {
-        self.with(|queue| queue.page(&mut 0, usize::MAX))
+        self.with(|queue| queue.messages())
     }
 
     /// Returns the messages that were received and are not settled, in the order of their fetch.
@@ -272,7 +272,7 @@ impl MemoryQueue {
     pub fn dead_letters(&self) -> Vec<Message> {
         let (now, mut store) = (self.shared.clock.now(), self.shared.lock());
         let letters = store.queue_at(now, &dead_letter_queue(&self.name));
-        letters.map_or(Vec::new(), |queue| queue.page(&mut 0, usize::MAX))
+        letters.map_or(Vec::new(), |queue| queue.messages())
     }
 
     /// Makes the next operation of this kind fail. Several errors for the same operation are returned one by one.

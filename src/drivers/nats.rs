@@ -3,6 +3,7 @@
 mod api;
 mod backend;
 mod browse;
+mod changes;
 mod checks;
 mod claims;
 mod connection;

@@ -5,6 +5,7 @@ mod backend;
 mod bookmark;
 mod browse;
 mod cancel;
+mod changes;
 mod checks;
 mod connection;
 mod driver;

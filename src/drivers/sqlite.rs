@@ -4,6 +4,7 @@ mod backend;
 #[cfg_attr(not(target_os = "linux"), path = "sqlite/no_bell.rs")]
 mod bell;
 mod browse;
+mod changes;
 mod checks;
 mod clock;
 mod connection;

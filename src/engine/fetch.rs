@@ -181,7 +181,7 @@ impl<D: Driver> Shared<D> {
         }
         state.pace.feed(now);
         for (message, token) in messages {
-            let claim = Claim::new(token, leased_at);
+            let (message, claim) = (message.without_error_header(), Claim::new(token, leased_at));
             state.budget.observe(message.size());
             if state.is_closing() {
                 self.start(state, claim, Action::Requeue);

@@ -68,9 +68,10 @@ impl<D: Driver> Shared<D> {
                 state.postponements.remove(&message);
                 Action::Remove
             }
-            Settlement::Nack(Nack::Retry { delay, .. }) => {
+            Settlement::Nack(Nack::Retry { delay, ref cause }) => {
                 let attempt = message.attempt().saturating_add(1);
-                Action::Retry { message: message.with_attempt(attempt), delay: delay.unwrap_or_default() }
+                let message = message.with_attempt(attempt).with_last_error(cause.to_string());
+                Action::Retry { message, delay: delay.unwrap_or_default() }
             }
             Settlement::Nack(Nack::DeadLetter { ref cause }) => {
                 state.postponements.remove(&message);
@@ -88,11 +89,11 @@ impl<D: Driver> Shared<D> {
                 Action::DeadLetter(letter.write_to(&message))
             }
             Settlement::Nack(Nack::RequeueNow { .. }) => Action::Requeue,
-            Settlement::Nack(Nack::RequeueAfter { delay, .. }) => {
+            Settlement::Nack(Nack::RequeueAfter { delay, ref cause }) => {
                 if !self.capabilities.exact_attempts {
                     state.postponements.update(&message, |count| *count = count.saturating_add(1));
                 }
-                Action::Retry { message, delay }
+                Action::Retry { message: message.with_last_error(cause.to_string()), delay }
             }
         }
     }

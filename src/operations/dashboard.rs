@@ -1,5 +1,4 @@
-//! Queues and dead letters in a browser: live counts, dead letters by cause, and redrives and purges with a
-//! confirmation.
+//! Queues in a browser: live counts, waiting messages, dead letters by cause, and repairs with a confirmation.
 //!
 //! The command `windlass dashboard` serves it. In your own service, it is a router for axum 0.8:
 //!
@@ -35,33 +34,41 @@
 //! While a page is open, the dashboard counts the queues every 2 s, or less often if counting would take more than a
 //! fifth of the time. Its charts show up to 15 minutes of that time. It reads dead letters only when you open a queue
 //! or a dead letter, because reading adds to their attempts on SQS, and can change their order on RabbitMQ.
+//!
+//! The route `/metrics` has the [gauges](crate::overview::QueueMetrics) of the same counts, with the same rules of access.
 
 mod access;
 mod actions;
 mod chart;
+mod editor;
 mod jobs;
 mod letters;
-mod monitor;
+mod marks;
+mod message;
 mod page;
 mod queues;
 mod selection;
 mod text;
+mod waiting;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use self::access::Access;
-use self::jobs::Jobs;
-use self::monitor::Monitor;
+use self::jobs::{Jobs, Task};
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
-use crate::overview::Overview;
+use crate::overview::monitor::Monitor;
+use crate::overview::{Overview, QueueMetrics};
 use crate::precompiled::Precompiled;
 
 /// The length of the shortest token.
@@ -83,7 +90,7 @@ pub struct Dashboard {
 struct App {
     overview: Overview,
     is_read_only: bool,
-    monitor: Monitor,
+    monitor: Arc<Monitor>,
     jobs: Jobs,
 }
 
@@ -105,13 +112,13 @@ impl Dashboard {
         self
     }
 
-    /// Turns off redrives and purges. Default: false.
+    /// Turns off all changes: redrives, purges, edits, and those of waiting messages and of queues. Default: false.
     pub fn read_only(mut self, is_read_only: bool) -> Self {
         self.is_read_only = is_read_only;
         self
     }
 
-    /// Returns the routes, which can be nested at any path. Dropping them stops the redrives and purges that run.
+    /// Returns the routes, which can be nested at any path. Dropping them stops the repairs that run.
     ///
     /// # Errors
     ///
@@ -120,7 +127,7 @@ impl Dashboard {
         self.build().map(|(router, _)| router)
     }
 
-    /// Serves the dashboard until `stop` completes. Then stops the redrives and purges that run.
+    /// Serves the dashboard until `stop` completes. Then stops the repairs that run.
     ///
     /// # Errors
     ///
@@ -179,7 +186,7 @@ impl Dashboard {
     fn build<S>(self) -> Result<(Router<S>, Arc<App>)> {
         self.check_token()?;
         let Self { overview, access, is_read_only } = self;
-        let (monitor, jobs) = (Monitor::new(overview.clone()), Jobs::new(overview.broker.clock()));
+        let (monitor, jobs) = (Arc::new(Monitor::new(overview.clone())), Jobs::new(overview.broker.clock()));
         let app = Arc::new(App { overview, is_read_only, monitor, jobs });
         // All pages are side by side, so that relative links work behind any prefix.
         let router = Router::new()
@@ -191,8 +198,17 @@ impl Dashboard {
             .route("/queue", get(letters::queue))
             .route("/queue-live", get(queues::queue_live))
             .route("/letter", get(letters::letter))
-            .route("/plan-redrive", post(actions::plan_redrive))
-            .route("/plan-purge", post(actions::plan_purge))
+            .route("/messages", get(waiting::list))
+            .route("/message", get(waiting::one))
+            .route("/metrics", get(metrics))
+            .route("/edit", get(editor::form))
+            .route("/plan-edit", post(editor::plan))
+            .route("/plan-redrive", actions::plan(Task::Redrive))
+            .route("/plan-purge", actions::plan(Task::Purge))
+            .route("/plan-run-now", actions::plan(Task::RunNow))
+            .route("/plan-delete", actions::plan(Task::Delete))
+            .route("/plan-empty", actions::plan(Task::Empty))
+            .route("/plan-delete-queue", actions::plan(Task::DeleteQueue))
             .route("/job", get(actions::job))
             .route("/job-live", get(actions::job_live))
             .route("/run", post(actions::run))
@@ -200,6 +216,10 @@ impl Dashboard {
             .route_layer(axum::middleware::from_fn_with_state((access, is_read_only), access::guard));
         Ok((router.with_state(Arc::clone(&app)), app))
     }
+}
+
+async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, QueueMetrics::CONTENT_TYPE)], QueueMetrics(Arc::clone(&app.monitor)).render().await)
 }
 
 fn invalid(text: String) -> Error {

@@ -52,8 +52,9 @@
 //! time, and started again. A redriven message is published and confirmed before its dead letter is deleted, so a crash
 //! can leave a duplicate, but loses nothing.
 //!
-//! Dead letters that a run does not select stay in the queue. Some move to its end, for example if there are more than
-//! 1,000.
+//! Dead letters that a run does not select stay in the queue. On PostgreSQL, SQLite and Redis, a purge does not touch them,
+//! nor does a redrive of up to 100 [ids](DeadLetters::id). Otherwise, some move to the end of the queue, for example if there are
+//! more than 1,000.
 //!
 //! In a shared dead-letter queue, those of other queues move only if there are more than 10,000 or 32 MiB. One of them
 //! never moves if it names no queue, or if the broker itself has dead-lettered it, because a copy would lose its
@@ -61,8 +62,11 @@
 
 mod action;
 mod breakdown;
+mod edit;
 mod filter;
+mod in_place;
 mod kinds;
+mod newest;
 mod pass;
 mod plan;
 mod run;
@@ -76,11 +80,12 @@ use std::time::{Duration, SystemTime};
 use futures::future::{BoxFuture, FutureExt, Shared};
 
 pub use breakdown::{Breakdown, CauseGroup};
+pub use edit::Edit;
 pub use plan::Plan;
 
 pub(super) use action::Action;
 #[cfg(feature = "dashboard")]
-pub(super) use {breakdown::Tally, filter::fingerprint, kinds::kind_of};
+pub(super) use {breakdown::Tally, newest::Newest};
 
 use self::filter::{Filter, Selector};
 use crate::broker::{Broker, Copying};
@@ -100,6 +105,8 @@ pub struct DeadLetters {
     /// The time from which ages count, if it is not the start of the command.
     now: Option<SystemTime>,
     limit: usize,
+    is_newest_first: bool,
+    edit: Option<Edit>,
     rate: Option<u32>,
     stop: Shared<BoxFuture<'static, ()>>,
     on_progress: Arc<dyn Fn(&Summary) + Send + Sync>,
@@ -115,6 +122,8 @@ impl DeadLetters {
             filter: Filter::default(),
             now: None,
             limit: usize::MAX,
+            is_newest_first: false,
+            edit: None,
             rate: None,
             stop: pending().boxed().shared(),
             on_progress: Arc::new(|_| {}),
@@ -142,13 +151,13 @@ impl DeadLetters {
     /// The kind is the one that a router has [recorded](crate::source::Cause::kind), or else the one that the publisher
     /// has [set](crate::Message::with_kind).
     pub fn kind(mut self, kind: impl Into<String>) -> Self {
-        self.filter.kinds.push(kind.into());
+        self.filter.conditions.kinds.push(kind.into());
         self
     }
 
     /// Selects the message with this id. Call it again to add another id.
     pub fn id(mut self, id: impl Into<String>) -> Self {
-        self.filter.ids.push(id.into());
+        self.filter.conditions.ids.push(id.into());
         self
     }
 
@@ -156,13 +165,13 @@ impl DeadLetters {
     ///
     /// The error of a [`CauseGroup`] works, too, with its `#` for words with digits.
     pub fn error_contains(mut self, text: impl Into<String>) -> Self {
-        self.filter.errors.push(text.into());
+        self.filter.conditions.errors.push(text.into());
         self
     }
 
     /// Selects messages that have this header, with any value.
     pub fn has_header(mut self, name: impl Into<String>) -> Self {
-        self.filter.headers.push((name.into(), None));
+        self.filter.conditions.headers.push((name.into(), None));
         self
     }
 
@@ -170,7 +179,7 @@ impl DeadLetters {
     ///
     /// Call it again to add another value, or to require another header as well.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.filter.headers.push((name.into(), Some(value.into())));
+        self.filter.conditions.headers.push((name.into(), Some(value.into())));
         self
     }
 
@@ -179,15 +188,14 @@ impl DeadLetters {
     /// A [compressed](crate::codec#compression) body is searched in its plain form. If it cannot be decompressed, it is
     /// searched as it was sent.
     pub fn body_contains(mut self, text: impl Into<String>) -> Self {
-        self.filter.texts.push(text.into());
+        self.filter.conditions.texts.push(text.into());
         self
     }
 
-    /// Selects one [`CauseGroup`], and the dead letters with one [`fingerprint`].
+    /// Selects one [`CauseGroup`], and replaces the conditions that waiting messages have, too.
     #[cfg(feature = "dashboard")]
-    pub(super) fn exactly(mut self, group: Option<u64>, fingerprint: Option<u64>) -> Self {
-        self.filter.group = group;
-        self.filter.fingerprints = fingerprint.map(|fingerprint| Arc::new([fingerprint].into()));
+    pub(super) fn exactly(mut self, group: Option<u64>, conditions: super::conditions::Conditions) -> Self {
+        (self.filter.group, self.filter.conditions) = (group, conditions);
         self
     }
 
@@ -207,6 +215,18 @@ impl DeadLetters {
     pub fn limit(mut self, count: usize) -> Self {
         self.limit = count;
         self
+    }
+
+    /// Lists the newest dead letters first, and lets a [limit](Self::limit) select those. A redrive keeps their order.
+    ///
+    /// Each command then reads the whole queue, and holds as many dead letters as the limit allows.
+    pub fn newest_first(self) -> Self {
+        Self { is_newest_first: true, ..self }
+    }
+
+    /// Sets changes that a redrive applies to each selected dead letter. The copy keeps its id.
+    pub fn edit(self, edit: Edit) -> Self {
+        Self { edit: Some(edit), ..self }
     }
 
     /// Sets how many dead letters are redriven or deleted per second. Default: as many as the broker can take.
@@ -308,8 +328,8 @@ impl fmt::Debug for DeadLetters {
         f.debug_struct("DeadLetters")
             .field("queue", &self.queue)
             .field("causes", &self.filter.causes)
-            .field("kinds", &self.filter.kinds)
-            .field("ids", &self.filter.ids)
+            .field("kinds", &self.filter.conditions.kinds)
+            .field("ids", &self.filter.conditions.ids)
             .finish_non_exhaustive()
     }
 }

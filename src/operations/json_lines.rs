@@ -47,6 +47,7 @@
 
 mod headers;
 mod import;
+mod lines;
 mod native;
 
 use std::borrow::Cow;

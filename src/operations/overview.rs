@@ -15,14 +15,26 @@
 //! # }
 //! ```
 //!
-//! An overview delivers no message, so it can be read as often as the broker can count.
+//! An overview delivers no message, so it can be read as often as the broker can count. A [`Watch`] also shows if each
+//! backlog grows or shrinks, and [`QueueMetrics`] turns the counts into gauges.
+
+mod history;
+mod metrics;
+pub(super) mod monitor;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::broker::{Broker, ListedQueue, QueueStats};
+pub use self::history::{Stuck, Trend};
+pub use self::metrics::QueueMetrics;
+
+#[cfg(feature = "dashboard")]
+pub(super) use self::history::{HISTORY, History};
+
+use self::history::Histories;
+use crate::broker::{Broker, ListedQueue, Presence, QueueStats, Survey};
 use crate::dead_letters::{DeadLetters, Location};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::precompiled::Precompiled;
@@ -31,6 +43,9 @@ use crate::source::SourceOptions;
 
 /// The number of queues that are counted at once.
 const MAX_CONCURRENT: usize = 8;
+
+/// The time within which any idle consumer takes a ready message.
+const PICKUP_LIMIT: Duration = Duration::from_secs(3);
 
 /// A choice of queues to count.
 #[derive(Debug, Clone)]
@@ -53,6 +68,17 @@ pub struct QueueStatus {
     pub dead_letter_queue: Option<String>,
     /// The numbers, or the reason why they are unknown.
     pub counts: Result<Counts>,
+    /// The reason why the backlog does not move. A [`Watch`] also notices consumers that hang.
+    pub stuck: Option<Stuck>,
+    /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
+    pub trend: Option<Trend>,
+}
+
+/// An [`Overview`] that remembers its counts, and so knows the [trend](QueueStatus::trend) of each queue.
+#[derive(Debug)]
+pub struct Watch {
+    overview: Overview,
+    histories: Histories,
 }
 
 /// The numbers of a queue. Each is `None` if the broker does not report it.
@@ -69,6 +95,41 @@ pub struct Counts {
     pub dead_letters: Option<u64>,
     /// The time for which the oldest ready message has waited.
     pub oldest: Option<Duration>,
+    /// The age of the oldest message that is ready or in flight, since its publish or the end of its delay.
+    pub oldest_unfinished: Option<Duration>,
+    /// True if anything consumes the queue. Most brokers cannot tell while the queue is empty.
+    pub has_consumers: Option<bool>,
+}
+
+impl Counts {
+    /// Returns the number of messages that need a consumer now: those that are ready or in flight.
+    ///
+    /// It includes retries that are due, and the messages of crashed consumers. So no message is stranded while it is 0.
+    pub fn backlog(&self) -> u64 {
+        self.ready.saturating_add(self.in_flight.unwrap_or(0))
+    }
+}
+
+impl QueueStatus {
+    fn is_dead_letter_queue(&self) -> bool {
+        self.dead_letter_queue.as_ref() == Some(&self.queue) || origin_of(&self.queue).is_some()
+    }
+}
+
+impl Watch {
+    /// Counts the queues, and compares them with the counts of the last minute.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Overview::read`].
+    pub async fn read(&mut self) -> Result<Vec<QueueStatus>> {
+        let (mut statuses, now) = (self.overview.read().await, self.overview.broker.clock().now());
+        match &mut statuses {
+            Ok(statuses) => self.histories.record(statuses, now),
+            Err(_) => self.histories.record_outage(now),
+        }
+        statuses
+    }
 }
 
 /// A queue that is about to be counted.
@@ -87,7 +148,13 @@ impl Overview {
 
     /// Chooses only these queues, which needs no permission to list them. An empty list chooses all.
     pub fn queues(mut self, queues: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.names = queues.into_iter().map(|queue| queue.as_ref().to_owned()).collect();
+        let mut seen = HashSet::new();
+        // Prometheus refuses a scrape that has a queue twice.
+        self.names = queues
+            .into_iter()
+            .map(|queue| queue.as_ref().to_owned())
+            .filter(|name| seen.insert(name.clone()))
+            .collect();
         self
     }
 
@@ -95,6 +162,11 @@ impl Overview {
     pub fn options(mut self, options: SourceOptions) -> Self {
         self.options = options;
         self
+    }
+
+    /// Returns a watch of these queues, for repeated counts.
+    pub fn watch(self) -> Watch {
+        Watch { overview: self, histories: Histories::default() }
     }
 
     /// Counts the queues. If one cannot be counted, its status has the error.
@@ -144,7 +216,7 @@ impl Overview {
         DeadLetters::new(&self.broker, queue).options(self.options_for(group))
     }
 
-    fn options_for(&self, group: Option<&str>) -> SourceOptions {
+    pub(super) fn options_for(&self, group: Option<&str>) -> SourceOptions {
         SourceOptions { group: group.map(str::to_owned), ..self.options.clone() }
     }
 
@@ -184,16 +256,22 @@ impl Overview {
             }
             _ => self.count(&entry).await,
         };
-        Ok(QueueStatus {
+        let mut status = QueueStatus {
             queue: entry.queue.name,
             group: entry.queue.group,
             dead_letter_queue: entry.location.ok().map(|location| location.queue),
             counts: unless_disconnected(counts)?,
-        })
+            stuck: None,
+            trend: None,
+        };
+        status.stuck =
+            status.counts.as_ref().ok().filter(|_| !status.is_dead_letter_queue()).and_then(Stuck::of);
+        Ok(status)
     }
 
     async fn count(&self, Entry { queue, options, letters, location }: &Entry) -> Result<Counts> {
-        let QueueStats { ready, delayed, in_flight } = self.broker.stats_with(&queue.name, options).await?;
+        let Survey { stats, presence, oldest_other } = self.broker.survey(&queue.name, options).await?;
+        let QueueStats { ready, delayed, in_flight } = stats;
         let dead_letters = match async { letters.count_in(location.as_ref().map_err(Error::clone)?).await }
             .await
         {
@@ -209,7 +287,14 @@ impl Overview {
             tracing::debug!(target: "windlass::overview", error = %Escaped(Chain(&error)), "the age of the oldest message is unknown");
             None
         });
-        Ok(Counts { ready, delayed, in_flight, dead_letters, oldest })
+        let oldest_unfinished = oldest.max(oldest_other);
+        let has_consumers = match presence {
+            Presence::Present => Some(true),
+            Presence::Absent => Some(false),
+            Presence::Silent => (oldest_unfinished >= Some(PICKUP_LIMIT)).then_some(false),
+            Presence::Unknown => None,
+        };
+        Ok(Counts { ready, delayed, in_flight, dead_letters, oldest, oldest_unfinished, has_consumers })
     }
 
     /// Combines the numbers of a management API with those of the connection, which are fresher.
@@ -224,7 +309,16 @@ impl Overview {
     ) -> Result<Counts> {
         let QueueStats { ready, delayed, in_flight } = stats;
         let dead_letters = dead.and_then(|dead| dead.stats).map(|stats| stats.ready);
-        let reported = Counts { ready, delayed, in_flight, dead_letters, oldest: entry.queue.oldest };
+        let ListedQueue { oldest, has_consumers, .. } = entry.queue;
+        let reported = Counts {
+            ready,
+            delayed,
+            in_flight,
+            dead_letters,
+            oldest,
+            oldest_unfinished: oldest,
+            has_consumers,
+        };
         if dead.is_none() {
             return Ok(reported);
         }
@@ -232,9 +326,12 @@ impl Overview {
             Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed) => {
                 Ok(reported)
             }
-            fresh => {
-                fresh.map(|Counts { ready, dead_letters, .. }| Counts { ready, dead_letters, ..reported })
-            }
+            fresh => fresh.map(|Counts { ready, dead_letters, has_consumers, .. }| Counts {
+                ready,
+                dead_letters,
+                has_consumers,
+                ..reported
+            }),
         }
     }
 }

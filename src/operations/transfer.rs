@@ -259,7 +259,7 @@ impl Transfer {
                 Either::Right(ready(Outcome::Failed(error.with_context("message", message.id()), receipt)))
             }
         };
-        let copies = self.to.publish_stream(&self.destination, deliveries.map(split), MAX_UNSETTLED);
+        let copies = self.to.publish_stream(&self.destination, deliveries.map(split), MAX_UNSETTLED, None);
         let keeper = BackgroundKeeper::new(Arc::clone(&round.source));
         let (mut outcomes, mut held, mut result) =
             (copies.map(ack).buffered(MAX_UNSETTLED), Vec::new(), Ok(()));

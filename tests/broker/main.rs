@@ -16,6 +16,7 @@ mod history;
 mod imitation;
 #[cfg(feature = "json")]
 mod json_lines;
+mod live;
 mod once;
 mod options;
 mod overview;

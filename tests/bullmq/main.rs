@@ -34,6 +34,7 @@ mod faults;
 mod idle;
 mod interference;
 mod ledger;
+mod live;
 mod mixed;
 mod once;
 mod permissions;

@@ -37,6 +37,7 @@ async fn expect_each_metric_once(render: impl Fn() -> Vec<String>) {
         r#"windlass_dead_letters_total{queue="orders",cause="terminal"} 1"#,
         r#"windlass_settle_errors_total{queue="orders",kind="timeout"} 1"#,
         r#"windlass_handler_duration_seconds_count{queue="orders",outcome="done"} 2"#,
+        r#"windlass_message_wait_seconds_count{queue="orders"} 3"#,
         r#"windlass_settle_duration_seconds_count{queue="orders"} 3"#,
         r#"windlass_consumers_holding_back{queue="orders",reason="paused"} 1"#,
     ]);
@@ -46,7 +47,7 @@ async fn expect_each_metric_once(render: impl Fn() -> Vec<String>) {
         let prefix = r#"windlass_last_success_timestamp_seconds{queue="orders"} "#;
         let time = page.lines().find_map(|line| line.strip_prefix(prefix)).expect("the time of the last ack");
         assert!(time.parse::<f64>().unwrap() > 1e9, "{time}");
-        assert_eq!(page.matches("# HELP windlass_").count(), 8, "{page}");
+        assert_eq!(page.matches("# HELP windlass_").count(), 9, "{page}");
     }
 }
 

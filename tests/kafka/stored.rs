@@ -11,7 +11,7 @@ use windlass::source::Nack;
 use crate::java::{self, Raw};
 use crate::steps::{ack_all, bodies, nack_all};
 use crate::support::kafka::Kafka;
-use crate::support::stored::{AT, BODY, assert_dead_letter, assert_order, cause, order, recent};
+use crate::support::stored::{AT, BODY, LAST_ERROR, assert_dead_letter, assert_order, cause, order, recent};
 use crate::support::{receive, until};
 
 const COPY: &str = "windlass:7d444840-9dc0-41d1-b245-5ffdce74fad2";
@@ -114,7 +114,10 @@ async fn records_retries_and_dead_letters_are_written_as_in_format_3() {
     let found = sorted(java::read("new.v1.writers.retry").await.remove(0));
     let due = number_in(&found, "windlass-due");
     recent(due / 1_000);
-    assert_eq!(found, sorted(retry(copy(key_of(&found), "new.v1@writers", origin), due)));
+    assert_eq!(
+        found,
+        sorted(retry(copy(key_of(&found), "new.v1@writers", origin), due).header(LAST_ERROR, "test"))
+    );
     assert_eq!(
         kafka.committed("writers.new_v1.retry", "new.v1.writers.retry", 0).await,
         Some((1, "".into()))

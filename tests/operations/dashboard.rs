@@ -184,7 +184,7 @@ async fn dead_letters_with_the_same_id_and_body_have_their_own_pages() {
         memory.queue("orders.dlq").publish(letter("twin", "terminal", "").with_header("tenant", tenant));
     }
     let web = Web::serve(dashboard).await;
-    let page = web.get("queue?name=orders&id=twin").await;
+    let page = web.get("queue?name=orders&id=twin&oldest_first=true").await;
     let query = page.rsplit("href=\"letter").next().unwrap().split('"').next().unwrap().replace("&#38;", "&");
     assert!(web.get(&format!("letter{query}")).await.contains("globex"));
     web.confirm(&web.plan(&format!("plan-purge{query}")).await).await;

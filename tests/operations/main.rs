@@ -10,10 +10,13 @@ mod copies;
 mod dashboard;
 #[cfg(feature = "kafka")]
 mod effects_ledger;
+mod habits;
 mod inbox;
 mod kinds;
 mod listing;
+mod live;
 mod moving;
+mod pages;
 mod program;
 mod rabbitmq;
 mod relay;

@@ -40,8 +40,8 @@ impl Web {
         let mut notes = BufReader::new(child.stderr.as_mut().unwrap()).lines();
         let url = loop {
             let line = bounded("the dashboard starts", notes.next_line()).await.unwrap().expect("an address");
-            if let Some((_, url)) = line.split_once("the dashboard is at ") {
-                break url.to_owned();
+            if let Some((_, url)) = line.split_once(" at http://") {
+                break format!("http://{}", url.trim_end_matches("metrics"));
             }
         };
         Self { _program: Some(child), ..Self::new(url) }

@@ -11,7 +11,7 @@ use crate::released::SCHEMA as FORMAT_2;
 use crate::support::receive;
 use crate::support::stored::{
     AT, BODY, PROPERTIES, assert_dead_letter, assert_order, cause, dead_letter_properties, dead_lettered_at,
-    nack_next, order,
+    nack_next, order, retry_properties,
 };
 use crate::{connect, shared_server, url};
 
@@ -83,7 +83,7 @@ async fn messages_retries_and_dead_letters_are_written_as_in_format_2() {
     assert_eq!(row(&client).await, (r"orders order-7 \x00ff 1 0 -infinity f".into(), PROPERTIES.into()));
 
     nack_next(&broker, "orders", Nack::retry_after(Duration::from_secs(3_600), "test")).await;
-    assert_eq!(row(&client).await, (r"orders order-7 \x00ff 2 0 -infinity t".into(), PROPERTIES.into()));
+    assert_eq!(row(&client).await, (r"orders order-7 \x00ff 2 0 -infinity t".into(), retry_properties()));
 
     client.batch_execute("UPDATE windlass.messages SET due_at = now()").await.unwrap();
     nack_next(&broker, "orders", Nack::dead_letter(cause())).await;

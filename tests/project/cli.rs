@@ -1,21 +1,19 @@
-#[path = "../../src/bin/windlass/args.rs"]
+#[path = "../../src/bin/windlass"]
 #[allow(dead_code)] // `main` uses the rest
-mod args;
-#[path = "../../src/bin/windlass/bodies.rs"]
-mod bodies;
-#[path = "../../src/bin/windlass/commands.rs"]
-mod commands;
-#[path = "../../src/bin/windlass/letters.rs"]
-mod letters;
-#[path = "../../src/bin/windlass/messages.rs"]
-mod messages;
-#[path = "../../src/bin/windlass/queues.rs"]
-mod queues;
-#[path = "../../src/bin/windlass/terminal.rs"]
-#[allow(dead_code)]
-mod terminal;
-#[path = "../../src/bin/windlass/views.rs"]
-mod views;
+pub(crate) mod program {
+    pub(crate) mod args;
+    mod bodies;
+    pub(crate) mod commands;
+    mod editing;
+    mod letters;
+    mod live;
+    mod messages;
+    mod queues;
+    mod servers;
+    mod status;
+    pub(crate) mod terminal;
+    mod views;
+}
 
 use std::process::Command;
 
@@ -25,8 +23,9 @@ use windlass::Message;
 use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::Nack;
 
-use self::args::Cli;
-use self::terminal::Exit;
+use self::program::args::Cli;
+use self::program::commands;
+use self::program::terminal::Exit;
 use crate::support::receive;
 
 /// Returns a queue with one waiting message and one dead letter per id.
@@ -44,23 +43,23 @@ async fn orders_with(ids: &[&str]) -> (MemoryBroker, MemoryQueue) {
     (memory, orders)
 }
 
-/// Runs a command, and answers its question. Returns its text, and whether it was complete.
-async fn run(memory: &MemoryBroker, line: &str, answer: bool) -> (String, bool) {
+/// Runs a command. Returns its text, and whether it was complete.
+async fn run(memory: &MemoryBroker, line: &str) -> (String, bool) {
     let cli = Cli::try_parse_from(format!("windlass {line}").split(' ')).unwrap();
     let broker = memory.broker();
-    let output = Box::pin(commands::run(&broker, None, &cli, async |_| answer)).await.unwrap();
+    let output = Box::pin(commands::run(&broker, None, &cli)).await.unwrap();
     (output.render(cli.json).unwrap(), output.exit == Exit::Done)
 }
 
 async fn run_json(memory: &MemoryBroker, line: &str) -> Value {
-    serde_json::from_str(&run(memory, &format!("--json {line}"), false).await.0).unwrap()
+    serde_json::from_str(&run(memory, &format!("--json {line}")).await.0).unwrap()
 }
 
 #[tokio::test]
 async fn create_adds_the_missing_queues() {
     let (memory, orders) = orders_with(&["a"]).await;
     let expected = "queue orders exists\nqueue mails exists".to_owned();
-    assert_eq!(run(&memory, "create orders mails", false).await, (expected, true));
+    assert_eq!(run(&memory, "create orders mails").await, (expected, true));
     assert_eq!(run_json(&memory, "create mails").await, json!([{ "queue": "mails" }]));
     assert_eq!(run_json(&memory, "status mails").await[0]["dead_letters"], 0);
     assert_eq!((orders.messages().len(), orders.dead_letters().len()), (1, 1));
@@ -70,54 +69,51 @@ async fn create_adds_the_missing_queues() {
 async fn status_shows_each_queue_and_its_dead_letters() {
     let (memory, _) = orders_with(&["a", "b"]).await;
     memory.queue("mails");
-    let (text, _) = run(&memory, "status orders mails", false).await;
+    let (text, _) = run(&memory, "status orders mails").await;
     let rows: Vec<Vec<_>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows[1][..5], ["orders", "1", "0", "0", "2"]);
-    assert_eq!(rows[2], ["mails", "0", "0", "0", "0", "-"]);
+    assert_eq!(rows[2], ["mails", "0", "0", "0", "0", "-", "no", "-"]);
     let queue = json!({ "queue": "orders", "ready": 1, "delayed": 0, "in_flight": 0, "dead_letters": 2 });
     let mut found = run_json(&memory, "status orders").await;
-    assert!(found[0].as_object_mut().unwrap().remove("oldest_seconds").unwrap().is_u64());
+    let fields = found[0].as_object_mut().unwrap();
+    assert!(
+        ["oldest_seconds", "oldest_unfinished_seconds"]
+            .iter()
+            .all(|age| fields.remove(*age).unwrap().is_u64())
+    );
+    assert_eq!(
+        [fields.remove("has_consumers"), fields.remove("stuck")],
+        [Some(json!(false)), Some(json!("no_consumer"))]
+    );
     assert_eq!(found, json!([queue]));
 }
 
 #[tokio::test]
 async fn list_shows_reasons_and_peek_shows_a_body_that_cannot_control_the_terminal() {
     let (memory, _) = orders_with(&["a", "b"]).await;
-    let (list, _) = run(&memory, "dlq list orders", false).await;
+    let (list, _) = run(&memory, "dlq list orders").await;
     let rows: Vec<_> = list.lines().map(|line| line.split_whitespace().take(3).collect::<Vec<_>>()).collect();
     assert_eq!(rows, [["id", "cause", "attempts"], ["a", "terminal", "1"], ["b", "terminal", "1"]]);
 
-    let (peek, _) = run(&memory, "dlq peek orders --id b", false).await;
+    let (peek, _) = run(&memory, "dlq peek orders --id b").await;
     assert!(peek.contains("windlass-origin-queue") && !peek.contains('\u{1b}'), "{peek}");
     assert!(peek.ends_with("{\n  \"item\": \"\\u{1b}[2J\"\n}\n"), "{peek}");
     let letters = run_json(&memory, "dlq peek orders --id b").await;
     assert_eq!((&letters[0]["id"], &letters[0]["cause"]), (&json!("b"), &json!("terminal")));
-    assert_eq!(run(&memory, "dlq peek orders --id c", false).await.0, "no match among 2 dead letters");
+    assert_eq!(run(&memory, "dlq peek orders --id c").await.0, "no match among 2 dead letters");
     let (memory, _) = orders_with(&[]).await;
-    assert_eq!(run(&memory, "dlq list orders", false).await.0, "no dead letters");
+    assert_eq!(run(&memory, "dlq list orders").await.0, "no dead letters");
 }
 
 #[tokio::test]
 async fn redrive_reports_what_it_did() {
     let (memory, orders) = orders_with(&["a", "b", "c"]).await;
-    let (text, complete) = run(&memory, "dlq redrive orders --id a", false).await;
+    let (text, complete) = run(&memory, "dlq redrive orders --id a").await;
     assert_eq!(text, "1 of 3 dead letters redriven\n2 kept, because they do not match");
     assert!(complete);
     let summary = run_json(&memory, "dlq redrive orders --cause terminal -n 1 --rate 1000").await;
     assert_eq!(summary, json!({ "total": 2, "redriven": 1, "kept": 0, "foreign": 0 }));
     assert_eq!((orders.messages().len(), orders.dead_letters().len()), (3, 1));
-}
-
-#[tokio::test]
-async fn purge_needs_a_confirmation() {
-    let (memory, orders) = orders_with(&["a", "b"]).await;
-    let (text, complete) = run(&memory, "dlq purge orders --all", false).await;
-    assert!(text.contains("--yes") && !complete, "{text}");
-    assert_eq!(orders.dead_letters().len(), 2);
-    run(&memory, "dlq purge orders --id a", true).await;
-    assert_eq!(orders.dead_letters().len(), 1);
-    run(&memory, "dlq purge orders --all --yes", false).await;
-    assert_eq!(orders.dead_letters().len(), 0);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::support::rabbit::Node;
 use crate::support::{bounded, until};
 
 /// Returns the command that runs an example.
-fn example(name: &str) -> Command {
+pub(crate) fn example(name: &str) -> Command {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["run", "--quiet", "--locked", "--example", name]).kill_on_drop(true);
     // The same features and variables as those of the tests, so that cargo builds no dependency again.

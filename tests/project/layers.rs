@@ -17,6 +17,7 @@ const LAYERS: [&[&str]; 7] = [
         "fuzz",
         "inbox",
         "json_lines",
+        "live",
         "metrics",
         "open",
         "operations",

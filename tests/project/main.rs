@@ -13,6 +13,8 @@ mod errors;
 mod examples;
 mod layers;
 mod logs;
+#[cfg(all(unix, feature = "cli", feature = "metrics"))]
+mod monitoring;
 #[cfg(feature = "json")]
 mod orders;
 #[cfg(unix)]

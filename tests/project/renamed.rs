@@ -2,11 +2,6 @@
 
 #![allow(deprecated)]
 
-#[cfg(feature = "cli")]
-#[path = "../../src/bin/windlass/args.rs"]
-#[allow(dead_code, clippy::duplicate_mod)] // `cli` has its own private copy
-mod args;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -144,6 +139,8 @@ fn the_old_features_turn_on_their_successors() {
 #[test]
 fn younger_than_selects_like_newer_than() {
     use clap::Parser;
+
+    use crate::cli::program::args;
 
     for (flag, warns) in [("--younger-than", true), ("--newer-than", false)] {
         let mut cli = args::Cli::parse_from(["windlass", "dlq", "redrive", "orders.dlq", flag, "1h"]);

@@ -10,7 +10,7 @@ use windlass::source::Nack;
 use crate::support::receive;
 use crate::support::stored::{
     AT, BODY, PROPERTIES, assert_dead_letter, assert_order, cause, dead_letter_properties, dead_lettered_at,
-    nack_next, order, recent,
+    nack_next, order, recent, retry_properties,
 };
 use crate::{plain, run, start, url, with_queue};
 
@@ -96,9 +96,10 @@ async fn delayed_messages_are_written_as_in_format_2() {
     keys.remove("{orders}.swept"); // for 30 days
     keys.remove("{orders}.delayed.signal"); // for 10 s
     assert_eq!(Vec::from_iter(keys), ["orders", "{orders}.delayed", "{orders}.dlq"]);
-    for (delay, counts) in [(HOUR, &[("attempt", "2"), ("unsettled", "0")][..]), (2 * HOUR, &[])] {
+    let retry = (HOUR, &*retry_properties(), &[("attempt", "2"), ("unsettled", "0")][..]);
+    for (delay, properties, counts) in [retry, (2 * HOUR, PROPERTIES, &[])] {
         let (due, found): (u64, Fields) = cmd("EVAL").arg(POP).arg(0).query_async(&mut redis).await.unwrap();
-        assert_eq!(found, fields(PROPERTIES, counts));
+        assert_eq!(found, fields(properties, counts));
         recent(due / 1_000 - delay.as_secs());
     }
 }

@@ -20,6 +20,9 @@ pub(crate) const PROPERTIES: &str = concat!(
     r#""headers":{"tenant":"acme"}}"#,
 );
 
+/// The header that a retry has since then, in addition to its format. Earlier versions take it for one of the publisher.
+pub(crate) const LAST_ERROR: &str = "windlass-last-error";
+
 /// The time of the literal dead letters, in seconds since the Unix epoch.
 pub(crate) const AT: u64 = 1_700_000_000;
 
@@ -34,6 +37,11 @@ pub(crate) fn order() -> Message {
 
 pub(crate) fn cause() -> Cause {
     Cause::new("terminal").with_detail("declined")
+}
+
+/// Returns [`PROPERTIES`] with the one addition of a retry that has the cause `test`.
+pub(crate) fn retry_properties() -> String {
+    PROPERTIES.replace("}}", &format!(r#","{LAST_ERROR}":"test"}}}}"#))
 }
 
 /// Returns the properties of the dead-lettered [`order`] on PostgreSQL, Redis and SQS.

@@ -1,22 +1,28 @@
 //! The command line.
 
+pub(crate) mod letters;
+pub(crate) mod live;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::NonEmptyStringValueParser as Text;
 use clap::{Args, Parser, Subcommand};
 use windlass::connection::Settings;
 use windlass::source::{Body, SourceOptions};
 use windlass::{Error, ErrorKind, Result};
 
+use self::letters::Dlq;
+use self::live::Messages;
+pub(crate) use self::live::{Consent, Filter, WholeQueue};
+
 const AFTER_HELP: &str = "\
 Exit codes:
   0  done
   1  the broker cannot be reached, or refuses the request
-  2  the command line, the URL or a line of the input is invalid
+  2  the command line, the URL or a line of the input is invalid, or --read-only forbids the command
   3  the queue does not exist
-  4  you did not confirm a purge, or a command ended early or left messages behind
+  4  you did not confirm a change, or a command ended early or left messages behind
 
 Broker URLs:
   amqp://  amqps://  amqp10://  amqps10://  postgres://  redis://  rediss://  bullmq://  bullmqs://  nats://  sqs://REGION
@@ -26,11 +32,7 @@ Broker URLs:
 Environment variables such as WINDLASS_HOST, WINDLASS_PORT, WINDLASS_PASSWORD_FILE and WINDLASS_TLS_CA_FILE override
 parts of WINDLASS_URL. They do not apply to --url.";
 
-/// The options that select dead letters.
-const FILTERS: [&str; 9] =
-    ["causes", "kinds", "errors", "ids", "headers", "texts", "older_than", "newer_than", "limit"];
-
-/// Shows queues, publishes and moves messages, and finds, redrives and purges dead letters
+/// Shows queues and their messages, publishes and moves messages, and repairs queues and dead letters
 #[derive(Debug, Parser)]
 #[command(name = "windlass", version, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
@@ -42,6 +44,11 @@ pub(crate) struct Cli {
     /// Print JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,
+
+    /// Refuse all changes, also in the dashboard. `--dry-run` still works [default: true if WINDLASS_READ_ONLY is set to
+    /// anything but 0 or false]
+    #[arg(long, global = true)]
+    read_only: bool,
 
     /// The management API of RabbitMQ, such as `https://rabbit-1:15671`. It lists the queues, and `create` adds policies
     /// and dead-letter limits over it. The login is in WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD [default:
@@ -91,12 +98,23 @@ fn parse_body(text: &str) -> Result<Body, &'static str> {
 pub(crate) enum Command {
     /// Create queues and their dead-letter queues, unless they exist
     Create(Create),
-    /// Show the number of messages in queues, and the age of the oldest
+    /// Show the number of messages in queues, the age of the oldest, and if anything consumes them
     Status {
         /// The queues [default: all]
         #[arg(value_name = "QUEUE")]
         queues: Vec<String>,
+
+        /// Count again until Ctrl-C, and show if each backlog grows or shrinks. With `--json`, print one line for each count
+        #[arg(long, short)]
+        watch: bool,
+
+        /// The pause between two counts, such as 10s
+        #[arg(long, value_name = "TIME", default_value = "2s", requires = "watch", value_parser = humantime::parse_duration)]
+        interval: Duration,
     },
+    /// Work with the ready and the delayed messages of a queue
+    #[command(subcommand)]
+    Messages(Messages),
     /// Work with the dead letters of a queue
     #[command(subcommand)]
     Dlq(Dlq),
@@ -106,10 +124,21 @@ pub(crate) enum Command {
     Move(Move),
     /// Publish the messages of an outbox to their destinations, until Ctrl-C or SIGTERM
     Relay(Relay),
-    /// Show queues and dead letters in a browser
+    /// Delete the waiting messages of a queue. The queue and its dead letters stay
+    Empty(WholeQueue),
+    /// Delete a queue with its messages. Its dead letters stay
+    Delete(WholeQueue),
+    /// Show queues, messages and dead letters in a browser
     Dashboard(Serve),
+    /// Serve the counts of queues to Prometheus, and nothing else
+    Metrics(Metrics),
     /// Create or update the schema on PostgreSQL or SQLite, while services keep running
     Migrate,
+    /// Print the completions for a shell, as in `source <(windlass completions bash)`
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -132,6 +161,10 @@ pub(crate) struct Publish {
     /// A header for each message. Can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     pub(crate) headers: Vec<(String, String)>,
+
+    /// Deliver the messages after this time, such as 90s or 2h
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) delay: Option<Duration>,
 
     /// The size of the longest line [default: 32 MiB]
     #[arg(long, value_name = "BYTES", conflicts_with = "message")]
@@ -198,10 +231,17 @@ pub(crate) struct Serve {
     /// The address of the dashboard. Any other than loopback needs a token in WINDLASS_DASHBOARD_TOKEN
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8470")]
     pub(crate) listen: SocketAddr,
+}
 
-    /// Turn off redrives and purges
-    #[arg(long)]
-    pub(crate) read_only: bool,
+#[derive(Debug, Args)]
+pub(crate) struct Metrics {
+    /// The queues [default: all]
+    #[arg(value_name = "QUEUE")]
+    pub(crate) queues: Vec<String>,
+
+    /// The address of `/metrics`, which has the names and the counts of the queues, and needs no login
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9470")]
+    pub(crate) listen: SocketAddr,
 }
 
 #[derive(Debug, Args)]
@@ -216,102 +256,24 @@ pub(crate) struct Create {
     pub(crate) deployment: Option<PathBuf>,
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum Dlq {
-    /// Count dead letters by their cause and their last error
-    Summary(Selection),
-    /// List dead letters, 20 by default
-    List(Selection),
-    /// Show the headers and the body of dead letters, 1 by default
-    Peek(Selection),
-    /// Write dead letters as JSON Lines that `publish` reads, all by default. They stay in their queue
-    Export(Selection),
-    /// Publish dead letters to their queue again as first attempts, all by default
-    Redrive {
-        #[command(flatten)]
-        selection: Selection,
-
-        /// Redrive at most this many per second
-        #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
-        rate: Option<u32>,
-
-        /// Count the dead letters that would be redriven, and change nothing
-        #[arg(long)]
-        dry_run: bool,
-
-        /// Deprecated: use `--newer-than`
-        #[arg(long, hide = true, value_name = "AGE", value_parser = humantime::parse_duration, conflicts_with = "newer_than")]
-        younger_than: Option<Duration>,
-    },
-    /// Delete dead letters
-    Purge {
-        #[command(flatten)]
-        selection: Selection,
-
-        /// Delete all dead letters. Required if no other option selects some
-        #[arg(long, required_unless_present_any = FILTERS, conflicts_with_all = FILTERS)]
-        all: bool,
-
-        /// Do not ask for confirmation
-        #[arg(long, short)]
-        yes: bool,
-
-        /// Count the dead letters that would be deleted, and change nothing
-        #[arg(long)]
-        dry_run: bool,
-    },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Selection {
-    /// The queue, such as `orders`
-    pub(crate) queue: String,
-
-    /// Only dead letters with this cause, or whose last attempt had it, such as `terminal` or `panic`. Can be repeated
-    #[arg(long = "cause", value_name = "CODE")]
-    pub(crate) causes: Vec<String>,
-
-    /// Only messages of this kind, such as `order.created`. Can be repeated
-    #[arg(long = "kind", value_name = "KIND", value_parser = Text::new())]
-    pub(crate) kinds: Vec<String>,
-
-    /// Only dead letters whose last error contains this text. Can be repeated
-    #[arg(long = "error", value_name = "TEXT", value_parser = Text::new())]
-    pub(crate) errors: Vec<String>,
-
-    /// Only messages with this header, or with this value in it. Can be repeated
-    #[arg(long = "header", value_name = "NAME[=VALUE]", value_parser = Text::new())]
-    pub(crate) headers: Vec<String>,
-
-    /// Only messages whose body contains this text. Can be repeated
-    #[arg(long = "body-contains", value_name = "TEXT", value_parser = Text::new())]
-    pub(crate) texts: Vec<String>,
-
-    /// Only the message with this id. Can be repeated
-    #[arg(long = "id", value_name = "ID")]
-    pub(crate) ids: Vec<String>,
-
-    /// Only messages that were dead-lettered at least this long ago, such as 2h
-    #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
-    pub(crate) older_than: Option<Duration>,
-
-    /// Only messages that were dead-lettered less than this long ago, such as 30m
-    #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
-    pub(crate) newer_than: Option<Duration>,
-
-    /// At most this many dead letters
-    #[arg(long, short = 'n', value_name = "COUNT")]
-    pub(crate) limit: Option<usize>,
-}
-
-impl Dlq {
-    pub(crate) fn selection(&self) -> &Selection {
+impl Command {
+    /// Returns true if the command can change the broker. The dashboard refuses its changes itself.
+    fn changes(&self) -> bool {
         match self {
-            Self::Summary(selection)
-            | Self::List(selection)
-            | Self::Peek(selection)
-            | Self::Export(selection) => selection,
-            Self::Redrive { selection, .. } | Self::Purge { selection, .. } => selection,
+            Self::Create(_) | Self::Relay(_) | Self::Migrate => true,
+            Self::Publish(Publish { dry_run, .. })
+            | Self::Move(Move { dry_run, .. })
+            | Self::Dlq(Dlq::Redrive { dry_run, .. }) => !dry_run,
+            Self::Dlq(Dlq::Edit { consent, .. } | Dlq::Purge { consent, .. })
+            | Self::Messages(Messages::RunNow { consent, .. } | Messages::Delete { consent, .. })
+            | Self::Empty(WholeQueue { consent, .. })
+            | Self::Delete(WholeQueue { consent, .. }) => !consent.dry_run,
+            Self::Dlq(Dlq::Summary(_) | Dlq::List(_) | Dlq::Peek { .. } | Dlq::Export(_))
+            | Self::Messages(Messages::List(_) | Messages::Peek { .. })
+            | Self::Status { .. }
+            | Self::Dashboard(_)
+            | Self::Metrics(_)
+            | Self::Completions { .. } => false,
         }
     }
 }
@@ -333,8 +295,18 @@ impl Cli {
         options
     }
 
-    /// Refuses options that the command would ignore.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only
+            || variable("WINDLASS_READ_ONLY").is_some_and(|value| !matches!(&*value, "0" | "false"))
+    }
+
+    /// Refuses a forbidden change, and options that the command would ignore.
     pub(crate) fn check(&self) -> Result<()> {
+        if self.is_read_only() && self.command.changes() {
+            let text =
+                "`--read-only` or WINDLASS_READ_ONLY forbids all changes; remove it, or pass `--dry-run`";
+            return Err(Error::new(ErrorKind::Invalid, "run command").with_message(text));
+        }
         let (command, operation) = match self.command {
             Command::Create(_) => ("create", "create queue"),
             Command::Publish(_) => ("publish", "publish"),

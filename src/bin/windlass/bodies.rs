@@ -47,21 +47,24 @@ impl Shown {
         }
     }
 
-    /// Returns the reason if [`body`](Self::body) is not the whole plain body.
-    pub(crate) fn note(&self) -> Option<String> {
-        match self.plain.as_ref()? {
-            Ok(Plain { start, bytes }) if start.len() < *bytes => Some(format!(
-                "only the first {} of {bytes} bytes; `dlq export` writes the whole body, as it was sent",
-                start.len()
-            )),
-            Ok(_) => None,
-            Err(error) => Some(format!("not decompressed: {error}")),
-        }
+    /// Returns the reason if the first `shown` bytes of [`body`](Self::body) are not the whole plain body.
+    pub(crate) fn note(&self, shown: usize) -> Option<String> {
+        let (bytes, fault) = match &self.plain {
+            Some(Ok(plain)) => (plain.bytes, None),
+            Some(Err(error)) => (self.body().len(), Some(format!("not decompressed: {error}"))),
+            None => (self.body().len(), None),
+        };
+        let fix = match self.body().len() == bytes {
+            true => "`--full` shows the whole body",
+            false => "`dlq export` writes the whole body, as it was sent",
+        };
+        let cut = (shown < bytes).then(|| format!("only the first {shown} of {bytes} bytes; {fix}"));
+        fault.into_iter().chain(cut).reduce(|fault, cut| format!("{fault}; {cut}"))
     }
 }
 
 /// Returns at most `bytes` bytes. Does not cut a character, so that a text stays a text.
-fn start(body: &[u8], bytes: usize) -> &[u8] {
+pub(crate) fn start(body: &[u8], bytes: usize) -> &[u8] {
     let Some(start) = body.get(..bytes).filter(|_| bytes < body.len()) else { return body };
     match str::from_utf8(start) {
         Err(error) if error.error_len().is_none() => &start[..error.valid_up_to()],

@@ -2,33 +2,38 @@
 
 use std::slice;
 
-use tokio::net::TcpListener;
-use windlass::dashboard::Dashboard;
 use windlass::overview::Overview;
-use windlass::{Broker, Error, ErrorKind, Result};
+use windlass::{Broker, Result};
 
-use super::args::{Cli, Command, Serve, variable};
-use super::terminal::{Output, note, stop_signal};
-use super::{letters, messages, queues};
+use super::args::{Cli, Command, variable};
+use super::terminal::{Output, note};
+use super::{letters, live, messages, queues, servers, status};
 
-/// Runs a command. `other` is the broker to which messages move, if it is another one. `confirm`
-/// asks a question, and returns true for yes.
-pub(crate) async fn run(
-    broker: &Broker,
-    other: Option<&Broker>,
-    cli: &Cli,
-    confirm: impl AsyncFnOnce(String) -> bool,
-) -> Result<Output> {
+/// Runs a command. `other` is the broker to which messages move, if it is another one.
+pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> Result<Output> {
     let options = &cli.source_options();
     let overview = |queues| Overview::new(broker).queues(queues).options(options.clone());
     let (result, names) = match &cli.command {
         Command::Create(command) => (queues::create(broker, &command.queues).await, &[][..]),
         Command::Migrate => (queues::migrate(broker).await, &[][..]),
-        Command::Status { queues } => {
-            (queues::status(&overview(queues), !queues.is_empty()).await, &queues[..])
+        Command::Status { queues, watch: true, interval } => (
+            Box::pin(status::watch(overview(queues), !queues.is_empty(), *interval, cli.json)).await,
+            &queues[..],
+        ),
+        Command::Status { queues, .. } => {
+            (status::once(&overview(queues), !queues.is_empty()).await, &queues[..])
+        }
+        Command::Messages(command) => {
+            (Box::pin(live::run(broker, options, command)).await, slice::from_ref(&command.selection().queue))
+        }
+        Command::Empty(command) => {
+            (live::empty(broker, options, command).await, slice::from_ref(&command.queue))
+        }
+        Command::Delete(command) => {
+            (live::delete(broker, options, command).await, slice::from_ref(&command.queue))
         }
         Command::Dlq(command) => (
-            Box::pin(letters::run(broker, options, command, confirm)).await,
+            Box::pin(letters::run(broker, options, command)).await,
             slice::from_ref(&command.selection().queue),
         ),
         Command::Publish(command) => {
@@ -49,27 +54,26 @@ pub(crate) async fn run(
             messages::relay(broker, options, other.unwrap_or(broker), command).await,
             slice::from_ref(&command.queue),
         ),
-        Command::Dashboard(command) => (serve(overview(&command.queues), command).await, &command.queues[..]),
+        Command::Dashboard(command) => (
+            servers::dashboard(overview(&command.queues), command, cli.is_read_only()).await,
+            &command.queues[..],
+        ),
+        Command::Metrics(command) => {
+            if broker.system() == "rabbitmq"
+                && cli.admin_url.is_none()
+                && variable("WINDLASS_ADMIN_URL").is_none()
+            {
+                note(
+                    "without `--admin-url`, the backlog lacks the messages in flight, so a scaler can stop busy consumers",
+                );
+            }
+            (servers::metrics(overview(&command.queues), command).await, &[][..])
+        }
+        // It needs no broker, so `main` has run it.
+        Command::Completions { .. } => (Ok(Output::default()), &[][..]),
     };
     match result {
         Err(error) if !names.is_empty() => Err(queues::suggest(broker, names, error).await),
         result => result,
     }
-}
-
-async fn serve(overview: Overview, Serve { queues, listen, read_only }: &Serve) -> Result<Output> {
-    let dashboard = Dashboard::new(overview.clone()).read_only(*read_only);
-    let dashboard = variable("WINDLASS_DASHBOARD_TOKEN").into_iter().fold(dashboard, Dashboard::token);
-    dashboard
-        .check(*listen)
-        .map_err(|error| error.with_context("the token is in", "WINDLASS_DASHBOARD_TOKEN"))?;
-    // A mistake in the command shows here, and not only in the browser.
-    queues::status(&overview, !queues.is_empty()).await?;
-    let failed = |error| {
-        let text = format!("cannot listen on {listen}; choose another address with `--listen`");
-        Error::new(ErrorKind::Other, "serve dashboard").with_message(text).with_source(error)
-    };
-    let listener = TcpListener::bind(listen).await.map_err(failed)?;
-    note(&format!("the dashboard is at http://{}/", listener.local_addr().map_err(failed)?));
-    dashboard.serve(listener, stop_signal().cancelled_owned()).await.map(|()| Output::default())
 }

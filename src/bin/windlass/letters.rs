@@ -10,17 +10,14 @@ use windlass::dead_letters::{DeadLetters, Plan, Summary};
 use windlass::source::SourceOptions;
 use windlass::{Broker, Error, ErrorKind, Result, json_lines};
 
-use super::args::{Dlq, Selection};
+use super::args::Consent;
+use super::args::letters::{Dlq, Selection};
+use super::args::live::filtered;
 use super::bodies::Shown;
-use super::terminal::{Exit, Output, Progress, stop_signal, warn_of};
-use super::views;
+use super::terminal::{Exit, Output, Progress, agrees, stop_signal, warn_of};
+use super::{editing, views};
 
-pub(crate) async fn run(
-    broker: &Broker,
-    options: &SourceOptions,
-    command: &Dlq,
-    confirm: impl AsyncFnOnce(String) -> bool,
-) -> Result<Output> {
+pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Dlq) -> Result<Output> {
     let (selection, progress, stop) = (command.selection(), Arc::new(Progress::new()), stop_signal());
     let mut letters = select(broker, options, selection).until(stop.clone().cancelled_owned());
     // The bar would mix with the lines of an export.
@@ -36,8 +33,14 @@ pub(crate) async fn run(
         Dlq::List(_) => Ok(show(letters, selection, 20, views::list)
             .await?
             .exit_if(stop.is_cancelled(), Exit::Incomplete)),
-        Dlq::Peek(_) => {
-            Ok(show(letters, selection, 1, views::peek).await?.exit_if(stop.is_cancelled(), Exit::Incomplete))
+        Dlq::Peek { full, .. } => {
+            let peek = |all: &[Shown]| views::peek(all.iter().map(|shown| (shown, Vec::new())), *full);
+            Ok(show(letters, selection, 1, peek).await?.exit_if(stop.is_cancelled(), Exit::Incomplete))
+        }
+        Dlq::Edit { changes, consent, .. } => {
+            // A second match shows that the selection is not clear. A bar would mix with the editor.
+            let letters = letters.limit(selection.filter.limit.unwrap_or(2).min(2)).on_progress(|_| {});
+            editing::run(letters, &selection.queue, changes, *consent, &stop).await
         }
         Dlq::Export(_) => {
             warn_of(&broker.caveats(Copying::Export, &selection.queue), &selection.queue);
@@ -53,16 +56,20 @@ pub(crate) async fn run(
             Ok(report(&summary, "redriven")
                 .exit_if(summary.done == 0 && summary.left_behind > 0, Exit::Incomplete))
         }
-        Dlq::Purge { dry_run: true, .. } => Ok(preview(&letters.plan_purge().await?, "deleted")),
-        Dlq::Purge { yes: true, .. } => Ok(report(&letters.purge().await?, "deleted")),
+        Dlq::Purge { consent: Consent { dry_run: true, .. }, .. } => {
+            Ok(preview(&letters.plan_purge().await?, "deleted"))
+        }
+        Dlq::Purge { consent: Consent { yes: true, .. }, .. } => {
+            Ok(report(&letters.purge().await?, "deleted"))
+        }
         Dlq::Purge { .. } => {
             let plan = letters.plan_purge().await?;
             let planned = plan.breakdown().summary;
             progress.clear();
-            let agrees = async { planned.done == 0 || confirm(question(&selection.queue, &planned)).await };
-            if stop.is_cancelled() || stop.run_until_cancelled(agrees).await != Some(true) {
-                let output = Output::new("nothing deleted; confirm with `y`, or pass `--yes`", Value::Null);
-                return Ok(Output { exit: Exit::Incomplete, ..output });
+            if stop.is_cancelled()
+                || planned.done > 0 && !agrees(question(&selection.queue, &planned), &stop).await
+            {
+                return Ok(Output::unconfirmed("deleted"));
             }
             Ok(report(&plan.run().await?, "deleted"))
         }
@@ -70,21 +77,13 @@ pub(crate) async fn run(
 }
 
 fn select(broker: &Broker, options: &SourceOptions, selection: &Selection) -> DeadLetters {
-    let Selection { queue, causes, kinds, errors, ids, headers, texts, older_than, newer_than, limit } =
-        selection;
-    let mut letters = DeadLetters::new(broker, queue).options(options.clone());
+    let Selection { queue, causes, filter, older_than, newer_than, newest_first } = selection;
+    let mut letters = filtered!(DeadLetters::new(broker, queue).options(options.clone()), filter);
     letters = causes.iter().fold(letters, DeadLetters::cause);
-    letters = kinds.iter().fold(letters, DeadLetters::kind);
-    letters = errors.iter().fold(letters, DeadLetters::error_contains);
-    letters = ids.iter().fold(letters, DeadLetters::id);
-    letters = texts.iter().fold(letters, DeadLetters::body_contains);
-    letters = headers.iter().fold(letters, |letters, header| match header.split_once('=') {
-        Some((name, value)) => letters.header(name, value),
-        None => letters.has_header(header),
-    });
+    letters = if *newest_first { letters.newest_first() } else { letters };
     letters = older_than.iter().copied().fold(letters, DeadLetters::older_than);
     letters = newer_than.iter().copied().fold(letters, DeadLetters::newer_than);
-    limit.iter().copied().fold(letters, DeadLetters::limit)
+    filter.limit.iter().copied().fold(letters, DeadLetters::limit)
 }
 
 /// Shows the first matches. Looks for one more, to know if these are all.
@@ -92,9 +91,9 @@ async fn show(
     letters: DeadLetters,
     selection: &Selection,
     default_limit: usize,
-    view: fn(&[Shown]) -> String,
+    view: impl Fn(&[Shown]) -> String,
 ) -> Result<Output> {
-    let (limit, mut messages) = (selection.limit.unwrap_or(default_limit), Vec::new());
+    let (limit, mut messages) = (selection.filter.limit.unwrap_or(default_limit), Vec::new());
     let keep = |message| {
         messages.push(message);
         ControlFlow::Continue(())

@@ -1,18 +1,22 @@
-//! The program `windlass`: queues and dead letters on the command line.
+//! The program `windlass`: queues, messages and dead letters on the command line.
 
 mod admin;
 mod args;
 mod bodies;
 mod commands;
+mod editing;
 mod letters;
+mod live;
 mod messages;
 mod queues;
+mod servers;
+mod status;
 mod terminal;
 mod views;
 
 use std::io::{self, Write};
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use futures::future::join_all;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
@@ -20,8 +24,8 @@ use tracing_subscriber::prelude::*;
 use windlass::error::Chain;
 use windlass::{Broker, Connector, ErrorKind, Result};
 
-use self::args::Cli;
-use self::terminal::{Exit, Output, confirm, note};
+use self::args::{Cli, Command};
+use self::terminal::{Exit, Output, note};
 
 #[tokio::main]
 async fn main() {
@@ -57,13 +61,19 @@ async fn main() {
 
 async fn run(cli: &Cli) -> Result<Output> {
     cli.check()?;
+    if let Command::Completions { shell } = cli.command {
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut Cli::command(), "windlass", &mut script);
+        let script = String::from_utf8_lossy(&script);
+        return Ok(Output::new(script.trim_end(), script.trim_end()));
+    }
     let destination = cli.destination()?;
     let broker = admin::add_to(Connector::new(cli.settings()?), cli)?.connect().await?;
     let other = match destination {
         Some(settings) => Some(Connector::new(settings).connect().await?),
         None => None,
     };
-    let output = Box::pin(commands::run(&broker, other.as_ref(), cli, confirm)).await;
+    let output = Box::pin(commands::run(&broker, other.as_ref(), cli)).await;
     let closed: Result<()> =
         join_all(other.iter().chain([&broker]).map(Broker::close)).await.into_iter().collect();
     output.and_then(|output| closed.map(|()| output))

@@ -1,10 +1,12 @@
 //! The commands `publish`, `move` and `relay`.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, SeekFrom};
+use std::path::Path;
 
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::io::{AsyncRead, BufReader};
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncSeekExt, BufReader};
 use tokio::sync::watch;
 use windlass::error::Chain;
 use windlass::json_lines::{Import, Imported};
@@ -13,7 +15,9 @@ use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, QueueConsumer, Result, outbox};
 
 use super::args::{Move, Publish, Relay};
-use super::terminal::{Exit, Output, Progress, note, printable, stop_signal, warn_of};
+use super::terminal::{Exit, Output, Progress, note, printable, several, stop_signal, warn_of};
+
+const BUFFER: usize = 256 << 10;
 
 /// The number of refused messages that a move names.
 const MAX_NAMED: usize = 20;
@@ -27,10 +31,9 @@ pub(crate) async fn publish(broker: &Broker, command: &Publish) -> Result<Output
         None => publish_lines(broker, command).await?,
     };
     let verb = if command.dry_run { "would be published" } else { "published" };
-    let mut text =
-        format!("{published} message{} {verb} to {}", plural(published), printable(&command.queue));
+    let mut text = format!("{} {verb} to {}", several(published, "message"), printable(&command.queue));
     if bad_lines > 0 {
-        text += &format!("\n{bad_lines} bad line{} left out", plural(bad_lines));
+        text += &format!("\n{} left out", several(bad_lines, "bad line"));
     }
     let json = json!({ "published": published, "bad_lines": bad_lines, "dry_run": command.dry_run });
     Ok(Output::new(text, json).exit_if(bad_lines > 0, Exit::Invalid))
@@ -43,8 +46,15 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     if serde_json::from_str::<IgnoredAny>(body).is_ok() {
         message = message.with_content_type("application/json");
     }
-    if !command.dry_run {
-        broker.publish(&command.queue, message).await?;
+    let has_ending = [".json", ".jsonl", ".ndjson"].iter().any(|ending| body.ends_with(ending));
+    if body == "-" || Path::new(body).is_file() || has_ending && !body.contains([' ', '"']) {
+        let source = if body == "-" { "standard input" } else { "a file" };
+        note(&format!("the body is the text `{body}` itself; to read {source}, pass `--file {body}`"));
+    }
+    match command.delay {
+        _ if command.dry_run => {}
+        Some(delay) => broker.publish_after(&command.queue, message, delay).await?,
+        None => broker.publish(&command.queue, message).await?,
     }
     let mut imported = Imported::default();
     imported.published = 1;
@@ -53,9 +63,8 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
 
 async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
     let invalid = |text| Error::new(ErrorKind::Invalid, "publish").with_message(text);
-    let input: Box<dyn AsyncRead + Unpin> = match command.file.as_ref().filter(|file| file.as_os_str() != "-")
-    {
-        Some(file) => Box::new(tokio::fs::File::open(file).await.map_err(|error| {
+    let file = match command.file.as_ref().filter(|file| file.as_os_str() != "-") {
+        Some(file) => Some(File::open(file).await.map_err(|error| {
             invalid("cannot read the file of `--file`")
                 .with_context("file", file.display().to_string())
                 .with_source(error)
@@ -65,13 +74,45 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
                 "there is no message; pass one, or JSON Lines with `--file` or through a pipe",
             ));
         }
-        None => Box::new(tokio::io::stdin()),
+        None => redirected_input(),
     };
-    let mut import = Import::new(broker, &command.queue).on_bad_line(|error| note(&Chain(error).to_string()));
+    let mut import = Import::new(broker, &command.queue);
     import = command.headers.iter().fold(import, |import, (name, value)| import.header(name, &**value));
     import = command.max_line_bytes.into_iter().fold(import, Import::max_line_bytes);
-    let input = BufReader::with_capacity(256 << 10, input);
+    import = command.delay.into_iter().fold(import, Import::delay);
+    let input: Box<dyn AsyncRead + Unpin> = match file {
+        Some(file) if command.dry_run => Box::new(file),
+        Some(file) => Box::new(check_file(&import, file).await?),
+        None => Box::new(tokio::io::stdin()),
+    };
+    let (import, input) = (
+        import.on_bad_line(|error| note(&Chain(error).to_string())),
+        BufReader::with_capacity(BUFFER, input),
+    );
     if command.dry_run { import.check(input).await } else { import.run(input).await }
+}
+
+/// Returns standard input if it is a file, as after `<`.
+fn redirected_input() -> Option<File> {
+    #[cfg(unix)]
+    let file = std::os::fd::AsFd::as_fd(&io::stdin()).try_clone_to_owned().ok().map(std::fs::File::from);
+    #[cfg(not(unix))]
+    let file = None::<std::fs::File>;
+    file.filter(|file| file.metadata().is_ok_and(|found| found.is_file())).map(File::from_std)
+}
+
+/// Refuses a file that has no JSON Lines, before any of its lines is published. A pipe can be read only once.
+async fn check_file(import: &Import, mut file: File) -> Result<File> {
+    let failed = |error| Error::new(ErrorKind::Other, "read input").with_source(error);
+    if !file.metadata().await.map_err(failed)?.is_file() {
+        return Ok(file);
+    }
+    let start = file.stream_position().await.map_err(failed)?;
+    match import.check(BufReader::with_capacity(BUFFER, &mut file)).await {
+        Err(error) if error.operation() == "read input" => Err(error.with_context("published", "nothing")),
+        // The run names the bad lines, and publishes the good ones.
+        _ => file.seek(SeekFrom::Start(start)).await.map(|_| file).map_err(failed),
+    }
 }
 
 pub(crate) async fn transfer(
@@ -92,7 +133,7 @@ pub(crate) async fn transfer(
         let waiting = stats.ready + stats.in_flight.unwrap_or(0);
         let moved = limit.map_or(waiting, |limit| waiting.min(limit as u64));
         let json = json!({ "moved": moved, "refused": 0, "left": waiting - moved + stats.delayed.unwrap_or(0), "dry_run": true });
-        return Ok(Output::new(format!("{moved} message{} would be moved {way}", plural(moved)), json));
+        return Ok(Output::new(format!("{} would be moved {way}", several(moved, "message")), json));
     }
     let (bar, (moved, last)) = (Progress::new(), watch::channel(0));
     transfer = transfer.until(stop_signal().cancelled_owned()).on_progress(move |progress| {
@@ -104,7 +145,7 @@ pub(crate) async fn transfer(
     let progress = progress.map_err(|error| error.with_context("moved", last.borrow().to_string()))?;
 
     let (moved, refused, left) = (progress.moved, progress.refused.len(), progress.left);
-    let mut text = format!("{moved} message{} moved {way}", plural(moved));
+    let mut text = format!("{} moved {way}", several(moved, "message"));
     if refused > 0 {
         text += &format!(
             "\n{refused} refused by the destination, and kept; the first {} are named",
@@ -132,7 +173,7 @@ pub(crate) async fn relay(
     note(&format!("publishing the messages of {queue} to {}; Ctrl-C stops it", to.system()));
     let stats = relay.run(stop.cancelled_owned()).await?.stats;
     let (published, refused) = (stats.acked, stats.dead_lettered);
-    let text = format!("{published} message{} published, {refused} dead-lettered", plural(published));
+    let text = format!("{} published, {refused} dead-lettered", several(published, "message"));
     Ok(Output::new(text, json!({ "published": published, "dead_lettered": refused })))
 }
 
@@ -142,8 +183,4 @@ async fn check_destination(broker: &Broker, queue: &str) -> Result<()> {
         Err(error) if !matches!(error.kind(), ErrorKind::Refused | ErrorKind::Invalid) => Err(error),
         _ => Ok(()),
     }
-}
-
-fn plural(count: u64) -> &'static str {
-    if count == 1 { "" } else { "s" }
 }

@@ -1,11 +1,9 @@
-//! The commands `create`, `migrate` and `status`, and the suggestion for a mistyped name.
+//! The commands `create` and `migrate`, and the suggestion for a mistyped name.
 
 use serde_json::{Value, json};
-use windlass::error::Chain;
-use windlass::overview::{Counts, Overview, QueueStatus};
 use windlass::{Broker, Error, ErrorKind, Result};
 
-use super::terminal::{Exit, Output, age, printable, table};
+use super::terminal::{Output, printable};
 
 pub(crate) async fn create(broker: &Broker, queues: &[String]) -> Result<Output> {
     broker.create_queues(queues).await?;
@@ -23,67 +21,6 @@ pub(crate) async fn migrate(broker: &Broker) -> Result<Output> {
     };
     let (from, to) = versions.unzip();
     Ok(Output::new(text, json!({ "from": from, "to": to })))
-}
-
-/// With names, or if no queue can be counted, the first error ends the command.
-pub(crate) async fn status(overview: &Overview, has_names: bool) -> Result<Output> {
-    let statuses = overview.read().await.map_err(explain_listing)?;
-    let errors: Vec<_> = statuses.iter().filter_map(|status| status.counts.as_ref().err()).collect();
-    if let Some(first) = errors.first().filter(|_| has_names || errors.len() == statuses.len()) {
-        return Err((*first).clone());
-    }
-    let header = ["queue", "ready", "delayed", "in flight", "dead letters", "oldest"];
-    let text = if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
-    let output = Output::new(text, Value::from_iter(statuses.iter().map(to_json)));
-    Ok(output
-        .exit_if(!errors.is_empty(), Exit::Failed)
-        .with_notes(errors.into_iter().map(|error| Chain(error).to_string())))
-}
-
-/// Names the options of this program, in place of the calls of the library.
-pub(crate) fn explain_listing(error: Error) -> Error {
-    if (error.kind(), error.operation()) != (ErrorKind::Unsupported, "list queues") {
-        return error;
-    }
-    Error::new(ErrorKind::Invalid, "list queues").with_message(
-        "RabbitMQ lists queues only over its management API; name the queues, or pass `--admin-url http://HOST:15672` \
-         and set WINDLASS_ADMIN_USER and WINDLASS_ADMIN_PASSWORD",
-    )
-}
-
-fn row(QueueStatus { queue, group, counts, .. }: &QueueStatus) -> [String; 6] {
-    let name = group.as_ref().map_or(queue.clone(), |group| format!("{queue} (group {group})"));
-    let cell = |read: fn(&Counts) -> Option<String>| match counts {
-        Ok(counts) => read(counts).unwrap_or("-".into()),
-        Err(_) => "?".into(),
-    };
-    [
-        name,
-        cell(|counts| Some(counts.ready.to_string())),
-        cell(|counts| Some(counts.delayed?.to_string())),
-        cell(|counts| Some(counts.in_flight?.to_string())),
-        cell(|counts| Some(counts.dead_letters?.to_string())),
-        cell(|counts| counts.oldest.map(age)),
-    ]
-}
-
-fn to_json(QueueStatus { queue, group, counts, .. }: &QueueStatus) -> Value {
-    let known = counts.as_ref().ok();
-    let mut value = json!({
-        "queue": queue,
-        "ready": known.map(|counts| counts.ready),
-        "delayed": known.and_then(|counts| counts.delayed),
-        "in_flight": known.and_then(|counts| counts.in_flight),
-        "dead_letters": known.and_then(|counts| counts.dead_letters),
-        "oldest_seconds": known.and_then(|counts| counts.oldest).map(|age| age.as_secs()),
-    });
-    if let Some(group) = group {
-        value["group"] = json!(group);
-    }
-    if let Err(error) = counts {
-        value["error"] = json!(Chain(error).to_string());
-    }
-    value
 }
 
 /// Adds a similar name to the error for a missing queue, if the broker lists one.

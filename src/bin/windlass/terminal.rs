@@ -40,6 +40,14 @@ impl Output {
         Self { text: text.into(), json: Some(json.into()), ..Self::default() }
     }
 
+    /// Returns the result of a change that the user has not confirmed.
+    pub(crate) fn unconfirmed(done: &str) -> Self {
+        Self {
+            exit: Exit::Incomplete,
+            ..Self::new(format!("nothing {done}; confirm with `y`, or pass `--yes`"), Value::Null)
+        }
+    }
+
     pub(crate) fn with_notes(mut self, notes: impl IntoIterator<Item = String>) -> Self {
         self.notes.extend(notes);
         self
@@ -51,12 +59,20 @@ impl Output {
 
     /// Returns the text for standard output.
     pub(crate) fn render(&self, as_json: bool) -> Option<String> {
-        // JSON allows the control characters from U+007F on.
-        let escape =
-            |c: char| if c.is_control() && c != '\n' { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
         let json = self.json.as_ref()?;
-        Some(if as_json { format!("{json:#}").chars().map(escape).collect() } else { self.text.clone() })
+        Some(if as_json { escape_json(&format!("{json:#}")) } else { self.text.clone() })
     }
+
+    pub(crate) fn json_line(&self) -> String {
+        escape_json(&self.json.as_ref().unwrap_or(&Value::Null).to_string())
+    }
+}
+
+/// Escapes the control characters from U+007F on, which JSON allows.
+fn escape_json(json: &str) -> String {
+    let escape =
+        |c: char| if c.is_control() && c != '\n' { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
+    json.chars().map(escape).collect()
 }
 
 /// Writes a line to standard error. Ignores errors, because there is no other place to report them.
@@ -71,8 +87,11 @@ pub(crate) fn warn_of(caveats: &[&'static str], queue: &str) {
     }
 }
 
-/// Asks on standard error, because standard output may go to a file.
-pub(crate) async fn confirm(question: String) -> bool {
+/// Returns true if the user confirms a change before `stop`. Asks on standard error, because standard output may go to a file.
+pub(crate) async fn agrees(question: String, stop: &CancellationToken) -> bool {
+    if stop.is_cancelled() {
+        return false;
+    }
     let (sender, answer) = tokio::sync::oneshot::channel();
     // The program must be able to end while this thread still reads.
     std::thread::spawn(move || {
@@ -83,7 +102,7 @@ pub(crate) async fn confirm(question: String) -> bool {
                 && matches!(line.trim(), "y" | "yes"),
         )
     });
-    answer.await.unwrap_or(false)
+    stop.run_until_cancelled(answer).await == Some(Ok(true))
 }
 
 /// Returns a token that Ctrl-C or SIGTERM cancels. A second signal ends the program, in case it waits for a broker or a pipe.
@@ -151,6 +170,15 @@ pub(crate) fn table<const N: usize>(
 /// Returns the start of a text, with an ellipsis if that is not all.
 pub(crate) fn shorten(text: &str, characters: usize) -> String {
     text.char_indices().nth(characters).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+/// Returns the start of a text as a cell of a table, in which escapes take room, too.
+pub(crate) fn cell(text: &str, characters: usize) -> String {
+    shorten(&printable(&shorten(text, characters)), characters)
+}
+
+pub(crate) fn several(count: u64, thing: &str) -> String {
+    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Returns a duration in its two largest units.

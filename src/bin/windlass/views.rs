@@ -1,4 +1,4 @@
-//! Shows dead letters and their groups, as text and as JSON.
+//! Shows messages, dead letters and their groups, as text and as JSON.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use windlass::dead_letters::{Breakdown, CauseGroup};
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 
-use super::bodies::{Plain, Shown};
+use super::bodies::{self, Plain, Shown};
 use super::terminal::{Output, age, printable, shorten, table};
 
 /// The number of groups in a table.
@@ -19,6 +19,15 @@ const MAX_GROUPS: usize = 30;
 
 /// The number of kinds of one group in a table.
 const MAX_KINDS: usize = 5;
+
+/// The limits for the shown part of a message: the bytes of its body, its headers, and the characters of each.
+const MAX_BODY: usize = 16 << 10;
+const MAX_HEADERS: usize = 100;
+const MAX_HEADER: usize = 1_100;
+
+pub(crate) fn id(message: &Message) -> String {
+    shorten(message.id(), 256)
+}
 
 /// Returns the kind by which `--kind` selects a dead letter.
 fn kind(message: &Message) -> Option<String> {
@@ -32,7 +41,7 @@ pub(crate) fn list(messages: &[Shown]) -> String {
         let letter = DeadLetter::of(message);
         let cell = |text: &dyn Fn(&DeadLetter) -> String| letter.as_ref().map_or("-".to_owned(), text);
         [
-            message.id().to_owned(),
+            id(message),
             kind(message).map_or("-".into(), |kind| shorten(&kind, 60)),
             cell(&|letter| shorten(&letter.cause.to_string(), 60)),
             cell(&|letter| letter.attempts.to_string()),
@@ -49,18 +58,33 @@ pub(crate) fn list(messages: &[Shown]) -> String {
     }
 }
 
-/// Shows the headers, which include the reason, and the bodies.
-pub(crate) fn peek(messages: &[Shown]) -> String {
-    let texts = messages.iter().map(|shown @ Shown { message, .. }| {
-        let headers = message.headers().iter().map(|(name, value)| {
+/// Shows the facts, the headers and the body of each message. Those of a dead letter include its reason.
+pub(crate) fn peek<'a>(
+    messages: impl Iterator<Item = (&'a Shown, Vec<(&'static str, String)>)>,
+    is_full: bool,
+) -> String {
+    let [max_body, max_headers, max_header] =
+        if is_full { [usize::MAX; 3] } else { [MAX_BODY, MAX_HEADERS, MAX_HEADER] };
+    let texts = messages.map(|(shown @ Shown { message, .. }, facts)| {
+        let headers = message.headers().iter().take(max_headers).map(|(name, value)| {
             let value = to_json_value(value);
             [name.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
         });
-        let mut text = format!("{}\n\n", table(["id", message.id()], headers));
-        for (number, line) in String::from_utf8_lossy(shown.body()).lines().enumerate() {
+        let rows = Vec::from_iter(facts.into_iter().map(|(name, value)| [name.into(), value]).chain(headers));
+        let is_long = |text: &String| text.chars().nth(max_header).is_some();
+        let are_headers_cut =
+            message.headers().iter().nth(max_headers).is_some() || rows.iter().flatten().any(is_long);
+        let rows = rows.iter().map(|row| row.each_ref().map(|text| shorten(text, max_header)));
+        let mut text = format!("{}\n\n", table(["id", &shorten(message.id(), max_header)], rows));
+        let body = bodies::start(shown.body(), max_body);
+        for (number, line) in String::from_utf8_lossy(body).lines().enumerate() {
             text.extend([if number == 0 { "" } else { "\n" }, &printable(line)]);
         }
-        text.extend(shown.note().map(|note| format!("\n\n({})", printable(&note))));
+        let notes = [
+            shown.note(body.len()),
+            are_headers_cut.then(|| "the headers are shortened; `--full` shows them".into()),
+        ];
+        text.extend(notes.into_iter().flatten().map(|note| format!("\n\n({})", printable(&note))));
         text + "\n"
     });
     texts.collect::<Vec<_>>().join("\n")
@@ -136,14 +160,18 @@ pub(crate) fn group_to_json(group: &CauseGroup) -> Value {
 }
 
 pub(crate) fn to_json(shown: &Shown) -> Value {
+    let (mut json, letter) = (content_to_json(shown), DeadLetter::of(&shown.message));
+    json["cause"] = letter.as_ref().map(|letter| letter.cause.code()).into();
+    json["error"] = letter.as_ref().and_then(|letter| letter.cause.detail()).into();
+    json["attempts"] = letter.as_ref().map(|letter| letter.attempts).into();
+    json
+}
+
+pub(crate) fn content_to_json(shown: &Shown) -> Value {
     let message = &shown.message;
-    let letter = DeadLetter::of(message);
     let text = std::str::from_utf8(message.body()).ok();
     let mut json = json!({
         "id": message.id(),
-        "cause": letter.as_ref().map(|letter| letter.cause.code()),
-        "error": letter.as_ref().and_then(|letter| letter.cause.detail()),
-        "attempts": letter.as_ref().map(|letter| letter.attempts),
         "content_type": message.content_type(),
         "content_encoding": message.content_encoding(),
         "headers": to_json_object(message.headers()),
@@ -188,7 +216,7 @@ fn to_json_value(value: &HeaderValue) -> Value {
 }
 
 /// Returns a time in the format of RFC 3339, at most the end of the year 9999.
-fn time(seconds: u64) -> String {
+pub(crate) fn time(seconds: u64) -> String {
     let seconds = Duration::from_secs(seconds.min(253_402_300_799));
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + seconds).to_string()
 }

@@ -14,7 +14,7 @@ use super::exclusive::{self, Claims, Exclusive};
 use super::management::Management;
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Subscription};
-use crate::broker::{QueueStats, Visitor};
+use crate::broker::{QueueStats, Survey, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::common::amqp::{InOrder, refuse_reserved_name};
 use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
@@ -114,9 +114,20 @@ impl BuiltinBackend for Amqp10Backend {
         }
     }
 
-    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
-        let ready = self.manage("stats").count(queue).await?.messages;
-        Ok(QueueStats { ready, ..QueueStats::default() })
+    async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
+        Ok(self.survey(view).await?.stats)
+    }
+
+    async fn survey(&self, View { queue, .. }: View<'_>) -> Result<Survey> {
+        self.manage("stats").count(queue).await.map(Survey::from)
+    }
+
+    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
+        self.manage("empty queue").empty(queue).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.manage("check health").ping().await
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

@@ -155,6 +155,15 @@ impl<'a> Management<'a> {
         self.change("DELETE", names::queue(queue), Value::Null).await
     }
 
+    pub(super) async fn empty(&mut self, queue: &str) -> Result<()> {
+        self.change("DELETE", names::queue(queue) + "/messages", Value::Null).await
+    }
+
+    /// Opens a session, whose window shows an alarm.
+    pub(super) async fn ping(&mut self) -> Result<()> {
+        if self.take_session().await?.accepts_transfers() { Ok(()) } else { Err(in_alarm(self.operation)) }
+    }
+
     /// Binds first, because that needs no permission to configure the exchange.
     pub(super) async fn bind(&mut self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
         names::check_key(self.operation, pattern)?;

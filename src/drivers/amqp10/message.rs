@@ -108,6 +108,9 @@ fn take_properties(mut message: Message, own: &mut amqp::Properties, properties:
     own.app_id = properties.group_id.take();
     own.reply_to = properties.reply_to.as_deref().map(read_queue);
     own.timestamp = properties.creation_time.as_ref().map(read_seconds);
+    message = message.with_ready_at_millis(
+        properties.creation_time.as_ref().and_then(|time| time.milliseconds().try_into().ok()),
+    );
     own.for_copies.user_id =
         properties.user_id.take().map(|name| String::from_utf8_lossy(&name).into_owned());
     properties.to = None;

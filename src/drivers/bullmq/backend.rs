@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::activity::{self, ClientNames};
 use super::driver::BullDriver;
 use super::failed::{self, FailedDriver};
 use super::job::Job;
 use super::options::Options;
 use super::queue::{Part, Queue};
 use super::{LOG, browse, checks, publisher, scripts};
-use crate::broker::{Broker, ListedQueue, Published, QueueStats, Visitor};
+use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::dialer::log_events;
 use crate::drivers::common::driver::BuiltinDriver;
@@ -30,7 +31,8 @@ pub(super) async fn connect(options: Options, server: server::Options) -> Result
     let profile = Profile::read(&servers, &connection, &scripts::frequent(), Locks::Expire).await?;
     checks::check_server(&profile)?;
     let sender = Sender::new(servers.options.endpoint.publish_timeout);
-    Ok(BullBackend { servers, connection, sender, options, profile }.into_broker())
+    Ok(BullBackend { servers, connection, sender, options, profile, clients: ClientNames::default() }
+        .into_broker())
 }
 
 struct BullBackend {
@@ -39,6 +41,7 @@ struct BullBackend {
     sender: Sender,
     options: Options,
     profile: Profile,
+    clients: ClientNames,
 }
 
 impl BullBackend {
@@ -120,7 +123,7 @@ impl BuiltinBackend for BullBackend {
     async fn republish(&self, View { queue: name, .. }: View<'_>, message: Message) -> Result<()> {
         match message.metadata::<Job>() {
             Some(job) if is_dead_letter_queue(name) => failed::pass_over(job).await,
-            Some(job) => failed::redrive(job).await,
+            Some(job) => failed::redrive(job, &message).await,
             None => self.publish(Publish { queue: name, message, delay: None }).await,
         }
     }
@@ -140,6 +143,19 @@ impl BuiltinBackend for BullBackend {
     async fn stats(&self, View { queue: name, options }: View<'_>) -> Result<QueueStats> {
         let queue = self.find("stats", name, options).await?;
         queue.count().await
+    }
+
+    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
+        activity::survey(&self.find("stats", queue, options).await?, &self.clients, self.profile.in_cluster)
+            .await
+    }
+
+    async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        browse::change(&self.find("change messages", queue, options).await?, change, keys).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.connection.ping().await
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

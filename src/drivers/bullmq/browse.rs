@@ -1,4 +1,4 @@
-//! Finds queues and reads their jobs, without a lock.
+//! Finds queues, and reads and changes their jobs without a lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +8,16 @@ use bytes::Bytes;
 use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
 use super::scripts;
-use crate::broker::{ListedQueue, Visitor};
+use crate::broker::{self, Change, Key, ListedQueue, Visitor};
 use crate::drivers::common::redis::connection::Connection;
 use crate::error::Result;
+use crate::message::Message;
 
-/// The number of jobs that one script reads.
+/// The number of jobs that one script reads or changes.
 const PAGE: usize = 100;
+
+/// The id of a job, and its time in the reply of `list.lua`.
+type Listed = (Bytes, Option<u64>);
 
 pub(super) async fn list(
     connection: &Connection,
@@ -37,15 +41,20 @@ pub(super) async fn age_of_oldest(queue: &Queue) -> Result<Option<Duration>> {
 }
 
 pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result<()> {
+    let is_delayed = visitor.part() == broker::Part::Delayed;
     if queue.part == Part::All {
         let mut list = queue.script(&scripts::LIST);
-        list.arg(visitor.left().clamp(1, u32::MAX as usize));
-        return read(queue, &queue.ask::<Vec<Bytes>>("browse", &list).await?, &mut visitor).await;
+        list.arg(visitor.left().clamp(1, u32::MAX as usize)).arg(is_delayed);
+        return read(queue, &queue.ask::<Vec<Listed>>("browse", &list).await?, &mut visitor).await;
+    }
+    if is_delayed {
+        return Ok(());
     }
     let mut score = None;
     loop {
         let ids;
         (ids, score) = queue.failed_after("browse", score).await?;
+        let ids = Vec::from_iter(ids.into_iter().map(|id| (id, None)));
         read(queue, &ids, &mut visitor).await?;
         if ids.is_empty() || visitor.wanted() == 0 {
             return Ok(());
@@ -53,17 +62,42 @@ pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result
     }
 }
 
-async fn read(queue: &Arc<Queue>, mut ids: &[Bytes], visitor: &mut Visitor<'_>) -> Result<()> {
-    while let Some(page @ [_, ..]) = ids.split_off(..visitor.wanted().min(PAGE).min(ids.len())) {
+async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'_>) -> Result<()> {
+    while let Some(page @ [_, ..]) = listed.split_off(..visitor.wanted().min(PAGE).min(listed.len())) {
         let mut browse = queue.script(&scripts::BROWSE);
-        page.iter().for_each(|id| _ = browse.arg(&id[..]));
-        for (job, failure) in queue.run::<Vec<(Stored, Failure)>>("browse", &browse).await? {
-            match queue.part {
-                Part::Failed => visitor.visit(job.into_letter(&failure, queue, "".into()).0),
-                Part::All if job.exists() => visitor.visit(job.into_message(queue, "".into()).0),
-                Part::All => {}
+        page.iter().for_each(|(id, _)| _ = browse.arg(&id[..]));
+        let jobs: Vec<(Stored, Failure)> = queue.run("browse", &browse).await?;
+        for ((job, failure), (_, due)) in jobs.into_iter().zip(page) {
+            if queue.part == Part::Failed {
+                visitor.visit(job.into_letter(&failure, queue, "".into()).0);
+            } else if job.exists() {
+                let (key, (message, _)) = (key(&job, *due), job.into_message(queue, "".into()));
+                let message = if due.is_some() { message.with_ready_at_millis(*due) } else { message };
+                visitor.visit_at(failure.reason().into_iter().fold(message, Message::with_last_error), key);
             }
         }
     }
     Ok(())
+}
+
+fn key(job: &Stored, due: Option<u64>) -> Key {
+    match (&job.scheduler, due) {
+        (_, Some(0)) => Key::Fixed("a parent of a flow waits for its children; finish or delete those first"),
+        // Taking that job plans the next one, so its deletion would end the schedule.
+        (Some(_), _) if job.is_first_attempt() => {
+            Key::Fixed("the job belongs to a job scheduler; change or remove the scheduler in BullMQ")
+        }
+        _ => Key::Text(job.id[..].into()),
+    }
+}
+
+pub(super) async fn change(queue: &Queue, change: Change, keys: &[Key]) -> Result<u64> {
+    let mut changed = 0;
+    for page in keys.chunks(PAGE) {
+        let mut script = queue.script(&scripts::CHANGE);
+        script.arg(change == Change::RunNow);
+        page.iter().filter_map(Key::text).for_each(|id| _ = script.arg(id));
+        changed += queue.ask::<u64>("change messages", &script).await?;
+    }
+    Ok(changed)
 }

@@ -6,8 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::future::join_all;
 use redis::cmd;
@@ -74,10 +72,10 @@ impl BullDriver {
 
     /// Names each new connection, because `getWorkers` and dashboards find workers in the list of clients.
     async fn introduce(&self) -> Result<()> {
-        let Queue { connection, meta, prefix, name, .. } = &*self.queue;
+        let Queue { connection, meta, .. } = &*self.queue;
         let link = connection.link(meta).await.map_err(|error| self.queue.explain(error))?;
         if lock(&self.named).as_ptr() != Arc::as_ptr(&link) {
-            let name = format!("{prefix}:{}", STANDARD.encode(name));
+            let name = self.queue.worker_name();
             optional(self.queue.run::<()>("receive", cmd("CLIENT").arg("SETNAME").arg(name)).await)?;
             *lock(&self.named) = Arc::downgrade(&link);
         }

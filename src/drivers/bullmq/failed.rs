@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::job::Job;
 use super::message::{Failure, Stored};
 use super::queue::Queue;
-use super::{BATCH, checks, idle, scripts};
+use super::{BATCH, checks, idle, publisher, scripts};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::common::redis::listener::Listener;
@@ -86,8 +86,13 @@ async fn carry_out(queue: &Queue, operation: &'static str, steps: &[Step<'_>]) -
     Ok(steps.iter().zip(replies).map(result).collect())
 }
 
-/// Moves a received dead letter back to its queue, in one step.
-pub(super) async fn redrive(job: &Job) -> Result<()> {
+/// Moves a received dead letter back to its queue, in one step. An edit of its `message` is stored before that.
+pub(super) async fn redrive(job: &Job, message: &Message) -> Result<()> {
+    if message.is_edited() {
+        let (queue, mut edit) = (&job.0.queue, job.0.queue.script(&scripts::EDIT));
+        publisher::write(edit.arg(&job.0.id[..]).arg(&*job.0.token), message, Duration::ZERO)?;
+        queue.outcome("redrive", &queue.run::<String>("redrive", &edit).await?)?;
+    }
     republish(Step::new(job, "redrive")).await
 }
 

@@ -36,6 +36,8 @@ pub(super) struct Stored {
     message_id: Field,
     properties: Field,
     is_base64: bool,
+    /// The time at which the job was added, in milliseconds since the Unix epoch.
+    added_at: Option<u64>,
 }
 
 /// The further fields of a failed job.
@@ -85,6 +87,7 @@ impl FromRedisValue for Stored {
             message_id: next(),
             properties: next(),
             is_base64: next().is_some(),
+            added_at: parse(&next()),
         })
     }
 }
@@ -98,15 +101,28 @@ impl FromRedisValue for Failure {
     }
 }
 
+impl Failure {
+    /// Returns the error of the last attempt. A job that waits for a retry has one, too.
+    pub(super) fn reason(&self) -> Option<String> {
+        self.reason.as_deref().map(text)
+    }
+}
+
 impl Stored {
     pub(super) fn exists(&self) -> bool {
         self.name.is_some() || self.data.is_some()
+    }
+
+    pub(super) fn is_first_attempt(&self) -> bool {
+        self.attempts_made == 0
     }
 
     /// Returns the job as a message of its queue. `token` is the value of its lock.
     pub(super) fn into_message(self, queue: &Arc<Queue>, token: Arc<str>) -> (Message, Job) {
         let job = self.job(queue, token);
         let message = self.bare().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
+        let delay = self.options["delay"].as_u64().unwrap_or(0);
+        let message = message.with_ready_at_millis(self.added_at.map(|time| time.saturating_add(delay)));
         let message = json::received(message, self.properties.as_deref().map(text).as_deref(), &queue.name);
         let mut message = self.complete(message, &job).with_retry_rule(job.0.rule);
         if let Some(reason) = &self.doom {
@@ -125,7 +141,7 @@ impl Stored {
         let stored = parse_json(&failure.cause);
         let (code, detail) = match stored["code"].as_str() {
             Some(code) => (code, stored["detail"].as_str().map(str::to_owned)),
-            None => ("failed", failure.reason.as_deref().map(text)),
+            None => ("failed", failure.reason()),
         };
         let since_epoch = Duration::from_millis(parse(&failure.finished_at).unwrap_or(0));
         let cause = detail.into_iter().fold(Cause::new(code.to_owned()), Cause::with_detail);

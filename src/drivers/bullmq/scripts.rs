@@ -15,9 +15,12 @@ macro_rules! scripts {
 }
 
 scripts! {
+    ACTIVITY = "base" "activity";
     BROWSE = "base" "read" "browse";
+    CHANGE = "base" "queue" "flow" "change";
     COUNT = "base" "count";
     DELETE = "base" "queue" "flow" "delete";
+    EDIT = "base" "edit";
     FAILED_PAGE = "base" "failed_page";
     HOLD = "base" "read" "hold";
     LIST = "base" "list";

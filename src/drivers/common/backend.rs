@@ -9,8 +9,8 @@ use futures::future::{BoxFuture, ready};
 pub(crate) use super::facts::BrokerFacts;
 use super::facts::Routing;
 use crate::broker::{
-    Backend, Broker, ListedQueue, Migrating, Migration, Migrator, Once, Published, QueueStats, Visitor,
-    browse_by_scan, cannot_deduplicate, cannot_list, unsupported,
+    Backend, Broker, Builtin, Change, Key, ListedQueue, LiveFacts, Migration, Once, PrivateMethods,
+    Published, QueueStats, Survey, Visitor, browse_by_scan, cannot_deduplicate, cannot_list, unsupported,
 };
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
@@ -69,6 +69,9 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
     fn scan(&self, view: View<'_>, visitor: Visitor<'_>) -> impl Future<Output = Result<()>> + Send;
     fn close(&self) -> impl Future<Output = ()> + Send;
 
+    /// See [`Broker::health`], which has the time limit.
+    fn ping(&self) -> impl Future<Output = Result<()>> + Send;
+
     /// Completes the error of any other method.
     fn explain(&self, error: Error) -> Error {
         error
@@ -96,6 +99,21 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
 
     fn age_of_oldest(&self, _: View<'_>) -> impl Future<Output = Result<Option<Duration>>> + Send {
         ready(Ok(None))
+    }
+
+    /// Counts like `stats`. A missing permission for anything else must only leave that unknown.
+    fn survey(&self, view: View<'_>) -> impl Future<Output = Result<Survey>> + Send {
+        self.stats(view).map_ok(Survey::from)
+    }
+
+    /// Changes messages that a scan has found, and returns their number. There are at most 1,000 keys.
+    fn change(&self, _: View<'_>, _: Change, _: &[Key]) -> impl Future<Output = Result<u64>> + Send {
+        unsupported("change messages")
+    }
+
+    /// Empties a queue with a command of the broker.
+    fn empty(&self, _: View<'_>) -> impl Future<Output = Result<()>> + Send {
+        unsupported("empty queue")
     }
 
     /// See [`Broker::migrate`].
@@ -363,13 +381,39 @@ impl<B: BuiltinBackend> Backend for AsBackend<B> {
         Box::pin(self.0.close())
     }
 
-    fn migrator(&self) -> Option<Migrator<'_>> {
-        Some(Migrator(self))
+    fn builtin(&self) -> Option<Builtin<'_>> {
+        Some(Builtin(self))
     }
 }
 
-impl<B: BuiltinBackend> Migrating for AsBackend<B> {
+impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
+    fn live_facts(&self) -> LiveFacts {
+        self.1.live
+    }
+
     fn migrate(&self) -> BoxFuture<'_, Result<Option<Migration>>> {
         self.run(self.0.migrate())
+    }
+
+    fn ping(&self) -> BoxFuture<'_, Result<()>> {
+        self.run(self.0.ping())
+    }
+
+    fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<Survey>> {
+        self.run_with(queue, options, |view| self.0.survey(view))
+    }
+
+    fn empty<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<()>> {
+        self.run_with(queue, options, |view| self.0.empty(view))
+    }
+
+    fn change<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>> {
+        self.run_with(queue, options, |view| self.0.change(view, change, keys))
     }
 }

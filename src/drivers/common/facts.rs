@@ -6,13 +6,14 @@
 mod amqp;
 mod bullmq;
 mod kafka;
+mod live;
 pub(crate) mod nats;
 mod sqs;
 
 use std::time::Duration;
 
 use super::size::check_size;
-use crate::broker::{FindCaveats, MAX_UNCONFIRMED, cannot_deduplicate};
+use crate::broker::{FindCaveats, LiveFacts, MAX_UNCONFIRMED, cannot_deduplicate};
 use crate::error::Result;
 use crate::message::Message;
 use crate::queue::dead_letter_queue;
@@ -91,6 +92,7 @@ pub(crate) struct BrokerFacts {
     pub(crate) max_unconfirmed: usize,
     /// See [`Broker::caveats`](crate::Broker::caveats). Each driver adds its own.
     pub(crate) caveats: FindCaveats,
+    pub(crate) live: LiveFacts,
 }
 
 impl BrokerFacts {
@@ -103,6 +105,7 @@ impl BrokerFacts {
         has_native_dead_letters: true,
         has_body: |_| true,
         check_window: |_, _| Ok(()),
+        live: LiveFacts::ALL,
         ..Self::new("memory")
     };
 
@@ -118,6 +121,7 @@ impl BrokerFacts {
             let fix = "send less, because no setting of RabbitMQ allows more";
             check_size("publish", message.body().len(), 512 << 20, fix)
         },
+        live: live::RABBITMQ,
         ..Self::new("rabbitmq")
     };
 
@@ -128,6 +132,7 @@ impl BrokerFacts {
         groups: Groups::OnDemand,
         has_dead_letter_brokers: true,
         check_name: kafka::check_name,
+        live: live::KAFKA,
         ..Self::new("kafka")
     };
 
@@ -143,6 +148,7 @@ impl BrokerFacts {
         check_key: nats::check_subject,
         check_window: |_, _| Ok(()),
         initial_window: Some(nats::DEFAULT_WINDOW),
+        live: live::NATS,
         ..Self::new("nats")
     };
 
@@ -156,6 +162,7 @@ impl BrokerFacts {
             let fix = "send less, because no setting of PostgreSQL allows more";
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
+        live: live::TABLES,
         ..Self::new("postgresql")
     };
 
@@ -181,6 +188,7 @@ impl BrokerFacts {
             let fix = "send less, because a stream has no larger entries";
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
+        live: live::REDIS,
         ..Self::new("redis")
     };
 
@@ -190,6 +198,7 @@ impl BrokerFacts {
         lease: USUAL_LEASE,
         check_name: bullmq::check_name,
         check_window: |_, _| Ok(()),
+        live: live::BULLMQ,
         ..Self::new("bullmq")
     };
 
@@ -205,6 +214,7 @@ impl BrokerFacts {
         check_window: sqs::check_window,
         reports_duplicates: false,
         check_size: sqs::check_size,
+        live: live::SQS,
         ..Self::new("aws_sqs")
     };
 
@@ -236,6 +246,7 @@ impl BrokerFacts {
             needs_serial_publishing: |_| false,
             max_unconfirmed: MAX_UNCONFIRMED,
             caveats: |_, _| Vec::new(),
+            live: LiveFacts::NONE,
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use super::activity::{self, Subscriptions};
 use super::admin::Settings;
 use super::browse::{Reader, scan};
 use super::checks::is_missing;
@@ -18,7 +19,7 @@ use super::selection::Selection;
 use super::threads::{TICK, lock};
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
-use crate::broker::{Broker, ListedQueue, QueueStats, Visitor};
+use crate::broker::{Broker, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, View};
 use crate::drivers::common::driver::BuiltinDriver;
@@ -36,6 +37,7 @@ struct Kafka {
     timestamps: Timestamps,
     /// The names of dead-letter queues that have been compared with the topics.
     compared: Mutex<HashSet<String>>,
+    subscriptions: Subscriptions,
 }
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
@@ -44,7 +46,8 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
         tracing::warn!(target: LOG, "{}", Escaped(&warning));
     }
     clients.cluster.dialer.start(|| clients.publisher.connect()).await?;
-    Ok(Kafka { clients, timestamps: Timestamps::default(), compared: Mutex::default() }.into_broker())
+    let (timestamps, compared, subscriptions) = Default::default();
+    Ok(Kafka { clients, timestamps, compared, subscriptions }.into_broker())
 }
 
 impl Kafka {
@@ -177,6 +180,16 @@ impl Kafka {
             .await
     }
 
+    async fn count_all(&self, all: &[Topics]) -> Result<QueueStats> {
+        let mut stats = QueueStats::default();
+        for topics in all {
+            let (ready, delayed) = self.count(topics.clone()).await?;
+            stats.ready += ready;
+            stats.delayed = stats.delayed.into_iter().chain(delayed).reduce(|a, b| a + b);
+        }
+        Ok(stats)
+    }
+
     async fn count(&self, topics: Topics) -> Result<(u64, Option<u64>)> {
         let counted = self.clients.inspect("stats", move |inspector| match &topics {
             // In this order, a record that becomes a retry meanwhile is not missed.
@@ -241,18 +254,46 @@ impl BuiltinBackend for Kafka {
     }
 
     async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        let mut stats = QueueStats { ready: 0, delayed: None, in_flight: None };
-        for topics in self.select(view).await? {
-            let (ready, delayed) = self.count(topics).await?;
-            stats.ready += ready;
-            stats.delayed = stats.delayed.into_iter().chain(delayed).reduce(|a, b| a + b);
+        self.count_all(&self.select(view).await?).await
+    }
+
+    /// Unlike `stats`, counts the retries that are due as ready, which needs their records.
+    async fn survey(&self, view: View<'_>) -> Result<Survey> {
+        let all = self.select(view).await?;
+        let (mut survey, mut presences) = (Survey::from(self.count_all(&all).await?), Vec::new());
+        for topics in all {
+            let Topics::Queue { main, retries, .. } = topics else { continue };
+            presences.push(activity::presence(&self.clients, &self.subscriptions, &main).await);
+            let Some(delayed @ 1..) = survey.stats.delayed else { continue };
+            let due = self
+                .clients
+                .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
+            // A user who may not read them cannot tell. A scaler must then see all, or it would strand them.
+            let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
+            survey.stats.ready += due.min(delayed);
+            survey.stats.delayed = Some(delayed.saturating_sub(due));
+            let age = earliest.map(|time| SystemClock.wall().duration_since(time).unwrap_or_default());
+            survey.oldest_other = survey.oldest_other.max(age);
         }
-        Ok(stats)
+        let common =
+            presences.into_iter().reduce(|one, other| if one == other { one } else { Presence::Unknown });
+        Ok(Survey { presence: common.unwrap_or(Presence::Unknown), ..survey })
+    }
+
+    async fn ping(&self) -> Result<()> {
+        // The list of all topics could have megabytes.
+        match self.clients.publisher.look_up("__consumer_offsets", Role::Main).await {
+            Err(error) if is_missing(&error) => Ok(()),
+            found => found.map(drop),
+        }
     }
 
     async fn scan(&self, view: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
         for topics in self.select(view).await? {
             for topic in topics.consumed() {
+                if topic.role == Role::Main && visitor.part() == Part::Delayed {
+                    continue;
+                }
                 let scanned = scan(&self.clients, topic, &mut visitor).await;
                 if topic.role == Role::Retries { unless_missing(scanned).map(drop)? } else { scanned? }
             }

@@ -23,13 +23,16 @@ use super::options::REQUEST_LIMIT;
 use super::packed::Packed;
 use super::record::Record;
 use super::threads::{TICK, lock};
-use crate::broker::Visitor;
+use crate::broker::{Part, Visitor};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
 /// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
 const TURN_LIMIT: Duration = Duration::from_secs(2);
+
+/// The number of offsets in each partition that a count of the due retries reads.
+const MAX_COUNTED: i64 = 2_000;
 
 /// The offsets of the dead letters that remain in a partition, with the due times of the delayed ones.
 type Remaining = BTreeMap<i64, Option<SystemTime>>;
@@ -70,8 +73,10 @@ impl Drop for Turn<'_> {
 /// Passes the unfinished messages of a topic to `visitor`.
 pub(super) async fn scan(clients: &Arc<Clients>, topic: &Topic, visitor: &mut Visitor<'_>) -> Result<()> {
     let ((sender, mut messages), topic) = (mpsc::channel(32), topic.clone());
+    let is_delayed = visitor.part() == Part::Delayed;
     let read = clients.inspect("browse", move |inspector| {
-        Reader { inspector, topic: &topic }.browse(|message| sender.blocking_send(message).is_ok())
+        Reader { inspector, topic: &topic }
+            .browse(is_delayed, |message| sender.blocking_send(message).is_ok())
     });
     let visit = async move {
         while visitor.wanted() > 0
@@ -105,12 +110,41 @@ impl Reader<'_> {
         Ok((times.count() as u64 - delayed, delayed))
     }
 
-    /// Passes on the unfinished messages that are due, until `visit` returns false.
-    fn browse(&self, visit: impl Fn(Message) -> bool) -> Result<()> {
+    /// Returns the number of retries that are due, and the earliest due time among them.
+    ///
+    /// Reads only the start of each partition, whose delays are similar. The later records count like the last one read.
+    pub(super) fn due_retries(&self) -> Result<(u64, Option<SystemTime>)> {
+        let (progress, now) = (self.progress()?, SystemClock.wall());
+        let mut ranges = unfinished(&progress);
+        ranges
+            .values_mut()
+            .for_each(|range| range.end = range.end.min(range.start.saturating_add(MAX_COUNTED)));
+        let (mut count, mut earliest, mut is_last_due) = (0, None, ByPartition::new());
+        self.read(ranges.clone(), |partition, offset, incoming| {
+            if let Incoming::Message(stored) = incoming
+                && progress.get(&partition).is_some_and(|(checkpoint, _)| !checkpoint.is_finished(offset))
+            {
+                let is_due = stored.due.is_none_or(|due| due <= now);
+                is_last_due.insert(partition, is_due);
+                count += u64::from(is_due);
+                earliest = earliest.into_iter().chain(stored.ready_at().filter(|_| is_due)).min();
+            }
+            ControlFlow::Continue(())
+        })?;
+        for ((partition, (checkpoint, all)), read) in progress.iter().zip(ranges.values()) {
+            if is_last_due.get(partition) != Some(&false) && read.end < all.end {
+                count += checkpoint.unfinished_in(&(read.end..all.end));
+            }
+        }
+        Ok((count, earliest))
+    }
+
+    /// Passes on the unfinished messages that are delayed, or else those that are due, until `visit` returns false.
+    fn browse(&self, is_delayed: bool, visit: impl Fn(Message) -> bool) -> Result<()> {
         let (progress, now) = (self.progress()?, SystemClock.wall());
         self.read(unfinished(&progress), |partition, offset, incoming| match incoming {
             Incoming::Message(stored)
-                if stored.due.is_none_or(|due| due <= now)
+                if stored.due.is_some_and(|due| now < due) == is_delayed
                     && progress
                         .get(&partition)
                         .is_some_and(|(checkpoint, _)| !checkpoint.is_finished(offset))

@@ -67,7 +67,7 @@ impl Destinations {
         let refusal = lock(&self.refusal).clone();
         let written = match refusal {
             Some(refusal) => Err(refusal),
-            None => copies.write(topic, message, delay).await,
+            None => copies.write(topic, &message.with_error_header(), delay).await,
         };
         written.map_err(|error| match error.kind() {
             ErrorKind::NotFound if *role == Role::Retries => {

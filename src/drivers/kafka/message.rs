@@ -237,6 +237,11 @@ impl Stored {
         self.record.size()
     }
 
+    /// Returns the end of the delay, or else the time of this record.
+    pub(super) fn ready_at(&self) -> Option<SystemTime> {
+        self.due.or_else(|| time(self.record.timestamp?))
+    }
+
     pub(super) fn message(&self, topic: &Topic) -> Message {
         let record = &self.record;
         let [id, correlation_id, as_json, _, attempt, _, origin, id_topic] = private_headers(record, topic);
@@ -265,9 +270,12 @@ impl Stored {
             message = message.with_correlation_id(id);
         }
         let topic = shared(first_topic(topic, &public));
-        let raw = public.into_iter().filter(|(name, _)| ![KEY, TOMBSTONE, Message::ID_ORIGIN].contains(name));
+        let raw = public
+            .into_iter()
+            .filter(|(name, _)| ![KEY, TOMBSTONE, Message::ID_ORIGIN, Message::LAST_ERROR].contains(name));
         let raw = raw.map(|(name, value)| (name.to_owned(), value.map(|value| record.to_bytes(value))));
         message
+            .with_ready_at(self.ready_at())
             .with_attempt(attempt.and_then(|attempt| attempt.parse().ok()).unwrap_or(1))
             .with_metadata(Record { topic, partition, offset, timestamp, headers: raw.collect() })
     }

@@ -8,7 +8,7 @@ use tokio::task::consume_budget;
 use super::driver::MemoryDriver;
 use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
-use crate::broker::{ListedQueue, Published, QueueStats, Visitor};
+use crate::broker::{Change, Emptying, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::Clock;
 use crate::drivers::common::backend::{
     Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
@@ -147,16 +147,42 @@ impl BuiltinBackend for Connection {
 
     async fn scan(&self, view @ View { queue, .. }: View<'_>, mut visitor: Visitor<'_>) -> Result<()> {
         self.check("browse", view)?;
-        let mut start = 0;
+        let mut last = None;
         loop {
-            let now = self.clock().now();
-            let page = self.memory.0.lock().queue_at(now, queue)?.page(&mut start, visitor.wanted());
+            let time @ (now, _) = (self.clock().now(), self.clock().wall());
+            let page = self.memory.0.lock().queue_at(now, queue)?.page(
+                visitor.part(),
+                &mut last,
+                visitor.wanted(),
+                time,
+            );
             if page.is_empty() {
                 return Ok(());
             }
-            page.into_iter().for_each(|message| visitor.visit(message));
+            page.into_iter().for_each(|(message, key)| visitor.visit_at(message, key));
             consume_budget().await;
         }
+    }
+
+    async fn survey(&self, view @ View { queue, .. }: View<'_>) -> Result<Survey> {
+        self.check("stats", view)?;
+        let now = self.clock().now();
+        self.with(move |store| Ok(store.queue_at(now, queue)?.survey(now)))
+    }
+
+    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        let now = self.clock().now();
+        self.with(move |store| Ok(store.queue_at(now, queue)?.change(change, keys, now)))
+    }
+
+    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
+        let takes_all = matches!(self.facts().live.emptying, Emptying::AtOnce { takes_all: true, .. });
+        let now = self.clock().now();
+        self.with(move |store| store.queue_at(now, queue).map(|queue| queue.empty(takes_all)))
+    }
+
+    async fn ping(&self) -> Result<()> {
+        Ok(())
     }
 
     async fn list_queues(&self) -> Result<Vec<ListedQueue>> {

@@ -128,7 +128,7 @@ impl BuiltinDriver for MemoryDriver {
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, u64)>> {
-        let now = self.shared.clock.now();
+        let (now, wall) = (self.shared.clock.now(), self.shared.clock.wall());
         let messages = {
             let mut store = self.shared.lock();
             if self.is_owner {
@@ -141,7 +141,7 @@ impl BuiltinDriver for MemoryDriver {
             queue.fail(Operation::Receive)?;
             queue.advance(now);
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
-            queue.fetch(max, bytes, self.source, self.lease, now)
+            queue.fetch(max, bytes, self.source, self.lease, (now, wall))
         };
         if !messages.is_empty() {
             self.shared.changed.notify_waiters();

@@ -1,14 +1,15 @@
 //! The queues of a memory broker.
 
+mod live;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
-use crate::broker::QueueStats;
 use crate::clock::after;
 use crate::drivers::common::facts::BrokerFacts;
 use crate::engine::Action;
@@ -71,6 +72,12 @@ struct Stored {
     position: u64,
     ready_at: Instant,
     message: Message,
+}
+
+impl Stored {
+    fn message_at(&self, now: Instant, wall: SystemTime) -> Message {
+        self.message.clone().with_ready_at(wall.checked_sub(now.saturating_duration_since(self.ready_at)))
+    }
 }
 
 struct InFlight {
@@ -220,7 +227,7 @@ impl Queue {
         bytes: usize,
         source: u64,
         lease: Option<Duration>,
-        now: Instant,
+        (now, wall): (Instant, SystemTime),
     ) -> Vec<(Message, u64)> {
         let leased_until = lease.map(|lease| after(now, lease));
         let (mut count, mut size) = (0, 0);
@@ -229,7 +236,7 @@ impl Queue {
             count += 1;
         }
         let fetched = self.ready.drain(..count).map(|stored| {
-            let (message, delivery) = (stored.message.clone(), next_number());
+            let (message, delivery) = (stored.message_at(now, wall), next_number());
             self.in_flight.insert(delivery, InFlight { stored, source, lease, leased_until });
             (message, delivery)
         });
@@ -357,24 +364,5 @@ impl Queue {
     pub(super) fn next_due(&self) -> Option<Instant> {
         let lease_ends = self.in_flight.values().filter_map(|entry| entry.leased_until);
         self.delayed.keys().map(|(due, _)| *due).take(1).chain(lease_ends).min()
-    }
-
-    /// Returns ready messages from the position `start` on, and moves `start` past them.
-    pub(super) fn page(&self, start: &mut u64, limit: usize) -> Vec<Message> {
-        let first = self.ready.partition_point(|stored| stored.position < *start);
-        let page = self.ready.range(first..).take(limit).inspect(|stored| *start = stored.position + 1);
-        page.map(|stored| stored.message.clone()).collect()
-    }
-
-    pub(super) fn age_of_oldest(&self, now: Instant) -> Option<Duration> {
-        self.ready.front().map(|stored| now.saturating_duration_since(stored.ready_at))
-    }
-
-    pub(super) fn stats(&self) -> QueueStats {
-        QueueStats {
-            ready: self.ready.len() as u64,
-            delayed: Some(self.delayed.len() as u64),
-            in_flight: Some(self.in_flight.len() as u64),
-        }
     }
 }

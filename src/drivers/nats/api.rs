@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -135,6 +135,9 @@ pub(super) struct Consumer {
     pub(super) num_pending: u64,
     /// The number of messages that were delivered and not acked.
     pub(super) num_ack_pending: u64,
+    /// The number of open pulls.
+    #[serde(default)]
+    pub(super) num_waiting: u64,
 }
 
 impl Consumer {
@@ -198,6 +201,10 @@ pub(super) struct Stored {
 }
 
 impl Stored {
+    pub(super) fn arrived_at(&self) -> Option<SystemTime> {
+        humantime::parse_rfc3339(&self.time).ok()
+    }
+
     pub(super) fn into_frame(self) -> Frame {
         Frame { subject: self.subject.into(), reply: Bytes::new(), headers: self.hdrs, body: self.data }
     }
@@ -464,8 +471,17 @@ impl Api<'_> {
         Ok(found.map(|found| found.message))
     }
 
-    pub(super) async fn delete_message(self, stream: &str, sequence: u64) -> Result<()> {
+    /// Returns false if the message was gone.
+    pub(super) async fn delete_message(self, stream: &str, sequence: u64) -> Result<bool> {
         let request = json!({ "seq": sequence, "no_erase": true });
-        self.call::<IgnoredAny>(format!("STREAM.MSG.DELETE.{stream}"), request, &[]).await.map(drop)
+        let Err(error) = self.call::<IgnoredAny>(format!("STREAM.MSG.DELETE.{stream}"), request, &[]).await
+        else {
+            return Ok(true);
+        };
+        // The code of that refusal differs between versions, and stands for other causes, too.
+        match self.message(stream, sequence, ">").await {
+            Ok(next) if next.as_ref().is_none_or(|next| next.seq != sequence) => Ok(false),
+            _ => Err(error),
+        }
     }
 }

@@ -13,8 +13,8 @@ use super::publisher::Publisher;
 use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
-use super::{browse, queues};
-use crate::broker::{Broker, ListedQueue, Published, QueueStats, Visitor};
+use super::{browse, changes, queues};
+use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View};
 use crate::drivers::common::dialer::{Dialer, log_events};
@@ -116,6 +116,29 @@ impl BuiltinBackend for Nats {
             browse::stats(Api { session: &session, operation: "stats" }, &names).await
         };
         self.startup.if_first(count).await
+    }
+
+    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
+        let count = || async {
+            let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
+            browse::survey(Api { session: &session, operation: "stats" }, &names).await
+        };
+        self.startup.if_first(count).await
+    }
+
+    async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        let (operation, session) = ("change messages", self.connection.get().await?);
+        changes::apply(
+            Api { session: &session, operation },
+            &Names::new(operation, queue, options)?,
+            change,
+            keys,
+        )
+        .await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.connection.get().await?.ping().await
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

@@ -1,20 +1,19 @@
 //! Lists queues, and counts and reads their waiting messages without a delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Consumer, Stored};
-use super::checks;
-use super::message::Place;
+use super::message::{self, Place};
 use super::names::{self, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
-use super::parts;
 use super::queues::Queue;
-use crate::broker::{ListedQueue, QueueStats, Visitor};
+use super::{changes, checks, parts};
+use crate::broker::{ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::clock::{Clock, SystemClock};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The limits for the requests that run at once while browsing: their number, and the expected size of their replies.
 const MAX_REQUESTS: usize = 128;
@@ -55,7 +54,11 @@ pub(super) async fn list(api: Api<'_>) -> Result<Vec<ListedQueue>> {
 
 pub(super) async fn stats(api: Api<'_>, names: &Names) -> Result<QueueStats> {
     let (main, redriven) = Queue::inspect(api, names).await?;
-    let consumers = || redriven.iter().chain([&main]).map(|queue| &queue.consumer);
+    count(api, names, &main, redriven.as_ref()).await
+}
+
+async fn count(api: Api<'_>, names: &Names, main: &Queue, redriven: Option<&Queue>) -> Result<QueueStats> {
+    let consumers = || redriven.into_iter().chain([main]).map(|queue| &queue.consumer);
     let ready: u64 = consumers().map(|consumer| consumer.num_pending).sum();
     let unacked = consumers().map(|consumer| consumer.num_ack_pending).sum();
     // The server counts a requeued message as unacked, and each filtered redrive requeues the other dead letters.
@@ -63,35 +66,83 @@ pub(super) async fn stats(api: Api<'_>, names: &Names) -> Result<QueueStats> {
         return Ok(QueueStats { ready: ready + unacked, delayed: None, in_flight: None });
     }
     let stream = &main.stream.name;
-    let delayed = match main.stream.is_own() && main.stream.allow_msg_schedules {
+    let delayed = match has_schedules(main) {
         true => Some(api.count_subjects(stream, &names::delayed(stream, "*")).await?),
         false => None,
     };
     Ok(QueueStats { ready, delayed, in_flight: Some(unacked) })
 }
 
+fn has_schedules(Queue { stream, .. }: &Queue) -> bool {
+    stream.is_own() && stream.allow_msg_schedules
+}
+
+pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
+    let (main, redriven) = Queue::inspect(api, names).await?;
+    let stats = count(api, names, &main, redriven.as_ref()).await?;
+    let presence = match (main.consumer.num_waiting, main.consumer.num_ack_pending) {
+        (1.., _) => Presence::Present,
+        (0, 0) if !main.consumer.paused => Presence::Silent,
+        // A busy consumer has no open pull, and the unacked messages of a dead one look the same.
+        _ => Presence::Unknown,
+    };
+    let mut times = Vec::new();
+    for queue @ Queue { stream, consumer } in redriven.iter().chain([&main]) {
+        // Before its first ack, a consumer does not show where it has started.
+        let has_floor = consumer.ack_floor.consumer_seq > 0
+            || stream.is_work_queue()
+            || consumer.config.deliver_policy == "all";
+        if consumer.num_ack_pending > 0 && has_floor {
+            match page(api, queue, consumer.ack_floor.stream_seq + 1, 1).await {
+                Err(error) if error.kind() == ErrorKind::Refused => {}
+                first => times.extend(first?.first().and_then(Stored::arrived_at)),
+            }
+        }
+    }
+    Ok(Survey { stats, presence, oldest_other: age_of_earliest(times) })
+}
+
 pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<Duration>> {
     let ((main, redriven), mut times) = (Queue::inspect(api, names).await?, Vec::new());
     for queue in redriven.iter().chain([&main]) {
         let next = page(api, queue, queue.consumer.delivered.stream_seq + 1, 1).await?;
-        times.extend(next.first().and_then(|stored| humantime::parse_rfc3339(&stored.time).ok()));
+        times.extend(next.first().and_then(Stored::arrived_at));
     }
-    Ok(times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default()))
+    Ok(age_of_earliest(times))
+}
+
+fn age_of_earliest(times: Vec<SystemTime>) -> Option<Duration> {
+    times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default())
 }
 
 pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) -> Result<()> {
-    let (main, redriven) = Queue::inspect(api, names).await?;
-    for queue in redriven.iter().chain([&main]) {
+    let ((main, redriven), part) = (Queue::inspect(api, names).await?, visitor.part());
+    for queue in redriven.iter().chain([&main]).filter(|queue| part != Part::Delayed || has_schedules(queue))
+    {
+        let stream = &queue.stream.name;
         // Other streams keep acked messages, and the server does not name those that are still unacked.
-        let mut start =
-            if queue.stream.is_work_queue() { 1 } else { queue.consumer.delivered.stream_seq + 1 };
+        let takes_all = part == Part::Delayed || part == Part::Browsed && queue.stream.is_work_queue();
+        let mut start = if takes_all { 1 } else { queue.consumer.delivered.stream_seq + 1 };
         while let wanted @ 1.. = visitor.wanted() {
-            let page = page(api, queue, start, wanted).await?;
+            let page = match part {
+                Part::Delayed => read(api, stream, &names::delayed(stream, "*"), start, wanted)
+                    .await?
+                    .into_values()
+                    .collect(),
+                _ => page(api, queue, start, wanted).await?,
+            };
             let is_last = page.len() < wanted;
             for stored in page {
-                let place = Place { queue: &names.queue, stream: &queue.stream.name, sequence: stored.seq };
+                let (place, time) =
+                    (Place { queue: &names.queue, stream, sequence: stored.seq }, stored.arrived_at());
                 start = stored.seq + 1;
-                visitor.visit(parts::read(api, stored.into_frame(), &place, 1).await?.0);
+                let (found, _) = parts::read(api, stored.into_frame(), &place, 1).await?;
+                let found = if part == Part::Delayed {
+                    message::unscheduled(found)
+                } else {
+                    found.with_ready_at(time)
+                };
+                visitor.visit_at(found, changes::key(&main, names, place.sequence));
             }
             if is_last {
                 break;

@@ -161,6 +161,13 @@ impl Session {
         }
     }
 
+    /// Waits for the pong of a ping, or for the end of the connection.
+    pub(super) async fn ping(&self) -> Result<()> {
+        let ended =
+            |_| Error::new(ErrorKind::Disconnected, "check health").with_message("the connection was lost");
+        self.shared.ping().await.map_err(ended)
+    }
+
     fn start(&self, waiter: Waiter, headers: &[u8], body: &[u8]) -> u64 {
         let mut state = self.shared.lock();
         state.last_number += 1;
@@ -386,7 +393,8 @@ impl Shared {
                     self.leave("the server is in lame duck mode");
                 }
             }
-            Operation::Pong => drop(self.lock().pings.pop_front()),
+            // The sender of the ping may no longer wait.
+            Operation::Pong => self.lock().pings.pop_front().into_iter().for_each(|pong| _ = pong.send(())),
             Operation::Ok => {}
         }
         Ok(())

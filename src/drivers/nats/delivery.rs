@@ -34,6 +34,8 @@ pub(super) struct Numbers {
     /// The number of times that the message was delivered.
     pub(super) deliveries: u32,
     pub(super) position: Position,
+    /// The time at which the stream has stored the message, in milliseconds since the Unix epoch.
+    pub(super) stored_at: Option<u64>,
 }
 
 impl Numbers {
@@ -43,7 +45,11 @@ impl Numbers {
         let mut numbers = tokens().skip(if tokens().count() == 9 { 4 } else { 6 }).map(wire::number::<u64>);
         let deliveries = numbers.next()??.try_into().unwrap_or(u32::MAX);
         let position = Position { stream_seq: numbers.next()??, consumer_seq: numbers.next()?? };
-        Some(Self { deliveries, position })
+        Some(Self {
+            deliveries,
+            position,
+            stored_at: numbers.next().flatten().map(|nanos| nanos / 1_000_000),
+        })
     }
 }
 
@@ -82,7 +88,7 @@ mod tests {
     #[test]
     fn both_forms_of_the_subject_for_acks_are_read() {
         for start in STARTS {
-            let Numbers { deliveries, position } =
+            let Numbers { deliveries, position, .. } =
                 Numbers::of(&frame("", format!("{start}.3.70.9.1700000000.0"))).unwrap();
             assert_eq!((deliveries, position.stream_seq, position.consumer_seq), (3, 70, 9));
         }

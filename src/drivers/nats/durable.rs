@@ -172,7 +172,7 @@ impl Durable {
     /// Notes the deliveries of a request that began at `mark`, and returns their epoch.
     pub(super) fn note_deliveries(&self, mark: Mark, all: impl Iterator<Item = Numbers>) -> Arc<Epoch> {
         let (mut state, mut has_gone_back) = (self.lock(), false);
-        for numbers @ Numbers { deliveries, position } in all {
+        for numbers @ Numbers { deliveries, position, .. } in all {
             has_gone_back |= mark.is_ahead_of(numbers);
             let is_replay = has_gone_back && deliveries == 1 && position.stream_seq <= mark.newest.stream_seq;
             if is_replay && Arc::ptr_eq(&state.epoch, &mark.epoch) {

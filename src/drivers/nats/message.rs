@@ -37,6 +37,10 @@ const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 /// The headers that a message from windlass has only because of the way to its stream.
 const TRANSPORT: [&str; 3] = [EXPECTED_STREAM, "Nats-Scheduler", "Nats-Schedule-Next"];
 
+/// The headers of a delayed message: `@at` with its due time, and the subject on which it then arrives.
+pub(super) const SCHEDULE: &str = "Nats-Schedule";
+pub(super) const SCHEDULE_TARGET: &str = "Nats-Schedule-Target";
+
 /// The bytes that are percent-encoded in the headers above.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
@@ -218,6 +222,20 @@ fn read_headers(block: &[u8], wanted: impl Fn(&str) -> bool) -> Headers {
         headers.insert(name, value);
     }
     headers
+}
+
+/// Turns a stored schedule into the message that it will deliver.
+pub(super) fn unscheduled(message: Message) -> Message {
+    let mut headers = message.headers().clone();
+    headers.remove(SCHEDULE_TARGET);
+    // The server adds this one to each schedule.
+    headers.remove("Nats-Rollup");
+    let schedule = headers.remove(SCHEDULE);
+    let due = schedule
+        .as_ref()
+        .and_then(|text| humantime::parse_rfc3339(text.as_str()?.strip_prefix("@at ")?).ok());
+    let route = message.route().map(|route| Route::new(&route.exchange, names::subject(&route.exchange)));
+    route.into_iter().fold(message, Message::with_route).with_headers(headers).with_ready_at(due)
 }
 
 /// The place of a stored message.

@@ -14,7 +14,7 @@ use super::claims;
 use super::connection::Session;
 use super::errors::{Refusal, is_unready, reserved_key, unready};
 use super::line::Line;
-use super::message::{self, Block};
+use super::message::{self, Block, SCHEDULE, SCHEDULE_TARGET};
 use super::names::{self, Names, redrive_queue};
 use super::parts;
 use super::queues::is_private;
@@ -144,8 +144,8 @@ impl Publisher {
         let block = key
             .into_iter()
             .fold(Block::for_stream(&stream), Block::with_key)
-            .with("Nats-Schedule", &format!("@at {due}"))
-            .with("Nats-Schedule-Target", &names::subject(&stream));
+            .with(SCHEDULE, &format!("@at {due}"))
+            .with(SCHEDULE_TARGET, &names::subject(&stream));
         // A schedule replaces an earlier one with the same subject.
         let subject = names::delayed(&stream, &Uuid::new_v4().simple().to_string());
         self.store(Target { stream: &stream, subject: subject.into(), unroutable: &no_queue }, block, message)

@@ -241,12 +241,15 @@ impl Receiver {
         api: Api<'_>,
         durable: &Durable,
         frame: &Frame,
-        Numbers { deliveries, position }: Numbers,
+        Numbers { deliveries, position, stored_at }: Numbers,
     ) -> Result<(Message, Vec<u64>)> {
         let place =
             Place { queue: &self.names.queue, stream: &durable.stream, sequence: position.stream_seq };
         let (subject, headers, body) = (frame.subject.clone(), frame.headers.clone(), frame.body.clone());
-        parts::read(api, Frame { subject, headers, body, ..Frame::default() }, &place, deliveries).await
+        let (message, parts) =
+            parts::read(api, Frame { subject, headers, body, ..Frame::default() }, &place, deliveries)
+                .await?;
+        Ok((message.with_ready_at_millis(stored_at), parts))
     }
 
     /// Returns the error that names a deleted stream or consumer, or the claim that has taken their name. `None` if both

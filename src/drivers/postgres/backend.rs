@@ -16,8 +16,8 @@ use super::registry::PostgresRegistry;
 use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, queues};
-use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats, Visitor};
+use super::{browse, changes, queues};
+use crate::broker::{Broker, Change, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::batcher::Batcher;
@@ -126,6 +126,11 @@ impl PostgresBackend {
     }
 }
 
+fn read_only() -> Error {
+    Error::new(ErrorKind::Refused, "check health")
+        .with_message("the database is read-only; connect to the primary")
+}
+
 impl BuiltinBackend for PostgresBackend {
     const FACTS: BrokerFacts = BrokerFacts::POSTGRES;
 
@@ -176,8 +181,26 @@ impl BuiltinBackend for PostgresBackend {
         queues::delete(&self.connection, queue).await
     }
 
-    async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
-        browse::stats(&self.counting, queue).await
+    async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
+        Ok(self.survey(view).await?.stats)
+    }
+
+    async fn survey(&self, View { queue, .. }: View<'_>) -> Result<Survey> {
+        browse::survey(&self.counting, queue).await
+    }
+
+    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        changes::apply(&self.connection, queue, change, keys).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        const READ_ONLY: &str = "SELECT WHERE current_setting('transaction_read_only')::bool";
+        if self.connection.query("check health", READ_ONLY, &[]).await?.is_empty() {
+            return Ok(());
+        }
+        // After a failover, the next connection finds the new primary. No publish may come that would do this.
+        self.connection.current().into_iter().for_each(|session| session.lose(read_only()));
+        Err(read_only())
     }
 
     async fn scan(&self, View { queue, .. }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

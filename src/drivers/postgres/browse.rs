@@ -8,7 +8,7 @@ use super::bookmark;
 use super::connection::Connection;
 use super::message::read;
 use super::queues::{is_missing, live_queues, name_missing};
-use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::error::Result;
 use crate::queue::missing;
 
@@ -19,7 +19,8 @@ const STATS: &str = concat!(
 SELECT
     count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
     count(*) FILTER (WHERE due_at > now()) AS delayed,
-    count(*) FILTER (WHERE leased_until > now()) AS in_flight
+    count(*) FILTER (WHERE leased_until > now()) AS in_flight,
+    date_part('epoch', now()) - date_part('epoch', min(due_at) FILTER (WHERE leased_until > now())) AS oldest_in_flight
 FROM ",
     live_queues!(),
     " LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name"
@@ -30,14 +31,23 @@ SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FR
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
 /// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes.
-const PAGE: &str = concat!("
-SELECT number, delivery, attempt, unsettled, id, body, properties::text, to_json(due_at) #>> '{}' AS position
+macro_rules! page {
+    ($condition:literal) => {
+        concat!("
+SELECT
+    number, delivery, attempt, unsettled, id, body, properties::text, date_part('epoch', due_at) AS ready_at,
+    to_json(due_at) #>> '{}' AS position
 FROM ", live_queues!(), " LEFT JOIN (
     SELECT *, sum(octet_length(body)) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) AS bytes
     FROM windlass.messages
-    WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND due_at <= now() AND leased_until <= now()
+    WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND ", $condition, "
     ORDER BY due_at, number LIMIT $2
-) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number");
+) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number")
+    };
+}
+
+const READY: &str = page!("due_at <= now() AND leased_until <= now()");
+const DELAYED: &str = page!("due_at > now()");
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     match connection.query("list queues", LIST, &[]).await {
@@ -47,16 +57,19 @@ pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     }
 }
 
-pub(super) async fn stats(connection: &Connection, queue: &str) -> Result<QueueStats> {
+pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Survey> {
     let rows =
         connection.query("stats", STATS, &[(&queue, Type::TEXT)]).await.map_err(name_missing(queue))?;
     let row = rows.first().ok_or_else(|| missing("stats", queue))?;
     let count = |column| row.get::<_, i64>(column).unsigned_abs();
-    Ok(QueueStats {
+    let stats = QueueStats {
         ready: count("ready"),
         delayed: Some(count("delayed")),
         in_flight: Some(count("in_flight")),
-    })
+    };
+    let oldest =
+        row.get::<_, Option<f64>>("oldest_in_flight").and_then(|age| Duration::try_from_secs_f64(age).ok());
+    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest })
 }
 
 pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Result<Option<Duration>> {
@@ -67,6 +80,7 @@ pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Resul
 
 pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
     let (mut due_at, mut number) = bookmark::start();
+    let page = if visitor.part() == Part::Delayed { DELAYED } else { READY };
     loop {
         let wanted = visitor.wanted();
         let values = [
@@ -76,9 +90,11 @@ pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visi
             (&number as _, Type::INT8),
             (&(Visitor::PAGE_BYTES as i64) as _, Type::INT8),
         ];
-        let rows = connection.query("browse", PAGE, &values).await.map_err(name_missing(queue))?;
+        let rows = connection.query("browse", page, &values).await.map_err(name_missing(queue))?;
         let messages = read("browse", &rows, queue)?;
-        messages.into_iter().for_each(|(message, _)| visitor.visit(message));
+        messages
+            .into_iter()
+            .for_each(|(message, token)| visitor.visit_at(message, Key::Number(token.number)));
         let next = rows.last().filter(|_| visitor.wanted() > 0).and_then(bookmark::position_of);
         let Some(next) = next else { return Ok(()) };
         (due_at, number) = next;

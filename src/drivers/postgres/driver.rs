@@ -145,7 +145,7 @@ impl PostgresDriver {
             Action::Retry { message, delay } => json!({
                 "delay": delay.min(&LONGEST_WAIT).as_secs_f64(),
                 "attempt": message.attempt(),
-                "properties": properties(message)?,
+                "properties": properties(&message.with_error_header())?,
             }),
             Action::DeadLetter(message) => json!({
                 "delay": 0,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio_postgres::Row;
 
@@ -43,13 +44,19 @@ pub(super) fn read(operation: &'static str, rows: &[Row], queue: &str) -> Result
         let count = |column| row.try_get(column).map(|count: i32| u32::try_from(count).unwrap_or_default());
         let message = Message::identified(row.try_get("id")?, row.try_get::<_, Vec<u8>>("body")?.into())
             .with_attempt(count("attempt")?)
-            .with_unsettled_deliveries(count("unsettled")?);
+            .with_unsettled_deliveries(count("unsettled")?)
+            .with_ready_at_millis(millis(row.try_get("ready_at")?));
         let message = json::received(message, row.try_get("properties")?, queue);
         let (delivery, attempt) = (row.try_get("delivery")?, message.attempt());
         Ok(Some((message, Token { number, delivery, attempt, claimed: Arc::default() })))
     };
     let messages = rows.iter().filter_map(|row| read(row).transpose());
     messages.collect::<Result<_, _>>().map_err(|error| classify(operation, error))
+}
+
+/// Converts seconds since the Unix epoch. Another program can store an infinite time.
+fn millis(seconds: f64) -> Option<u64> {
+    Duration::try_from_secs_f64(seconds).ok()?.as_millis().try_into().ok()
 }
 
 /// Returns the properties of a message in ASCII, because the encoding of the database may lack other characters.

@@ -98,7 +98,7 @@ pub(super) async fn trim(
     Ok(Trimmed { too_old, too_many: rows.len() as u64 - too_old })
 }
 
-async fn row_key(connection: &Connection, operation: &'static str) -> Result<RowKey> {
+pub(super) async fn row_key(connection: &Connection, operation: &'static str) -> Result<RowKey> {
     Ok(connection.query(operation, ROW_KEY, &[]).await?.first().map_or(RowKey::Number, RowKey::of))
 }
 

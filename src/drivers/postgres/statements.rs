@@ -103,7 +103,8 @@ WITH target AS MATERIALIZED (
         delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
     WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked)) RETURNING *
 )
-SELECT is_taken, number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text", $column, "
+SELECT is_taken, number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text,
+    date_part('epoch', due_at) AS ready_at", $column, "
 FROM target LEFT JOIN leased ON true ORDER BY due_at, number"))
     };
 }
@@ -215,4 +216,22 @@ WITH batch AS MATERIALIZED (
     DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(SELECT place FROM batch))
 )
 SELECT FROM batch",
+);
+
+/// Deletes the messages `$2` of the queue `$1`, unless they are leased. Returns a row for each.
+pub(super) static DELETE_WAITING: Statement = Statement::new(
+    "
+DELETE FROM ONLY windlass.messages WHERE ctid = ANY(ARRAY(
+    SELECT ctid FROM ONLY windlass.messages WHERE number = ANY($2) AND queue = $1 AND leased_until <= now()
+    ORDER BY number FOR UPDATE SKIP LOCKED
+)) RETURNING true",
+);
+
+/// Ends the delays of the messages `$2` of the queue `$1`. Returns a row for each.
+pub(super) static RUN_NOW: Statement = Statement::new(
+    "
+UPDATE ONLY windlass.messages SET due_at = now() WHERE ctid = ANY(ARRAY(
+    SELECT ctid FROM ONLY windlass.messages WHERE number = ANY($2) AND queue = $1 AND due_at > now()
+    ORDER BY number FOR UPDATE SKIP LOCKED
+)) RETURNING true",
 );

@@ -14,7 +14,7 @@ use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
 use super::errors::lacks_permission;
 use super::profile::Profile;
 use super::publisher::Target;
-use crate::broker::{Broker, QueueStats, Visitor};
+use crate::broker::{Broker, QueueStats, Survey, Visitor};
 use crate::drivers::common::amqp::{Wait, delivery_limit_advice, refuse_reserved_name};
 use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::common::driver::BuiltinDriver;
@@ -113,10 +113,27 @@ impl BuiltinBackend for RabbitBackend {
         self.client.on_channel("delete queue", delete).await.map(drop)
     }
 
-    async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
+    async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
+        Ok(self.survey(view).await?.stats)
+    }
+
+    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
         check_source("stats", queue, options)?;
-        let ready = self.client.count("stats", queue).await?.messages;
-        Ok(QueueStats { ready, ..QueueStats::default() })
+        self.client.count("stats", queue).await.map(Survey::from)
+    }
+
+    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
+        check("empty queue", queue)?;
+        let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;
+        self.client
+            .on_channel("empty queue", purge)
+            .await
+            .map(drop)
+            .map_err(|error| error.with_context("queue", queue))
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.client.publisher.ping().await
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

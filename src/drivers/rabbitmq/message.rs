@@ -50,6 +50,8 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
         message = message.with_route(route.clone());
     }
     message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
+    message =
+        message.with_ready_at_millis(properties.timestamp().map(|seconds| seconds.saturating_mul(1_000)));
     if is_dead_letter {
         message = record_death(message, &deaths);
     }

@@ -268,6 +268,15 @@ impl Publisher {
     }
 
     /// Waits up to [`CLOSE_LIMIT`] for publishes whose callers have given up, and disconnects.
+    /// Opens and closes a channel on the connection for publishing, unless the broker has blocked that.
+    pub(super) async fn ping(&self) -> Result<()> {
+        if self.is_blocked() {
+            return Err(alarm("check health"));
+        }
+        let channel = self.connection.channel().await?;
+        channel.answer("check health", channel.close(200, "".into())).await
+    }
+
     pub(super) async fn close(&self) {
         self.given_up.close();
         let _ = within(&SystemClock, CLOSE_LIMIT, self.given_up.wait()).await;

@@ -13,7 +13,7 @@ use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
 use super::{LOG, browse, retention, scripts};
-use crate::broker::{Broker, ListedQueue, Published, QueueStats, Visitor};
+use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::dialer::log_events;
@@ -177,6 +177,18 @@ impl BuiltinBackend for RedisBackend {
 
     async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
         self.find(queue, options).await?.stats().await
+    }
+
+    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
+        self.find(queue, options).await?.survey().await
+    }
+
+    async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        self.find(queue, options).await?.change(change, keys).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.connection.ping().await
     }
 
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

@@ -1,4 +1,7 @@
-//! Lists, counts and browses queues, and changes nothing.
+//! Lists, counts and browses queues, and changes waiting messages by the keys that a scan has found.
+//!
+//! A key is `s <id>` for an entry of the stream, and `r <id>` for one of the retries. A delayed message has
+//! `d <score> <hash>`, or `o <score> <hash>` if it is only for this group.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,13 +10,13 @@ use futures::{StreamExt, TryStreamExt, stream};
 use redis::cmd;
 use redis::streams::StreamInfoGroupsReply;
 
-use super::message::{self, Entry};
+use super::message::{self, Entry, Fields};
 use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
 use super::scripts;
-use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::broker::{Change, Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::errors::is_denial;
+use crate::drivers::common::redis::errors::{is_denial, optional};
 use crate::error::{ErrorKind, Result};
 
 /// The number of streams that are inspected at once.
@@ -23,8 +26,18 @@ const MAX_CONCURRENT: usize = 64;
 const PAGE: usize = 100;
 const MAX_PAGES: usize = 1_000;
 
-/// The limit for the messages of a scan whose delay or lease is over. A killed redrive leaves fewer.
+/// The limit for the messages of a scan whose lease is over. A killed redrive leaves fewer.
 const MAX_RETURNING: usize = 20_000;
+
+const SHARED: Key = Key::Fixed(
+    "the stream has other groups, or belongs to another program; to skip its entries, use `XGROUP SETID`",
+);
+
+/// The last delivered entry of a stream, and the entries whose lease is over.
+type Lane = (String, Vec<Entry>);
+
+/// The score, the hash, the id and the fields of a delayed message.
+type Member = (String, String, String, Fields);
 
 /// Finds the streams that are queues, and their groups.
 pub(super) async fn list(connection: &Connection, in_cluster: bool) -> Result<Vec<ListedQueue>> {
@@ -59,6 +72,18 @@ impl Queue {
         Ok(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) })
     }
 
+    pub(super) async fn survey(&self) -> Result<Survey> {
+        let stats = self.stats().await?;
+        let activity = self.run::<(Option<u64>, String)>("stats", &self.script(&scripts::ACTIVITY)).await;
+        let Some((oldest, presence)) = optional(activity)? else { return Ok(stats.into()) };
+        let presence = match &*presence {
+            "present" => Presence::Present,
+            "silent" => Presence::Silent,
+            _ => Presence::Unknown,
+        };
+        Ok(Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis) })
+    }
+
     /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
     async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<u64> {
         let mut total = 0;
@@ -81,23 +106,76 @@ impl Queue {
     }
 
     pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
-        let (last, last_retry, returning): (String, String, Vec<Entry>) =
-            self.run("browse", self.script(&scripts::BROWSE).arg(visitor.left().min(MAX_RETURNING))).await?;
-        let read = |(id, fields): Entry| message::read(&id, fields, &self.body, &self.name);
-        for (key, mut last) in
-            [(self.stream.key.clone(), last), (self.stream.retries(&self.group), last_retry)]
-        {
-            while let wanted @ 1.. = visitor.wanted() {
-                let mut range = cmd("EVAL");
-                range.arg(&*scripts::PAGE).arg(1).arg(&key).arg(&last).arg(wanted).arg(Visitor::PAGE_BYTES);
-                let page: Vec<Entry> = self.run("browse", &range).await?;
-                let next = page.last().map(|(id, _)| id.clone());
-                page.into_iter().for_each(|entry| visitor.visit(read(entry)));
-                let Some(next) = next else { break };
-                last = next;
+        let is_delayed = visitor.part() == Part::Delayed;
+        let returning = if is_delayed { 1 } else { visitor.left().min(MAX_RETURNING) };
+        let (is_exclusive, main, retries): (bool, Lane, Lane) =
+            self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
+        let key = |place: char, position: &str| match place {
+            's' | 'd' if !is_exclusive => SHARED,
+            _ => format!("{place} {position}").into(),
+        };
+        if !is_delayed {
+            self.scan_stream(&self.stream.key, main.0, |id| key('s', id), &mut visitor).await?;
+            self.scan_stream(&self.stream.retries(&self.group), retries.0, |id| key('r', id), &mut visitor)
+                .await?;
+            for (place, entries) in [('s', main.1), ('r', retries.1)] {
+                for (id, fields) in entries {
+                    visitor.visit_at(message::read(&id, fields, &self.body, &self.name), key(place, &id));
+                }
             }
         }
-        returning.into_iter().for_each(|entry| visitor.visit(read(entry)));
+        for place in ['d', 'o'] {
+            self.scan_delayed(place, |position| key(place, position), &mut visitor).await?;
+        }
         Ok(())
+    }
+
+    async fn scan_stream(
+        &self,
+        stream: &str,
+        mut last: String,
+        key: impl Fn(&str) -> Key,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<()> {
+        while let wanted @ 1.. = visitor.wanted() {
+            let mut range = cmd("EVAL");
+            range.arg(&*scripts::PAGE).arg(1).arg(stream).arg(&last).arg(wanted).arg(Visitor::PAGE_BYTES);
+            let page: Vec<Entry> = self.run("browse", &range).await?;
+            let Some((next, _)) = page.last() else { break };
+            last.clone_from(next);
+            for (id, fields) in page {
+                visitor.visit_at(message::read(&id, fields, &self.body, &self.name), key(&id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits the messages of a sorted set whose delay has not ended. For another part, visits those whose delay has.
+    async fn scan_delayed(
+        &self,
+        place: char,
+        key: impl Fn(&str) -> Key,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let (mut start, mut skip) = (Some("-inf".to_owned()), 0_u64);
+        while let (Some(score), wanted @ 1..) = (&start, visitor.wanted()) {
+            let mut range = self.script(&scripts::DELAYED_PAGE);
+            range.arg(place.to_string()).arg(visitor.part() != Part::Delayed).arg(score).arg(skip);
+            let page: Vec<Member>;
+            (page, start, skip) = self.run("browse", range.arg(wanted).arg(Visitor::PAGE_BYTES)).await?;
+            for (score, hash, id, fields) in page {
+                let message = message::read(&id, fields, &self.body, &self.name)
+                    .with_ready_at_millis(score.parse().ok());
+                visitor.visit_at(message, key(&format!("{score} {hash}")));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn change(&self, change: Change, keys: &[Key]) -> Result<u64> {
+        let mut script = self.script(&scripts::CHANGE);
+        script.arg(change == Change::RunNow);
+        keys.iter().filter_map(Key::text).for_each(|key| _ = script.arg(key));
+        self.run("change messages", &script).await
     }
 }

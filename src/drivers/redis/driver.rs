@@ -208,9 +208,11 @@ impl RedisDriver {
             Action::Remove => ("remove", 0, Vec::new()),
             Action::Extend => ("extend", 0, Vec::new()),
             Action::Requeue => ("requeue", 0, if with_copy { copy(0)? } else { Vec::new() }),
-            Action::Retry { message, delay } => {
-                ("retry", milliseconds(*delay), message::pack(entry, message, message.attempt(), 0)?)
-            }
+            Action::Retry { message, delay } => (
+                "retry",
+                milliseconds(*delay),
+                message::pack(entry, &message.with_error_header(), message.attempt(), 0)?,
+            ),
             Action::DeadLetter(letter) => {
                 ("dead-letter", 0, message::pack(entry, &self.label(letter), 1, 0)?)
             }

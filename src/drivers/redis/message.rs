@@ -88,6 +88,8 @@ pub(super) fn read(entry: &str, fields: Fields, place: &Body, queue: &str) -> Me
         _ => Message::at_position(id.or(first_entry).unwrap_or_else(|| entry.into()), body),
     };
     let message = message.with_attempt(attempt.unwrap_or(1)).with_unsettled_deliveries(unsettled);
+    // The id of an entry starts with its time.
+    let message = message.with_ready_at_millis(entry.split_once('-').and_then(|(time, _)| time.parse().ok()));
     let message = json::received(message, properties.as_deref(), queue);
     let message = find_body(others.into_iter().rev().fold(message, add_header), place);
     foreign.into_iter().fold(message, Message::with_metadata)

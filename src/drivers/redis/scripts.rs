@@ -13,10 +13,13 @@ macro_rules! scripts {
 
 scripts! {
     ACK = "stream" "ack";
+    ACTIVITY = "stream" "now" "claimed" "ids" "queue" "activity";
     BROADCAST = "now" "broadcast";
     BROWSE = "stream" "now" "claimed" "ids" "queue" "browse";
+    CHANGE = "stream" "now" "claimed" "ids" "queue" "signal" "change";
     COUNT = "count";
     CREATE = "stream" "claimed" "create";
+    DELAYED_PAGE = "stream" "now" "claimed" "ids" "queue" "delayed_page";
     FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
     JOIN = "stream" "now" "claimed" "ids" "queue" "join";
     OLDEST = "stream" "now" "claimed" "ids" "queue" "oldest";

@@ -10,8 +10,8 @@ use super::exclusive::SqliteRegistry;
 use super::jobs::Access;
 use super::leases::Source;
 use super::options::{Mode, Options};
-use super::{browse, publisher, queues, schema};
-use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats, Visitor};
+use super::{browse, changes, publisher, queues, schema};
+use crate::broker::{Broker, Change, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::driver::BuiltinDriver;
@@ -29,14 +29,20 @@ struct SqliteBackend {
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     let options = Options::read(endpoint)?;
-    let (database, call) = (Arc::new(Database::start(&options)?), Call::new("open", Access::Read));
-    match database.try_run(call, |_| Ok(())).await {
-        Ok(()) | Err(Failure::NoSchema) => {}
-        Err(Failure::NoFile) if options.mode == Mode::CreateLater => {}
-        Err(failure) => return Err(database.explain(call, failure)),
-    }
+    let database = Arc::new(Database::start(&options)?);
+    check_file(&database, &options, "open").await?;
     let owners = Owners::new(SqliteRegistry(Arc::clone(&database)), Arc::new(SystemClock), options.lease);
     Ok(SqliteBackend { database, options, owners }.into_broker())
+}
+
+/// Returns an error if the file cannot be read. Its tables may still be missing.
+async fn check_file(database: &Database, options: &Options, operation: &'static str) -> Result<()> {
+    let call = Call::new(operation, Access::Read);
+    match database.try_run(call, |_| Ok(())).await {
+        Ok(()) | Err(Failure::NoSchema) => Ok(()),
+        Err(Failure::NoFile) if options.mode == Mode::CreateLater => Ok(()),
+        Err(failure) => Err(database.explain(call, failure)),
+    }
 }
 
 impl SqliteBackend {
@@ -96,6 +102,18 @@ impl BuiltinBackend for SqliteBackend {
 
     async fn stats(&self, View { queue, .. }: View<'_>) -> Result<QueueStats> {
         browse::stats(&self.database, queue).await
+    }
+
+    async fn survey(&self, View { queue, .. }: View<'_>) -> Result<Survey> {
+        browse::survey(&self.database, queue).await
+    }
+
+    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        changes::apply(&self.database, queue, change, keys).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        check_file(&self.database, &self.options, "check health").await
     }
 
     async fn scan(&self, View { queue, .. }: View<'_>, visitor: Visitor<'_>) -> Result<()> {

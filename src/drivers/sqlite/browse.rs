@@ -12,7 +12,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::message::{Stored, select_ready};
 use super::transaction::Transaction;
-use crate::broker::{ListedQueue, QueueStats, Visitor};
+use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::error::Result;
 
 const LIST: &str = "SELECT name FROM windlass_queues WHERE expires_at IS NULL OR expires_at > ?1";
@@ -36,10 +36,15 @@ const OLDEST: &str = "
 SELECT due_at FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
 WHERE queue = ?1 AND due_at <= ?2 AND coalesce(ends_at, 0) <= ?2 ORDER BY due_at, number LIMIT 1";
 
+const OLDEST_IN_FLIGHT: &str = "
+SELECT min(due_at) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
+WHERE ends_at > ?2 AND queue = ?1";
+
 /// The messages behind the position `?3`, `?4`. With one statement, SQLite would pass all earlier ones of the same time.
 /// The second one names `?4` only so that both take the same values.
-const PAGE: [&str; 2] =
+const READY: [&str; 2] =
     [select_ready!("due_at = ?3 AND number > ?4"), select_ready!("due_at > ?3 AND due_at <= ?2 AND ?4 = ?4")];
+const DELAYED: [&str; 2] = [READY[0], select_ready!("due_at > max(?2, ?3) AND ?4 = ?4")];
 
 const STATS: Call = Call::new("stats", Access::Read);
 
@@ -81,6 +86,17 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
     Ok(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) })
 }
 
+pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
+    let (stats, queue) = (stats(database, queue).await?, queue.to_owned());
+    let oldest = database.run(STATS, move |transaction| {
+        let now = transaction.now;
+        let due_at: Option<i64> =
+            transaction.prepare(OLDEST_IN_FLIGHT)?.query_row((&queue, now), |row| row.get(0))?;
+        Ok(due_at.map(|due_at| Duration::from_millis(now.abs_diff(due_at))))
+    });
+    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest.await? })
+}
+
 pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Option<Duration>> {
     let queue = queue.to_owned();
     let age = database.run(STATS, move |transaction| {
@@ -94,25 +110,31 @@ pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Op
 
 pub(super) async fn scan(database: &Database, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
     let (name, mut position) = (Arc::<str>::from(queue), (i64::MIN, i64::MIN));
+    let statements = if visitor.part() == Part::Delayed { DELAYED } else { READY };
     loop {
         let (name, wanted) = (Arc::clone(&name), visitor.wanted());
-        let read = move |transaction: &mut Transaction<'_>| page(transaction, &name, position, wanted);
+        let read =
+            move |transaction: &mut Transaction<'_>| page(transaction, statements, &name, position, wanted);
         let rows = database.run(Call::new("browse", Access::Read), read).await?;
         let Some(last) = rows.last() else { return Ok(()) };
         position = (last.due_at, last.number);
-        rows.into_iter().for_each(|row| visitor.visit(row.into_message(queue)));
+        for row in rows {
+            let key = Key::Number(row.number);
+            visitor.visit_at(row.into_message(queue), key);
+        }
     }
 }
 
 fn page(
     transaction: &mut Transaction<'_>,
+    statements: [&str; 2],
     queue: &str,
     (due_at, number): (i64, i64),
     wanted: usize,
 ) -> Outcome<Vec<Stored>> {
     transaction.check_queue("browse", queue)?;
     let (mut page, mut bytes) = (Vec::new(), 0);
-    for statement in PAGE {
+    for statement in statements {
         let mut select = transaction.prepare(statement)?;
         let mut rows = select.query((queue, transaction.now, due_at, number))?;
         while page.len() < wanted

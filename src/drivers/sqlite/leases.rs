@@ -74,7 +74,8 @@ impl Change {
             Action::Requeue => Self::Requeue,
             Action::Extend => Self::Extend,
             Action::Retry { message, delay } => {
-                Self::Retry { delay: *delay, attempt: message.attempt(), properties: json::write(message)? }
+                let properties = json::write(&message.with_error_header())?;
+                Self::Retry { delay: *delay, attempt: message.attempt(), properties }
             }
             Action::DeadLetter(message) => Self::DeadLetter { properties: json::write(message)? },
         })

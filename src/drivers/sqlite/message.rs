@@ -87,7 +87,8 @@ impl Stored {
     pub(super) fn into_message(self, queue: &str) -> Message {
         let message = Message::identified(self.id, self.body)
             .with_attempt(self.attempt)
-            .with_unsettled_deliveries(self.unsettled);
+            .with_unsettled_deliveries(self.unsettled)
+            .with_ready_at_millis(self.due_at.try_into().ok());
         json::received(message, self.properties.as_deref(), queue)
     }
 }

@@ -203,6 +203,18 @@ impl BuiltinBackend for SqsBackend {
         Queue::find(&self.connection, "stats", queue).await?.stats().await
     }
 
+    async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
+        let url = self.connection.url("empty queue", queue).await?;
+        let purged = self.connection.call("empty queue", queue, Effect::Idempotent, |client| {
+            client.purge_queue().queue_url(&url).send()
+        });
+        purged.await.map(drop)
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.connection.ping("check health").await
+    }
+
     async fn scan(&self, View { queue, options }: View<'_>, visitor: Visitor<'_>) -> Result<()> {
         let queue = Queue::find(&self.connection, "browse", queue).await?;
         let settings = queue.settings().await?;

@@ -74,15 +74,17 @@ impl Connection {
         self.dialer.start(|| self.session(self.region.as_ref())).await.map(drop)
     }
 
-    /// Waits until SQS replies. Needs no queue and no permission.
+    /// Waits until SQS replies.
     pub(super) async fn wait_for_sqs(&self) -> Result<()> {
-        let ask = || async {
-            match self.find_url("connect", "windlass-startup-check").await {
-                Err(error) if error.kind() == ErrorKind::NotFound || is_denial(&error) => Ok(()),
-                found => found.map(drop),
-            }
-        };
-        self.dialer.start(ask).await
+        self.dialer.start(|| self.ping("connect")).await
+    }
+
+    /// Sends a request that needs no queue and no permission.
+    pub(super) async fn ping(&self, operation: &'static str) -> Result<()> {
+        match self.find_url(operation, "windlass-startup-check").await {
+            Err(error) if error.kind() == ErrorKind::NotFound || is_denial(&error) => Ok(()),
+            found => found.map(drop),
+        }
     }
 
     /// Runs a step with which services start. Until SQS has replied once, repeats it as other brokers repeat their first

@@ -103,7 +103,7 @@ fn of_code(operation: &str, code: &str) -> Option<(ErrorKind, bool, &'static str
         }
         "Throttling" | "RequestThrottled" | "KMS.Throttling" | "KmsThrottled" => (Refused, true, ""),
         "OverLimit" => (Refused, true, "; too many messages may be in flight, or wait for a retry"),
-        "QueueDeletedRecently" => (Refused, true, "; try again in a minute"),
+        "QueueDeletedRecently" | "PurgeQueueInProgress" => (Refused, true, "; try again in a minute"),
         "KMS.AccessDenied" | "KmsAccessDenied" => {
             (Refused, false, "; allow `kms:Decrypt` and `kms:GenerateDataKey` on the key of the queue")
         }

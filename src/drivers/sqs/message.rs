@@ -186,7 +186,8 @@ pub(super) fn received(received: &mut SqsMessage, queue: &str, option: &Body) ->
     let (content, mut sent) = (envelope::open(&text, option), system_attributes(received));
     sent.body = (content.is_some() || text.starts_with(BASE64)).then(|| text.clone());
     let attribute = |name: &str| received.message_attributes()?.get(name)?.string_value();
-    let mut message = Message::new(read_body(text)).with_attempt(receives(received));
+    let mut message =
+        Message::new(read_body(text)).with_attempt(receives(received)).with_ready_at(sent_at(received));
     sent.body.take_if(|text| content.is_none() && *text == body(&message));
     if let Some(id) = attribute(ID).or(received.message_id()) {
         message = message.with_id(id);

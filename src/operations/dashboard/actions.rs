@@ -1,21 +1,24 @@
-//! The pages of a redrive or a purge: its question, its progress and its result.
+//! The pages of a job: its question, its progress and its result.
 
 use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::{Form, Query, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Redirect};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{MethodRouter, post};
 use serde::Deserialize;
 
 use super::App;
-use super::jobs::{Job, Stage};
+use super::jobs::{Job, Stage, Task};
 use super::letters::Groups;
 use super::page::{Failure, Frame, Page, render};
 use super::selection::Selection;
 use super::text;
-use crate::dead_letters::{Action, Summary};
-use crate::error::Chain;
+use crate::dead_letters::Summary;
+use crate::error::{Chain, Error};
+use crate::live::Repair;
+use crate::overview::QueueStatus;
 
 #[derive(Deserialize)]
 pub(super) struct JobId {
@@ -34,7 +37,7 @@ pub(super) struct Confirmation {
 struct JobPage {
     frame: Frame,
     job: Arc<Job>,
-    groups: Groups,
+    groups: Option<Groups>,
     state: JobState,
 }
 
@@ -42,9 +45,55 @@ struct JobPage {
 #[template(path = "job_state.html")]
 struct JobState {
     job: Arc<Job>,
-    is_purge: bool,
+    words: Words,
     planned: Summary,
     step: Step,
+}
+
+/// The texts of a task.
+struct Words {
+    verb: &'static str,
+    participle: &'static str,
+    thing: &'static str,
+    effect: &'static str,
+    deletes: bool,
+}
+
+impl Words {
+    fn of(task: Task) -> Self {
+        let (verb, participle) = match task {
+            Task::Redrive | Task::Edit => ("Redrive", "redriven"),
+            Task::RunNow => ("Run", "made ready"),
+            Task::Purge | Task::Delete | Task::Empty | Task::DeleteQueue => ("Delete", "deleted"),
+        };
+        let (thing, effect) = match task {
+            Task::Redrive => (
+                "dead letter",
+                "Each returns to its queue, and starts with its first attempt. Dead letters that arrive from now on stay.",
+            ),
+            Task::Edit => (
+                "dead letter",
+                "It returns to its queue with your changes, and starts with its first attempt.",
+            ),
+            Task::Purge => (
+                "dead letter",
+                "Deleted messages cannot be restored. Dead letters that arrive from now on stay.",
+            ),
+            Task::RunNow => ("delayed message", "Each is ready at once, and keeps its attempt."),
+            Task::Delete => (
+                "waiting message",
+                "Deleted messages cannot be restored. Messages that arrive from now on stay.",
+            ),
+            Task::Empty => {
+                ("message", "Deleted messages cannot be restored. The queue and its dead letters stay.")
+            }
+            Task::DeleteQueue => (
+                "message",
+                "Deleted messages cannot be restored, and publishers will fail. The dead letters stay.",
+            ),
+        };
+        Self { verb, participle, thing, effect, deletes: verb == "Delete" }
+    }
 }
 
 enum Step {
@@ -64,50 +113,85 @@ impl JobState {
             Stage::Ended(Ok(summary)) => Step::Done(*summary),
             Stage::Ended(Err(error)) => Step::Failed(progress, Chain(error).to_string()),
         };
-        Self {
-            job: Arc::clone(job),
-            is_purge: job.action == Action::Delete,
-            planned: job.breakdown.summary,
-            step,
+        Self { job: Arc::clone(job), words: Words::of(job.task), planned: job.planned, step }
+    }
+
+    fn things(&self, count: u64) -> String {
+        text::several(count, self.words.thing)
+    }
+
+    fn is_useless(&self) -> bool {
+        self.planned.done == 0 && self.job.task != Task::DeleteQueue
+    }
+
+    fn order(&self) -> String {
+        let things = self.things(self.planned.done);
+        match self.job.task {
+            Task::RunNow => format!("Run {things} now"),
+            Task::DeleteQueue => format!("Delete the queue with {things}"),
+            _ => format!("{} {things}", self.words.verb),
         }
     }
-
-    fn verb(&self) -> &'static str {
-        if self.is_purge { "Delete" } else { "Redrive" }
-    }
-
-    fn participle(&self) -> &'static str {
-        if self.is_purge { "deleted" } else { "redriven" }
-    }
 }
 
-pub(super) async fn plan_redrive(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
-    plan(&app, Action::Redrive, selection).await
+/// Returns the route that finds the messages of a task, and leads to its question.
+pub(super) fn plan(task: Task) -> MethodRouter<Arc<App>> {
+    post(move |State(app): State<Arc<App>>, Query(selection): Query<Selection>| async move {
+        let is_for_letters = matches!(task, Task::Redrive | Task::Purge);
+        // A condition that a task would ignore must not select all.
+        let is_foreign = match task {
+            Task::Empty | Task::DeleteQueue => selection.has_filter(),
+            _ if is_for_letters => selection.list.is_some(),
+            _ => !selection.cause.is_empty() || selection.kind.is_some(),
+        };
+        if is_foreign {
+            return Err(app.problem(
+                StatusCode::BAD_REQUEST,
+                "The selection is invalid",
+                "Use the buttons of the queue.",
+            ));
+        }
+        let status = app.idle_status(&selection).await?;
+        add_job(&app, task, status, selection)
+            .await
+            .map(|job| show(&job))
+            .map_err(|error| app.failure(&error))
+    })
 }
 
-pub(super) async fn plan_purge(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
-    plan(&app, Action::Delete, selection).await
+async fn add_job(
+    app: &App,
+    task: Task,
+    status: QueueStatus,
+    selection: Selection,
+) -> Result<Arc<Job>, Error> {
+    let (overview, options) = (&app.overview, &app.overview.options_for(selection.group()));
+    let repair = match task {
+        Task::Redrive | Task::Edit | Task::Purge => {
+            let letters = selection.letters(overview);
+            return app.jobs.plan_letters(task, status, selection, letters, None).await;
+        }
+        Task::RunNow => selection.waiting(overview).plan_run_now().await,
+        Task::Delete => selection.waiting(overview).plan_delete().await,
+        Task::Empty => Repair::empty_queue(&overview.broker, &selection.name, options).await,
+        Task::DeleteQueue => Repair::delete_queue(&overview.broker, &selection.name, options).await,
+    };
+    Ok(app.jobs.add_repair(task, status, selection, repair?))
 }
 
-async fn plan(app: &App, action: Action, selection: Selection) -> Page {
-    let (status, letters) = (app.status(&selection).await?, selection.letters(&app.overview));
-    if app.jobs.running_on(&status).is_some() {
-        let text = "A redrive or a purge is using these dead letters. Try again when it has ended.";
-        return Err(app.problem(StatusCode::CONFLICT, "Another run is in progress", text));
-    }
-    let job = app.jobs.plan(action, status, selection, letters).await.map_err(|error| app.failure(&error))?;
-    Ok(Redirect::to(&job.url("job")).into_response())
+pub(super) fn show(job: &Job) -> Response {
+    Redirect::to(&job.url("job")).into_response()
 }
 
 fn find(app: &App, JobId { id }: &JobId) -> Result<Arc<Job>, Failure> {
-    let text =
-        "It was not confirmed in time, or the dashboard has forgotten it. Select the dead letters again.";
-    app.jobs.find(id).ok_or_else(|| app.problem(StatusCode::NOT_FOUND, "No such redrive or purge", text))
+    let text = "It was not confirmed in time, or the dashboard has forgotten it. Select the messages again.";
+    app.jobs.find(id).ok_or_else(|| app.problem(StatusCode::NOT_FOUND, "No such run", text))
 }
 
 pub(super) async fn job(State(app): State<Arc<App>>, Query(id): Query<JobId>) -> Page {
     let job = find(&app, &id)?;
-    let groups = Groups::new(&job.breakdown, None, app.monitor.clock.wall());
+    let groups =
+        job.breakdown.as_ref().map(|breakdown| Groups::new(breakdown, None, app.monitor.clock.wall()));
     Ok(render(&JobPage { frame: app.frame(), state: JobState::new(&job), groups, job }))
 }
 
@@ -125,11 +209,11 @@ pub(super) async fn run(
         app.problem(StatusCode::BAD_REQUEST, "The rate is invalid", "Enter a whole number, or nothing.")
     })?;
     app.jobs.run(&job, rate);
-    Ok(Redirect::to(&job.url("job")).into_response())
+    Ok(show(&job))
 }
 
 pub(super) async fn stop(State(app): State<Arc<App>>, Query(id): Query<JobId>) -> Page {
     let job = find(&app, &id)?;
     job.stop.cancel();
-    Ok(Redirect::to(&job.url("job")).into_response())
+    Ok(show(&job))
 }

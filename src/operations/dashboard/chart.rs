@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::monitor::{HISTORY, History};
-use crate::overview::Counts;
+use crate::overview::{Counts, HISTORY, History};
 
 /// The time that a chart shows at least.
 const SHORTEST: Duration = Duration::from_secs(30);

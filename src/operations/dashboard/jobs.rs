@@ -1,4 +1,4 @@
-//! Owns the tasks that read or change dead letters, and remembers the redrives and purges.
+//! Owns the tasks that read dead letters or change a queue, and remembers the changes.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,9 +11,11 @@ use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use super::selection::Selection;
+use super::text::Body;
 use crate::clock::{Clock, after};
 use crate::dead_letters::{Action, Breakdown, DeadLetters, Plan, Summary};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::live::Repair;
 use crate::overview::QueueStatus;
 
 /// The number of jobs that are remembered, besides those that run.
@@ -32,14 +34,30 @@ pub(super) struct Jobs {
     jobs: Mutex<VecDeque<Arc<Job>>>,
 }
 
-/// A redrive or a purge, from its question to its result.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Task {
+    Redrive,
+    /// Redrives one dead letter with changes.
+    Edit,
+    Purge,
+    RunNow,
+    Delete,
+    Empty,
+    DeleteQueue,
+}
+
+/// A task, from its question to its result.
 pub(super) struct Job {
     /// Random, so that no other site can confirm the job.
     id: String,
-    pub(super) action: Action,
+    pub(super) task: Task,
     pub(super) selection: Selection,
-    pub(super) breakdown: Breakdown,
-    pub(super) caveats: Vec<&'static str>,
+    pub(super) planned: Summary,
+    /// Only for dead letters.
+    pub(super) breakdown: Option<Breakdown>,
+    pub(super) caveats: Vec<String>,
+    /// The new body of an edit.
+    pub(super) preview: Option<Body>,
     pub(super) progress: watch::Receiver<Summary>,
     pub(super) stop: CancellationToken,
     status: QueueStatus,
@@ -48,9 +66,14 @@ pub(super) struct Job {
 }
 
 pub(super) enum Stage {
-    Planned(Box<Plan>),
+    Planned(Work),
     Running,
     Ended(Result<Summary>),
+}
+
+pub(super) enum Work {
+    Letters(Box<Plan>),
+    Live(Box<Repair>),
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -122,39 +145,80 @@ impl Jobs {
     }
 
     /// Finds the dead letters of a new job.
-    pub(super) async fn plan(
+    pub(super) async fn plan_letters(
         &self,
-        action: Action,
+        task: Task,
         status: QueueStatus,
         selection: Selection,
         letters: DeadLetters,
+        preview: Option<Body>,
     ) -> Result<Arc<Job>> {
-        let (stop, progress) = (self.stop_signal(), watch::Sender::default());
+        let action = if task == Task::Purge { Action::Delete } else { Action::Redrive };
+        let (job, progress) = self.new_job(task, status, selection);
         let reporter = progress.clone();
         let letters = letters
-            .until(stop.clone().cancelled_owned())
+            .until(job.stop.clone().cancelled_owned())
             .on_progress(move |summary| _ = reporter.send_replace(*summary));
-        let plan = self.in_turn(&status, stop.clone(), async move { letters.plan(action).await }).await?;
+        let plan =
+            self.in_turn(&job.status, job.stop.clone(), async move { letters.plan(action).await }).await?;
         progress.send_replace(Summary::default());
-        let job = Arc::new(Job {
+        let (breakdown, caveats) =
+            (plan.breakdown().clone(), plan.caveats().into_iter().map(Into::into).collect());
+        let job = Job { planned: breakdown.summary, breakdown: Some(breakdown), caveats, preview, ..job };
+        Ok(self.add(job, Work::Letters(Box::new(plan))))
+    }
+
+    pub(super) fn add_repair(
+        &self,
+        task: Task,
+        status: QueueStatus,
+        selection: Selection,
+        repair: Repair,
+    ) -> Arc<Job> {
+        let (job, progress) = self.new_job(task, status, selection);
+        let planned = Summary { total: repair.count(), done: repair.count(), ..Summary::default() };
+        let job = Job { planned, caveats: repair.caveats().to_vec(), ..job };
+        let repair = repair
+            .until(job.stop.clone().cancelled_owned())
+            .on_progress(move |done| _ = progress.send_replace(Summary { done, ..planned }));
+        self.add(job, Work::Live(Box::new(repair)))
+    }
+
+    /// Returns a job that has found nothing yet, and the sender of its progress.
+    fn new_job(
+        &self,
+        task: Task,
+        status: QueueStatus,
+        selection: Selection,
+    ) -> (Job, watch::Sender<Summary>) {
+        let (reporter, progress) = watch::channel(Summary::default());
+        let job = Job {
             id: Uuid::new_v4().to_string(),
-            action,
+            task,
             selection,
-            breakdown: plan.breakdown().clone(),
-            caveats: plan.caveats(),
-            progress: progress.subscribe(),
-            stop,
+            planned: Summary::default(),
+            breakdown: None,
+            caveats: Vec::new(),
+            preview: None,
+            progress,
+            stop: self.stop_signal(),
             status,
             planned_at: self.clock.now(),
-            stage: Mutex::new(Stage::Planned(Box::new(plan))),
-        });
+            stage: Mutex::new(Stage::Running),
+        };
+        (job, reporter)
+    }
+
+    fn add(&self, job: Job, work: Work) -> Arc<Job> {
+        let job =
+            Arc::new(Job { planned_at: self.clock.now(), stage: Mutex::new(Stage::Planned(work)), ..job });
         let mut jobs = lock(&self.jobs);
         if let Some(oldest) = jobs.iter().position(|job| !job.is_running()).filter(|_| jobs.len() >= MAX_JOBS)
         {
             jobs.remove(oldest);
         }
         jobs.push_back(Arc::clone(&job));
-        Ok(job)
+        job
     }
 
     /// Returns a job, unless it is forgotten or was not confirmed in time.
@@ -173,13 +237,20 @@ impl Jobs {
     /// Starts a job. Does nothing if it was started before, as by a double click.
     pub(super) fn run(&self, job: &Arc<Job>, rate: Option<u32>) {
         let mut stage = job.stage();
-        let plan = match std::mem::replace(&mut *stage, Stage::Running) {
-            Stage::Planned(plan) => rate.into_iter().fold(*plan, Plan::rate),
+        let work = match std::mem::replace(&mut *stage, Stage::Running) {
+            Stage::Planned(work) => work,
             started => return *stage = started,
+        };
+        let planned = job.planned;
+        let run = async move {
+            match work {
+                Work::Letters(plan) => rate.into_iter().fold(*plan, Plan::rate).run().await,
+                Work::Live(repair) => repair.run().await.map(|done| Summary { done, ..planned }),
+            }
         };
         let shared = Arc::clone(job);
         let finish = move |result: Result<Summary>| {
-            let (queue, action) = (&shared.selection.name, shared.action);
+            let (queue, action) = (&shared.selection.name, shared.task);
             match &result {
                 Ok(Summary { done, .. }) => {
                     tracing::info!(target: "windlass::dashboard", queue, ?action, done, "a run has ended")
@@ -190,7 +261,7 @@ impl Jobs {
             }
             *shared.stage() = Stage::Ended(result);
         };
-        drop(self.spawn(&job.status, job.stop.clone(), plan.run(), finish));
+        drop(self.spawn(&job.status, job.stop.clone(), run, finish));
     }
 }
 

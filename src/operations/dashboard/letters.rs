@@ -1,6 +1,5 @@
 //! The pages that read dead letters: those of a queue, and a single one.
 
-use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -8,30 +7,26 @@ use std::time::SystemTime;
 use askama::Template;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Redirect};
 use tokio_util::sync::CancellationToken;
 
-use super::App;
+use super::message::MessagePage;
 use super::page::{Failure, Frame, Page, render};
 use super::queues::Cards;
-use super::selection::Selection;
-use super::text::{self, Body, ago, number, start};
-use crate::codec::compression::plain_body;
-use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally, fingerprint, kind_of};
+use super::selection::{ROWS, Selection};
+use super::text::{self, ago, number, start};
+use super::{App, actions};
+use crate::dead_letters::{Breakdown, CauseGroup, DeadLetters, Newest, Summary, Tally};
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
+use crate::operations::conditions::kind_of;
 use crate::overview::QueueStatus;
 use crate::source::DeadLetter;
 
-/// The numbers of dead letters and of groups on a page.
-const LETTERS: u64 = 25;
+/// The number of groups on a page.
 const GROUPS: usize = 20;
 
 /// The number of kinds that are shown for one group.
 const KINDS: usize = 10;
-
-/// The length of the longest id in a URL. A server refuses much longer ones.
-const LONGEST_ID: usize = 1_024;
 
 #[derive(Template)]
 #[template(path = "queue.html")]
@@ -85,7 +80,8 @@ struct KindCount {
 }
 
 struct Row {
-    url: String,
+    /// Selects only this dead letter.
+    only: Selection,
     id: String,
     kind: String,
     cause: String,
@@ -94,31 +90,21 @@ struct Row {
     age: String,
 }
 
-#[derive(Template)]
-#[template(path = "letter.html")]
-struct LetterPage {
-    frame: Frame,
-    selection: Selection,
-    id: String,
-    facts: Vec<(&'static str, String)>,
-    headers: Vec<(String, String)>,
-    body: Body,
-    bytes: String,
-}
-
 impl App {
-    /// Returns the status of the selected queue. No other queues than those of the overview may be read.
-    pub(super) async fn status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
-        let find = |board: &super::monitor::Board, now| {
-            board.find(&selection.name, selection.group()).cloned().ok_or(board.outage(now))
+    /// Returns the first selected dead letter.
+    pub(super) async fn dead_letter(&self, selection: &Selection) -> Result<Message, Failure> {
+        let read = |letters: DeadLetters| async move {
+            let mut first = None;
+            let keep = |message| {
+                first = Some(message);
+                ControlFlow::Break(())
+            };
+            letters.scan(keep).await.map(|_| first)
         };
-        self.monitor.read(find).await.map_err(|outage| match outage {
-            Some(outage) => self.problem(StatusCode::BAD_GATEWAY, "The broker is unreachable", outage),
-            None => self.problem(
-                StatusCode::NOT_FOUND,
-                "No such queue",
-                format!("This dashboard has no queue {:?}.", selection.name),
-            ),
+        let message = self.look(&self.idle_status(selection).await?, selection, read).await;
+        message.map_err(|error| self.failure(&error))?.ok_or_else(|| {
+            let text = "It was redriven or deleted, or another consumer holds it.";
+            self.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
         })
     }
 
@@ -135,10 +121,10 @@ impl App {
     }
 }
 
-pub(super) async fn queue(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
+pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
+    selection.list = None;
     let status = app.status(&selection).await?;
-    let (job, outage) =
-        (app.jobs.running_on(&status), app.monitor.read(|board, now| board.outage(now)).await);
+    let (job, outage) = (app.jobs.running_on(&status), app.last_board(|board, now| board.outage(now)).await);
     let found = match (&job, outage) {
         (Some(_), _) => Err("The dead letters can be read again when the run has ended.".to_owned()),
         (_, Some(_)) => Err("The dead letters cannot be read while the broker is unreachable.".to_owned()),
@@ -147,24 +133,29 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(selection): Query<S
             _ => Chain(&error).to_string(),
         }),
     };
-    let cards = app.monitor.read(|board, now| Cards::of_queue(board, &selection, now)).await;
+    let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
     Ok(render(&QueuePage { frame: app.frame(), selection, cards, job: job.map(|job| job.url("job")), found }))
 }
 
 /// Counts all matches and keeps one page of them, in one scan.
 async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<Found> {
     let (all, skip, now) = (selection.all(), selection.skip, app.monitor.clock.wall());
+    let (page, oldest_first) = (skip..skip.saturating_add(ROWS), selection.oldest_first);
     let read = |letters: DeadLetters| async move {
         let (mut tally, mut rows, mut position) = (Tally::default(), Vec::new(), 0);
+        let mut newest = Newest::new(page.end.try_into().unwrap_or(usize::MAX));
         let note = |message| {
             tally.add(&message);
-            if (skip..skip.saturating_add(LETTERS)).contains(&position) {
+            if !oldest_first {
+                newest.add(&message, Row::new(&message, &all, now));
+            } else if page.contains(&position) {
                 rows.push(Row::new(&message, &all, now));
             }
             position += 1;
             ControlFlow::Continue(())
         };
         let summary = letters.scan(note).await?;
+        rows.extend(newest.finish().skip(skip.try_into().unwrap_or(usize::MAX)));
         Ok((tally.finish(summary), rows))
     };
     let (breakdown, rows) = app.look(status, selection, read).await?;
@@ -181,52 +172,16 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
             number(end),
             number(summary.done)
         ),
-        previous: (skip > 0).then(|| page(skip.saturating_sub(LETTERS))),
+        previous: (skip > 0).then(|| page(skip.saturating_sub(ROWS))),
         next: (end < summary.done).then(|| page(end)),
     })
 }
 
 pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
-    let status = app.status(&selection).await?;
-    if let Some(job) = app.jobs.running_on(&status) {
-        return Ok(Redirect::to(&job.url("job")).into_response());
+    if let Some(job) = app.jobs.running_on(&app.status(&selection).await?) {
+        return Ok(actions::show(&job));
     }
-    let read = |letters: DeadLetters| async move {
-        let mut first = None;
-        let keep = |message| {
-            first = Some(message);
-            ControlFlow::Break(())
-        };
-        letters.scan(keep).await.map(|_| first)
-    };
-    let message = app.look(&status, &selection, read).await.map_err(|error| app.failure(&error))?;
-    let message = message.ok_or_else(|| {
-        let text = "It was redriven or deleted, or another consumer holds it.";
-        app.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
-    })?;
-    let mut facts = facts(&message, app.monitor.clock.wall());
-    let body = plain_body(&message).unwrap_or_else(|error| {
-        facts.push(("Not decompressed", error.to_string()));
-        Cow::Borrowed(message.body())
-    });
-    Ok(render(&LetterPage {
-        frame: app.frame(),
-        selection: only(&message, &selection.all()),
-        id: message.id().into(),
-        facts,
-        headers: message.headers().iter().map(|(name, value)| (name.into(), text::header(value))).collect(),
-        body: Body::new(&body),
-        bytes: number(body.len() as u64),
-    }))
-}
-
-/// Returns the selection of one dead letter. A shared dead-letter queue can need its id for a purge.
-fn only(message: &Message, all: &Selection) -> Selection {
-    let id = Some(message.id()).filter(|id| id.len() <= LONGEST_ID).unwrap_or_default();
-    Selection { id: id.into(), letter: Some(fingerprint(message)), ..all.clone() }
-}
-
-fn facts(message: &Message, now: SystemTime) -> Vec<(&'static str, String)> {
+    let message = &app.dead_letter(&selection).await?;
     let letter = DeadLetter::of(message);
     let letter = letter.as_ref();
     let facts = [
@@ -234,13 +189,9 @@ fn facts(message: &Message, now: SystemTime) -> Vec<(&'static str, String)> {
         ("Cause", Some(letter.map_or("no readable reason", |letter| letter.cause.code()).into())),
         ("Last error", letter.and_then(|letter| letter.cause.detail()).map(Into::into)),
         ("Attempts", letter.map(|letter| letter.attempts.to_string())),
-        ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), now))),
-        ("Content type", message.content_type().map(Into::into)),
-        ("Encoding", message.content_encoding().map(Into::into)),
-        ("Correlation id", message.correlation_property().map(Into::into)),
-        ("Route", message.route().map(|route| format!("{} / {}", route.exchange, route.key))),
+        ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), app.monitor.clock.wall()))),
     ];
-    facts.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    Ok(render(&MessagePage::new(app.frame(), &selection.of_list(None), message, facts)))
 }
 
 impl Row {
@@ -248,10 +199,10 @@ impl Row {
         let letter = DeadLetter::of(message);
         let letter = letter.as_ref();
         Self {
-            url: only(message, all).url("letter"),
-            id: if message.id().is_empty() { "(no id)".into() } else { start(message.id(), 60) },
+            only: all.only(message),
+            id: text::id(message, 60),
             kind: start(kind_of(message, letter).unwrap_or_default(), 60),
-            cause: letter.map_or("no readable reason", |letter| letter.cause.code()).into(),
+            cause: start(letter.map_or("no readable reason", |letter| letter.cause.code()), 128),
             error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
             attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
             age: ago(letter.map(|letter| letter.at), now),
@@ -267,7 +218,7 @@ impl Groups {
         now: SystemTime,
     ) -> Self {
         let kind = |group: &CauseGroup, (kind, count): &(String, u64)| KindCount {
-            url: selection.zip(group.key()).map(|(selection, key)| {
+            url: selection.zip((!group.is_rest).then_some(group.key)).map(|(selection, key)| {
                 Selection { kind: Some(key), message_kind: kind.clone(), skip: 0, ..selection.clone() }
                     .url("queue")
             }),
@@ -275,7 +226,7 @@ impl Groups {
             count: *count,
         };
         let row = |group: &CauseGroup| GroupRow {
-            url: selection.zip(group.key()).map(|(selection, key)| {
+            url: selection.zip((!group.is_rest).then_some(group.key)).map(|(selection, key)| {
                 Selection { kind: Some(key), skip: 0, ..selection.clone() }.url("queue")
             }),
             cause: group

@@ -1,4 +1,6 @@
-//! The parts that all pages share: rendering, the page for errors, and the static files.
+//! The parts that all pages share: the counts, rendering, the page for errors, and the static files.
+
+use std::time::{Duration, Instant};
 
 use askama::Template;
 use axum::extract::OriginalUri;
@@ -6,22 +8,74 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
 
 use super::App;
+use super::selection::Selection;
+use crate::broker::Emptying;
 use crate::error::{Chain, Error, ErrorKind};
+use crate::overview::QueueStatus;
+use crate::overview::monitor::{Board, Patience};
 
-/// The content of the bar at the top of a page.
+/// A page takes each count that is due, and waits only a moment for it.
+const PATIENCE: Patience = Patience { pause: Duration::ZERO, wait: Duration::from_millis(500) };
+
+/// The content of the bar at the top of a page, and the buttons that a page may have.
 pub(super) struct Frame {
     pub(super) system: &'static str,
     pub(super) is_read_only: bool,
+    pub(super) can_change: bool,
+    pub(super) can_empty: bool,
 }
 
 impl App {
     pub(super) fn frame(&self) -> Frame {
-        Frame { system: self.overview.broker.system(), is_read_only: self.is_read_only }
+        let (broker, facts) = (&self.overview.broker, self.overview.broker.live_facts());
+        Frame {
+            system: broker.system(),
+            is_read_only: self.is_read_only,
+            can_change: facts.no_changes.is_none(),
+            can_empty: !matches!(facts.emptying, Emptying::Never(_)),
+        }
+    }
+
+    pub(super) async fn board<T>(&self, read: impl FnOnce(&Board, Instant) -> T) -> T {
+        self.monitor.read(PATIENCE, read).await
+    }
+
+    /// Like [`board`](Self::board), for a page that has waited for its count already.
+    pub(super) async fn last_board<T>(&self, read: impl FnOnce(&Board, Instant) -> T) -> T {
+        self.monitor.read(Patience { wait: Duration::ZERO, ..PATIENCE }, read).await
+    }
+
+    /// Returns the status of the selected queue. No other queues than those of the overview may be read.
+    pub(super) async fn status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        let find = |board: &Board, now| {
+            board.find(&selection.name, selection.group()).cloned().ok_or(board.outage(now))
+        };
+        self.board(find).await.map_err(|outage| match outage {
+            Some(outage) => self.problem(StatusCode::BAD_GATEWAY, "The broker is unreachable", outage),
+            None => self.problem(
+                StatusCode::NOT_FOUND,
+                "No such queue",
+                format!("This dashboard has no queue {:?}.", selection.name),
+            ),
+        })
+    }
+
+    /// Like [`status`](Self::status), for a queue on which no job may be running.
+    pub(super) async fn idle_status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        let status = self.status(selection).await?;
+        if self.jobs.running_on(&status).is_some() {
+            let text = "It is using this queue or its dead letters. Try again when it has ended.";
+            return Err(self.problem(StatusCode::CONFLICT, "Another run is in progress", text));
+        }
+        Ok(status)
     }
 
     pub(super) fn failure(&self, error: &Error) -> Failure {
-        let status =
-            if error.kind() == ErrorKind::NotFound { StatusCode::NOT_FOUND } else { StatusCode::BAD_GATEWAY };
+        let status = match error.kind() {
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::BAD_GATEWAY,
+        };
         self.problem(status, "The request has failed", Chain(error).to_string())
     }
 

@@ -9,12 +9,12 @@ use axum::response::Response;
 
 use super::App;
 use super::chart::Chart;
-use super::monitor::{Board, History};
 use super::page::{Frame, render};
-use super::selection::Selection;
-use super::text::{age, number};
+use super::selection::{List, Selection};
+use super::text::{self, age, number};
 use crate::error::Chain;
-use crate::overview::{Counts, QueueStatus};
+use crate::overview::monitor::Board;
+use crate::overview::{Counts, History, QueueStatus, Stuck};
 
 type Number = fn(&Counts) -> Option<u64>;
 
@@ -35,6 +35,8 @@ const UNKNOWN: &str = "?";
 #[template(path = "cards.html")]
 pub(super) struct Cards {
     outage: Option<String>,
+    /// The title and the text of the warning for a queue that does not move.
+    stuck: Option<(&'static str, &'static str)>,
     note: String,
     cards: Vec<Card>,
 }
@@ -55,7 +57,10 @@ struct Cell {
 
 struct Row {
     selection: Selection,
-    cells: [Cell; 4],
+    /// Each with the URL of its list, if it has one.
+    cells: Vec<(Cell, Option<String>)>,
+    stuck: Option<Stuck>,
+    trend: Option<String>,
     oldest: String,
     chart: Chart,
     error: Option<String>,
@@ -69,6 +74,7 @@ struct Queues {
     cards: Cards,
     rows: Vec<Row>,
     uncounted: usize,
+    stuck: u64,
 }
 
 #[derive(Template)]
@@ -79,27 +85,36 @@ struct OverviewPage {
 }
 
 pub(super) async fn overview(State(app): State<Arc<App>>) -> Response {
-    let queues = app.monitor.read(|board, now| Queues::new(&app, board, now)).await;
+    let queues = app.board(|board, now| Queues::new(&app, board, now)).await;
     render(&OverviewPage { frame: app.frame(), queues })
 }
 
 pub(super) async fn overview_live(State(app): State<Arc<App>>) -> Response {
-    render(&app.monitor.read(|board, now| Queues::new(&app, board, now)).await)
+    render(&app.board(|board, now| Queues::new(&app, board, now)).await)
 }
 
 pub(super) async fn queue_live(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Response {
-    render(&app.monitor.read(|board, now| Cards::of_queue(board, &selection, now)).await)
+    render(&app.board(|board, now| Cards::of_queue(board, &selection, now)).await)
 }
 
 impl Queues {
     fn new(app: &App, board: &Board, now: Instant) -> Self {
-        let outage = board.outage(now);
+        let (outage, can_list) = (board.outage(now), app.overview.broker.live_facts().no_listing.is_none());
         let row = |status: &QueueStatus| {
             let counts = status.counts.as_ref().ok().filter(|_| outage.is_none());
+            let selection = Selection::of(&status.queue, status.group.as_deref());
+            let lists = [Some(Some(List::Ready)), Some(Some(List::Delayed)), None, Some(None)];
+            let with_url = |(cell, list): (Cell, Option<_>)| {
+                let url = list.filter(|list: &Option<_>| !cell.is_faint && (can_list || list.is_none()));
+                (cell, url.map(|list| selection.of_list(list).list_url()))
+            };
             Row {
-                selection: Selection::of(&status.queue, status.group.as_deref()),
-                cells: cells(counts),
-                oldest: counts.map_or(UNKNOWN.into(), |counts| counts.oldest.map_or(UNREPORTED.into(), age)),
+                cells: cells(counts).into_iter().zip(lists).map(with_url).collect(),
+                selection,
+                stuck: counts.and(status.stuck),
+                trend: counts.and(status.trend).and_then(text::trend),
+                oldest: counts
+                    .map_or(UNKNOWN.into(), |counts| counts.oldest_unfinished.map_or(UNREPORTED.into(), age)),
                 chart: Chart::new(board.history(status), NUMBERS[0].2, now),
                 error: status
                     .counts
@@ -110,9 +125,11 @@ impl Queues {
                 job: app.jobs.running_on(status).map(|job| job.url("job")),
             }
         };
-        let rows: Vec<_> = board.queues.iter().map(row).collect();
+        let mut rows: Vec<_> = board.queues.iter().map(row).collect();
+        rows.sort_by_key(|row| row.stuck.is_none());
+        let stuck = rows.iter().filter(|row| row.stuck.is_some()).count() as u64;
         let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
-        Self { rows, uncounted, cards: Cards::new(board, &board.totals, outage, now) }
+        Self { rows, uncounted, stuck, cards: Cards::new(board, &board.totals, outage, now) }
     }
 }
 
@@ -127,7 +144,26 @@ impl Cards {
             );
         };
         let error = status.counts.as_ref().err().map(|error| Chain(error).to_string());
-        Self::new(board, board.history(status), board.outage(now).or(error), now)
+        let mut cards = Self::new(board, board.history(status), board.outage(now).or(error), now);
+        if let (Ok(counts), None) = (&status.counts, &cards.outage) {
+            cards.stuck = status.stuck.map(|stuck| match stuck {
+                Stuck::NoConsumer => (
+                    "Nothing consumes this queue",
+                    "Check that its service runs, and uses this queue and group.",
+                ),
+                _ => (
+                    "This queue has not moved for a minute",
+                    "Its consumers may be paused, or hang. Their logs have the reason.",
+                ),
+            });
+            let trend = status.trend.and_then(text::trend).map(|trend| format!("The backlog {trend}."));
+            let consumers = counts.has_consumers.filter(|_| cards.stuck.is_none());
+            let consumers = consumers.map(|has| {
+                if has { "The queue has a consumer." } else { "The queue has no consumer." }.into()
+            });
+            cards.note = Vec::from_iter(trend.into_iter().chain(consumers).chain([cards.note])).join(" ");
+        }
+        cards
     }
 
     fn new(board: &Board, history: &History, outage: Option<String>, now: Instant) -> Self {
@@ -144,10 +180,15 @@ impl Cards {
         let counted = board.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
         let counted = counted.map(|elapsed| format!("Last counted {} ago.", age(elapsed)));
         let oldest = counts
-            .and_then(|counts| counts.oldest)
-            .map(|oldest| format!("The oldest ready message has waited for {}.", age(oldest)));
+            .and_then(|counts| counts.oldest_unfinished)
+            .map(|oldest| format!("The oldest unfinished message has waited for {}.", age(oldest)));
         let note = Vec::from_iter(oldest.into_iter().chain(counted)).join(" ");
-        Self { outage, note, cards: cells(counts.as_ref()).into_iter().zip(NUMBERS).map(card).collect() }
+        Self {
+            outage,
+            stuck: None,
+            note,
+            cards: cells(counts.as_ref()).into_iter().zip(NUMBERS).map(card).collect(),
+        }
     }
 }
 

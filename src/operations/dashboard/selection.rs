@@ -1,10 +1,35 @@
-//! The query of a URL that selects a queue and some of its dead letters.
+//! The query of a URL that selects a queue, and some of its dead letters or waiting messages.
+
+use std::sync::Arc;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
 use crate::dead_letters::DeadLetters;
+use crate::live::WaitingMessages;
+use crate::message::Message;
+use crate::operations::conditions::{Conditions, fingerprint};
 use crate::overview::Overview;
+
+/// The number of messages on a page.
+pub(super) const ROWS: u64 = 25;
+
+/// The length of the longest id in a URL. A page has many URLs.
+const LONGEST_ID: usize = 256;
+
+/// A list of waiting messages.
+#[derive(Clone, Copy, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum List {
+    Ready,
+    Delayed,
+}
+
+impl List {
+    pub(super) fn name(self) -> &'static str {
+        if self == Self::Ready { "ready" } else { "delayed" }
+    }
+}
 
 /// A form sends its empty fields, too, so an empty text is no condition.
 #[derive(Clone, Default, PartialEq, Deserialize)]
@@ -12,6 +37,8 @@ use crate::overview::Overview;
 pub(super) struct Selection {
     pub(super) name: String,
     pub(super) group: String,
+    /// `None` for dead letters.
+    pub(super) list: Option<List>,
     pub(super) cause: String,
     /// The kind of the message. Released URLs use the name `kind` for a group.
     pub(super) message_kind: String,
@@ -22,10 +49,12 @@ pub(super) struct Selection {
     pub(super) id: String,
     /// The key of one group of a breakdown.
     pub(super) kind: Option<u64>,
-    /// The fingerprint of one dead letter.
+    /// The fingerprint of one message.
     pub(super) letter: Option<u64>,
     /// The number of matches before the shown ones.
     pub(super) skip: u64,
+    /// True if dead letters are shown in the order of their queue, and not the newest first.
+    pub(super) oldest_first: bool,
 }
 
 impl Selection {
@@ -37,36 +66,89 @@ impl Selection {
         given(&self.group)
     }
 
-    /// Returns the selection of the whole queue.
+    /// Returns the selection of a whole list of this queue.
+    pub(super) fn of_list(&self, list: Option<List>) -> Self {
+        Self { list, ..Self::of(&self.name, self.group()) }
+    }
+
+    /// Returns the selection of the whole list.
     pub(super) fn all(&self) -> Self {
-        Self::of(&self.name, self.group())
+        self.of_list(self.list)
+    }
+
+    /// Returns the selection of one message. A shared dead-letter queue can need its id for a purge.
+    pub(super) fn only(&self, message: &Message) -> Self {
+        let id = Some(message.id()).filter(|id| id.len() <= LONGEST_ID).unwrap_or_default();
+        Self { id: id.into(), letter: Some(fingerprint(message)), ..self.clone() }
+    }
+
+    pub(super) fn reversed(&self) -> Self {
+        Self { oldest_first: !self.oldest_first, skip: 0, ..self.clone() }
     }
 
     pub(super) fn has_filter(&self) -> bool {
-        *self != Self { skip: self.skip, ..self.all() }
+        *self != Self { skip: self.skip, oldest_first: self.oldest_first, ..self.all() }
+    }
+
+    pub(super) fn is_delayed(&self) -> bool {
+        self.list == Some(List::Delayed)
+    }
+
+    /// Returns the label and the URL of each list of the queue, and true for the selected one.
+    pub(super) fn tabs(&self) -> [(&'static str, String, bool); 3] {
+        [("Ready", Some(List::Ready)), ("Delayed", Some(List::Delayed)), ("Dead letters", None)]
+            .map(|(label, list)| (label, self.of_list(list).list_url(), list == self.list))
+    }
+
+    fn conditions(&self) -> Conditions {
+        let list = |text| Vec::from_iter(given(text).map(String::from));
+        let header = |header: &str| match header.split_once('=') {
+            Some((name, value)) => (name.into(), Some(value.into())),
+            None => (header.into(), None),
+        };
+        Conditions {
+            ids: list(&self.id),
+            kinds: list(&self.message_kind),
+            errors: list(&self.error),
+            headers: given(&self.header).map(header).into_iter().collect(),
+            texts: list(&self.text),
+            fingerprints: self.letter.map(|fingerprint| Arc::new([fingerprint].into())),
+        }
+    }
+
+    fn limit(&self) -> usize {
+        if self.letter.is_some() { 1 } else { usize::MAX }
     }
 
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
-        let mut letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.letter);
-        letters = given(&self.cause).into_iter().fold(letters, DeadLetters::cause);
-        letters = given(&self.message_kind).into_iter().fold(letters, DeadLetters::kind);
-        letters = given(&self.error).into_iter().fold(letters, DeadLetters::error_contains);
-        letters = given(&self.text).into_iter().fold(letters, DeadLetters::body_contains);
-        letters = given(&self.id).into_iter().fold(letters, DeadLetters::id);
-        letters = match given(&self.header).map(|header| header.split_once('=').ok_or(header)) {
-            Some(Ok((name, value))) => letters.header(name, value),
-            Some(Err(name)) => letters.has_header(name),
-            None => letters,
-        };
-        if self.letter.is_some() { letters.limit(1) } else { letters }
+        let letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.conditions());
+        given(&self.cause).into_iter().fold(letters, DeadLetters::cause).limit(self.limit())
+    }
+
+    pub(super) fn waiting(&self, overview: &Overview) -> WaitingMessages {
+        let mut messages =
+            WaitingMessages::new(&overview.broker, &self.name).options(overview.options_for(self.group()));
+        messages.conditions = self.conditions();
+        match self.list {
+            Some(List::Ready) => messages.ready(),
+            Some(List::Delayed) => messages.delayed(),
+            None => messages,
+        }
+        .limit(self.limit())
+    }
+
+    /// Returns the relative URL of the page that lists this selection.
+    pub(super) fn list_url(&self) -> String {
+        self.url(if self.list.is_some() { "messages" } else { "queue" })
     }
 
     /// Returns the relative URL of a page for this selection.
     pub(super) fn url(&self, page: &str) -> String {
         let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
-        let fields = [
+        let fields: [(&str, &str); 13] = [
             ("name", &self.name),
             ("group", &self.group),
+            ("list", self.list.map_or("", List::name)),
             ("cause", &self.cause),
             ("message_kind", &self.message_kind),
             ("error", &self.error),
@@ -76,6 +158,7 @@ impl Selection {
             ("kind", &number(self.kind)),
             ("letter", &number(self.letter)),
             ("skip", &number(Some(self.skip).filter(|skip| *skip > 0))),
+            ("oldest_first", if self.oldest_first { "true" } else { "" }),
         ];
         let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
         let fields =

@@ -5,11 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use serde::de::IgnoredAny;
 
+use super::marks::marked;
 use crate::json_lines::write_value;
-use crate::message::HeaderValue;
+use crate::message::{HeaderValue, Message};
+use crate::overview::Trend;
 
 /// The limits for the shown part of a text, and of other bytes.
-const MAX_TEXT: usize = 256 << 10;
+const MAX_TEXT: usize = 32 << 10;
 const MAX_BINARY: usize = 4 << 10;
 
 /// The deepest indentation of JSON. It limits the growth of a text.
@@ -24,7 +26,24 @@ pub(super) fn number(number: u64) -> String {
 }
 
 pub(super) fn letters(count: u64) -> String {
-    format!("{} dead letter{}", number(count), if count == 1 { "" } else { "s" })
+    several(count, "dead letter")
+}
+
+pub(super) fn several(count: u64, thing: &str) -> String {
+    format!("{} {thing}{}", number(count), if count == 1 { "" } else { "s" })
+}
+
+/// Returns `None` for a backlog that neither grows nor shrinks.
+pub(super) fn trend(Trend { per_second, gone_in }: Trend) -> Option<String> {
+    let rate = match per_second.abs() {
+        0.0 => return None,
+        rate @ ..2.0 => format!("{}/min", (rate * 60.0).round().max(1.0)),
+        rate => format!("{}/s", number(rate.round() as u64)),
+    };
+    Some(
+        gone_in
+            .map_or(format!("grows by {rate}"), |time| format!("shrinks by {rate}, gone in {}", age(time))),
+    )
 }
 
 /// Returns a duration in one unit.
@@ -43,8 +62,28 @@ pub(super) fn ago(time: Option<SystemTime>, now: SystemTime) -> String {
 }
 
 /// Returns the start of a text, with an ellipsis if that is not all.
-pub(super) fn start(text: &str, characters: usize) -> String {
-    text.char_indices().nth(characters).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]))
+pub(super) fn start(text: &str, room: usize) -> String {
+    Some(cut(text, room))
+        .filter(|start| start.len() < text.len())
+        .map_or_else(|| text.into(), |start| format!("{start}…"))
+}
+
+/// Returns the start that has room for this many letters. A mark takes the room of its eight.
+fn cut(text: &str, room: usize) -> &str {
+    let (mut marks, mut used) = (marked(first(text, room)).peekable(), 0);
+    let end = text.char_indices().find(|&(index, _)| {
+        used += if marks.next_if(|(place, _)| *place == index).is_some() { 8 } else { 1 };
+        used > room
+    });
+    end.map_or(text, |(end, _)| &text[..end])
+}
+
+fn first(text: &str, characters: usize) -> &str {
+    text.char_indices().nth(characters).map_or(text, |(end, _)| &text[..end])
+}
+
+pub(super) fn id(message: &Message, room: usize) -> String {
+    if message.id().is_empty() { "(no id)".into() } else { start(message.id(), room) }
 }
 
 pub(super) fn header(value: &HeaderValue) -> String {
@@ -74,11 +113,19 @@ impl Body {
             let shown = &bytes[..bytes.len().min(MAX_BINARY)];
             return Self { kind: "binary", text: hex_dump(shown), is_cut: shown.len() < bytes.len() };
         };
-        let shown = text.char_indices().nth(MAX_TEXT).map_or(text, |(end, _)| &text[..end]);
-        let is_cut = shown.len() < text.len();
-        match serde_json::from_str::<IgnoredAny>(text) {
-            Ok(_) => Self { kind: "JSON", text: indent(shown), is_cut },
-            Err(_) => Self { kind: "text", text: shown.to_owned(), is_cut },
+        let start = first(text, MAX_TEXT);
+        let is_json = match serde_json::from_str::<IgnoredAny>(start) {
+            Ok(_) => true,
+            Err(error) => {
+                error.is_eof() && start.len() < text.len() && start.trim_start().starts_with(['{', '[', '"'])
+            }
+        };
+        let (kind, formatted) = if is_json { ("JSON", indent(start)) } else { ("text", start.to_owned()) };
+        let shown = cut(&formatted, MAX_TEXT);
+        Self {
+            kind,
+            is_cut: start.len() < text.len() || shown.len() < formatted.len(),
+            text: shown.to_owned(),
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The things that a run can do with a received dead letter.
 
-use super::Location;
-use crate::broker::Broker;
+use super::{DeadLetters, Location};
 use crate::error::{Error, ErrorKind, Result};
-use crate::source::{DeadLetter, Delivery, MessageSource, SourceOptions};
+use crate::message::Message;
+use crate::source::{DeadLetter, Delivery, MessageSource};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -15,9 +15,7 @@ pub(crate) enum Action {
 
 /// The places between which actions move dead letters.
 pub(super) struct Actor<'a> {
-    pub(super) broker: &'a Broker,
-    pub(super) queue: &'a str,
-    pub(super) options: &'a SourceOptions,
+    pub(super) letters: &'a DeadLetters,
     pub(super) location: &'a Location,
     pub(super) source: &'a dyn MessageSource,
 }
@@ -25,29 +23,39 @@ pub(super) struct Actor<'a> {
 impl Actor<'_> {
     /// Deletes a dead letter, after its copy is confirmed if the action needs one.
     pub(super) async fn carry_out(&self, action: Action, delivery: Delivery) -> Result<()> {
-        let (Self { broker, queue, options, location, source }, Delivery { message, receipt }) =
-            (self, delivery);
+        let (Self { letters, location, source }, Delivery { message, receipt }) = (self, delivery);
         match action {
-            // A queue with the name of the topic has never had this message.
-            Action::Redrive if message.headers().get(DeadLetter::TOPIC).is_some() => {
-                return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
-                    "the dead letters of the topic \"{queue}\" cannot be redriven; export and purge those with the header `{}`",
-                    DeadLetter::TOPIC
-                )));
+            Action::Redrive => letters.send_again(message).await?,
+            Action::MoveToEnd => {
+                letters.broker.republish(&location.queue, &location.options, message).await?
             }
-            Action::Redrive => {
-                let headers = DeadLetter::remove_from(message.headers());
-                let published = broker.republish(queue, options, message.with_headers(headers).into_copy());
-                published.await.map_err(|error| match error.kind() {
-                    ErrorKind::Unroutable => error.with_message(format!(
-                        "queue \"{queue}\" does not exist; if it is a topic, its dead letters cannot be redriven"
-                    )),
-                    _ => error,
-                })?;
-            }
-            Action::MoveToEnd => broker.republish(&location.queue, &location.options, message).await?,
             Action::Delete => {}
         }
         source.ack(receipt).await
+    }
+}
+
+impl DeadLetters {
+    /// Publishes a dead letter to its queue, without its record and with the edit.
+    pub(super) async fn send_again(&self, message: Message) -> Result<()> {
+        let queue = &self.queue;
+        // A queue with the name of the topic has never had this message.
+        if message.headers().get(DeadLetter::TOPIC).is_some() {
+            return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
+                "the dead letters of the topic \"{queue}\" cannot be redriven; export and purge those with the header `{}`",
+                DeadLetter::TOPIC
+            )));
+        }
+        let headers = DeadLetter::remove_from(message.headers());
+        let mut copy = message.with_headers(headers).into_copy();
+        if let Some(edit) = &self.edit {
+            copy = edit.apply(copy.with_id_origin())?;
+        }
+        self.broker.republish(queue, &self.options, copy).await.map_err(|error| match error.kind() {
+            ErrorKind::Unroutable => error.with_message(format!(
+                "queue \"{queue}\" does not exist; if it is a topic, its dead letters cannot be redriven"
+            )),
+            _ => error,
+        })
     }
 }

@@ -6,8 +6,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::SystemTime;
 
 use super::Summary;
-use super::kinds::{self, KindCounter, kind_of};
+use super::kinds::{self, KindCounter};
 use crate::message::Message;
+use crate::operations::conditions::kind_of;
+use crate::operations::wording::{merge, pattern, without_positions};
 use crate::source::{Cause, DeadLetter};
 
 /// The number of errors with the same [`pattern`] that are counted separately.
@@ -33,8 +35,8 @@ pub struct Breakdown {
 pub struct CauseGroup {
     /// The [code](Cause::code) of the cause. `None` for messages without a readable reason.
     pub cause: Option<String>,
-    /// The last error, which is the [detail](Cause::detail) of the cause. If more than four errors differ only in words
-    /// with digits, they form one group, in which `#` stands for each such word.
+    /// The last error, which is the [detail](Cause::detail) of the cause. Errors form one group if they differ only in a line
+    /// or a column, or if more than four differ only in words with digits. `#` stands for each word that differs.
     pub error: Option<String>,
     /// True for a group of the dead letters that are left after 1,000 groups. They have various errors, and without a
     /// `cause` also various causes.
@@ -50,24 +52,31 @@ pub struct CauseGroup {
     pub first_at: Option<SystemTime>,
     /// The latest such time.
     pub last_at: Option<SystemTime>,
+    /// The number with which a filter selects this group.
+    pub(crate) key: u64,
 }
 
 impl CauseGroup {
-    fn new(cause: Option<&str>, error: Option<&str>, is_rest: bool) -> Self {
-        let (cause, error) = (cause.map(str::to_owned), error.map(str::to_owned));
-        Self { cause, error, is_rest, count: 0, kinds: Vec::new(), first_at: None, last_at: None }
+    fn new(cause: Option<&str>, key: u64, is_rest: bool) -> Self {
+        let cause = cause.map(str::to_owned);
+        Self { cause, error: None, is_rest, count: 0, kinds: Vec::new(), first_at: None, last_at: None, key }
     }
 
-    fn add(&mut self, at: Option<SystemTime>, kind: Option<&str>, counter: &mut KindCounter) {
+    fn add(
+        &mut self,
+        error: Option<&str>,
+        at: Option<SystemTime>,
+        kind: Option<&str>,
+        counter: &mut KindCounter,
+    ) {
+        match (&self.error, error.filter(|_| !self.is_rest)) {
+            (None, error) => self.error = error.map(str::to_owned),
+            (Some(template), Some(error)) if template != error => self.error = Some(merge(template, error)),
+            _ => {}
+        }
         counter.add(&mut self.kinds, kind);
         self.count += 1;
         (self.first_at, self.last_at) = (self.first_at.into_iter().chain(at).min(), self.last_at.max(at));
-    }
-
-    /// Returns the number with which a filter selects this group.
-    #[cfg(feature = "dashboard")]
-    pub(crate) fn key(&self) -> Option<u64> {
-        (!self.is_rest).then(|| key(self.cause.as_deref(), self.error.as_deref(), false))
     }
 }
 
@@ -77,24 +86,7 @@ fn key(cause: Option<&str>, error: Option<&str>, is_rest: bool) -> u64 {
 
 pub(super) fn is_in_group(cause: Option<&Cause>, group: u64) -> bool {
     let (code, error) = (cause.map(Cause::code), cause.and_then(Cause::detail));
-    key(code, error, false) == group || key(code, error.map(pattern).as_deref(), false) == group
-}
-
-/// Replaces each word that has a digit with `#`. Such words are mostly ids, times and addresses.
-pub(super) fn pattern(mut error: &str) -> String {
-    let is_in_word = |character: char| character.is_ascii_alphanumeric() || character == '-';
-    let mut pattern = String::with_capacity(error.len());
-    while !error.is_empty() {
-        let (word, rest) =
-            error.split_at(error.find(|character| !is_in_word(character)).unwrap_or(error.len()));
-        let gap;
-        (gap, error) = rest.split_at(rest.find(is_in_word).unwrap_or(rest.len()));
-        pattern.extend([
-            if word.contains(|character: char| character.is_ascii_digit()) { "#" } else { word },
-            gap,
-        ]);
-    }
-    pattern
+    [without_positions, pattern].into_iter().any(|mask| key(code, error.map(mask).as_deref(), false) == group)
 }
 
 #[derive(Default)]
@@ -116,18 +108,22 @@ impl Tally {
             pattern if fits(key(code, pattern, false), MAX_PATTERNS) => (code, pattern, false),
             _ => (code.filter(|_| fits(key(code, None, true), 2 * MAX_PATTERNS)), None, true),
         };
-        let new = || (CauseGroup::new(code, pattern, is_rest), Vec::new());
-        let (all, variants) = self.patterns.entry(key(code, pattern, is_rest)).or_insert_with(new);
-        let kind = kind_of(message, letter.as_ref());
-        all.add(at, kind, &mut self.kinds);
-        if variants.len() <= MAX_VARIANTS && variants.iter().all(|variant| variant.error.as_deref() != error)
+        let (of_all, of_variant) =
+            (key(code, pattern, is_rest), key(code, error.map(without_positions).as_deref(), false));
+        let (all, variants) = self
+            .patterns
+            .entry(of_all)
+            .or_insert_with(|| (CauseGroup::new(code, of_all, is_rest), Vec::new()));
+        if !is_rest
+            && variants.len() <= MAX_VARIANTS
+            && variants.iter().all(|variant| variant.key != of_variant)
         {
-            variants.push(CauseGroup::new(code, error, false));
+            variants.push(CauseGroup::new(code, of_variant, false));
         }
-        variants
-            .iter_mut()
-            .filter(|variant| variant.error.as_deref() == error)
-            .for_each(|variant| variant.add(at, kind, &mut self.kinds));
+        let kind = kind_of(message, letter.as_ref());
+        for group in variants.iter_mut().filter(|variant| variant.key == of_variant).chain([all]) {
+            group.add(error, at, kind, &mut self.kinds);
+        }
     }
 
     pub(crate) fn finish(self, summary: Summary) -> Breakdown {
@@ -140,17 +136,5 @@ impl Tally {
         groups.iter_mut().for_each(|group| kinds::sort(&mut group.kinds));
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone(), group.error.clone()));
         Breakdown { groups, summary }
-    }
-}
-
-#[test]
-fn words_with_digits_are_left_out_of_a_pattern() {
-    for (error, expected) in [
-        ("", ""),
-        ("order 7 not found", "order # not found"),
-        ("user 3f2a9c1e-beef-4000-8000-aaaaaaaaaaaa: größe", "user #: größe"),
-        ("10.0.0.1:5432 is read-only", "#.#.#.#:# is read-only"),
-    ] {
-        assert_eq!(pattern(error), expected);
     }
 }

@@ -1,27 +1,10 @@
-//! Finds the kind of a dead letter, and counts kinds in bounded memory. Does no I/O.
+//! Counts the kinds of dead letters in bounded memory. Does no I/O.
 
 use std::cmp::Reverse;
-
-use crate::message::Message;
-use crate::source::DeadLetter;
-
-/// The length at which a record cuts a kind.
-const MAX_BYTES: usize = 255;
 
 /// The number of kinds that are counted in one group, and in all groups together.
 const MAX_IN_GROUP: usize = 100;
 const MAX_IN_ALL: usize = 10_000;
-
-/// Returns the kind that a router has recorded, or else the one that the publisher has set.
-pub(crate) fn kind_of<'a>(message: &'a Message, letter: Option<&'a DeadLetter>) -> Option<&'a str> {
-    let kind = letter.and_then(|letter| letter.cause.kind()).or_else(|| message.kind());
-    kind.filter(|kind| !kind.is_empty()).map(shorten)
-}
-
-/// Cuts a kind as a record does, so that it is the same with and without one.
-pub(super) fn shorten(kind: &str) -> &str {
-    (0..=MAX_BYTES).rev().find_map(|end| kind.get(..end)).unwrap_or_default()
-}
 
 /// The number of entries in the lists of all groups.
 #[derive(Default)]

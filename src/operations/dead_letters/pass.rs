@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
 
-use super::filter::fingerprint;
 use crate::clock::{Clock, after, within};
 use crate::error::Result;
+use crate::operations::conditions::fingerprint;
 use crate::source::{DeadLetter, Delivery, MessageSource, Nack};
 
 /// The limits for held dead letters.

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use super::action::Action;
 use super::breakdown::{Breakdown, Tally};
-use super::filter::fingerprint;
 use super::{DeadLetters, Summary};
 use crate::error::Result;
+use crate::message::Message;
+use crate::operations::conditions::fingerprint;
 use crate::precompiled::Precompiled;
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
@@ -31,6 +32,8 @@ pub struct Plan {
     letters: DeadLetters,
     action: Action,
     breakdown: Breakdown,
+    /// True if the edit replaces a compressed body.
+    decompresses: bool,
 }
 
 impl DeadLetters {
@@ -38,7 +41,7 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// The errors of [`scan`](Self::scan).
+    /// The errors of [`scan`](Self::scan). `Invalid` if the [edit](Self::edit) would replace JSON with something else.
     pub async fn plan_redrive(&self) -> Result<Plan> {
         self.plan(Action::Redrive).await
     }
@@ -57,15 +60,23 @@ impl DeadLetters {
         Box::pin(async move {
             let mut letters = Self { now: Some(self.broker.clock().wall()), ..self.clone() };
             let (mut tally, mut found) = (Tally::default(), HashSet::new());
-            let note = |message| {
+            let (edit, mut decompresses, mut edited) =
+                (self.edit.as_ref().filter(|_| action == Action::Redrive), false, Ok(()));
+            let note = |message: Message, _| {
                 tally.add(&message);
                 found.insert(fingerprint(&message));
-                ControlFlow::Continue(())
+                if let Some(edit) = edit {
+                    decompresses |= edit.decompresses(&message);
+                    edited = edit.apply(message).map(drop);
+                }
+                if edited.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             };
             let summary = letters.scan_for(Some(action), note).await?;
-            letters.filter.fingerprints = Some(Arc::new(found));
+            edited?;
+            (letters.filter.conditions.fingerprints, letters.is_newest_first) =
+                (Some(Arc::new(found)), false);
             let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
-            Ok(Plan { letters, action, breakdown: tally.finish(summary) })
+            Ok(Plan { letters, action, breakdown: tally.finish(summary), decompresses })
         })
     }
 }
@@ -78,7 +89,8 @@ impl Plan {
 
     /// Returns the [caveats](crate::Broker::caveats) of the run.
     pub fn caveats(&self) -> Vec<&'static str> {
-        self.letters.caveats(self.action)
+        const PLAIN: &str = "the new body is not compressed, unlike the old one";
+        self.letters.caveats(self.action).into_iter().chain(self.decompresses.then_some(PLAIN)).collect()
     }
 
     /// Changes the [rate](DeadLetters::rate) of the run.

@@ -23,15 +23,20 @@ impl DeadLetters {
     #[inline(never)]
     pub(super) fn run(&self, action: Action, known: u64) -> Precompiled<'_, Result<Summary>> {
         Box::pin(async move {
+            if self.is_newest_first && self.limit < usize::MAX {
+                return self.plan(action).await?.run().await;
+            }
             let location = &self.find().await?;
+            if let Some(summary) = Box::pin(self.run_in_place(action, location)).await? {
+                return Ok(summary);
+            }
             let total = self.count_in(location).await?.max(known);
             if total > 0 {
                 self.broker.warn_of(self.caveats(action), &self.queue);
             }
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
             source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));
-            let actor =
-                Actor { broker: &self.broker, queue: &self.queue, options: &self.options, location, source };
+            let actor = Actor { letters: self, location, source };
             let result = self.act_on_each(&actor, action, total).await;
             let closed = source.close().await;
             result.and_then(|summary| closed.map(|()| summary))

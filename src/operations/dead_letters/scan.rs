@@ -8,8 +8,9 @@ use futures::FutureExt;
 use super::action::Action;
 use super::breakdown::{Breakdown, Tally};
 use super::filter::Verdict;
+use super::newest::Newest;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::Visitor;
+use crate::broker::{Key, Part, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -35,7 +36,7 @@ impl DeadLetters {
     fn list_boxed(&self) -> Precompiled<'_, Result<Vec<Message>>> {
         Box::pin(async move {
             let (quiet, mut messages) = (self.clone().until(pending()).on_progress(|_| {}), Vec::new());
-            let keep = |message| {
+            let keep = |message, _| {
                 messages.push(message);
                 ControlFlow::Continue(())
             };
@@ -61,7 +62,7 @@ impl DeadLetters {
         &'a self,
         visit: &'a mut (dyn FnMut(Message) -> ControlFlow<()> + Send),
     ) -> Precompiled<'a, Result<Summary>> {
-        Box::pin(self.scan_for(None, visit))
+        Box::pin(self.scan_for(None, |message, _| visit(message)))
     }
 
     /// Counts the selected dead letters by their cause and their last error.
@@ -90,7 +91,7 @@ impl DeadLetters {
     pub(super) async fn scan_for(
         &self,
         action: Option<Action>,
-        visit: impl FnMut(Message) -> ControlFlow<()> + Send,
+        visit: impl FnMut(Message, Key) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
         let location = &self.find().await?;
         let total = match self.count_in(location).await {
@@ -106,13 +107,39 @@ impl DeadLetters {
         location: &Location,
         counted: Option<u64>,
         action: Option<Action>,
-        mut visit: impl FnMut(Message) -> ControlFlow<()> + Send,
+        mut visit: impl FnMut(Message, Key) -> ControlFlow<()> + Send,
+    ) -> Result<Summary> {
+        if !self.is_newest_first {
+            return self.look_in_order(location, counted, action, &mut visit).await;
+        }
+        let mut newest = Newest::new(self.limit);
+        let mut keep = |message: Message, key| {
+            newest.add(&message, (message.clone(), key));
+            ControlFlow::Continue(())
+        };
+        let all = self.clone().limit(usize::MAX).look_in_order(location, counted, action, &mut keep).await?;
+        let mut done = 0;
+        for (message, key) in newest.finish() {
+            done += 1;
+            if visit(message, key).is_break() {
+                break;
+            }
+        }
+        Ok(Summary { done, kept: all.kept + all.done - done, ..all })
+    }
+
+    async fn look_in_order(
+        &self,
+        location: &Location,
+        counted: Option<u64>,
+        action: Option<Action>,
+        visit: &mut (dyn FnMut(Message, Key) -> ControlFlow<()> + Send),
     ) -> Result<Summary> {
         let total = counted.unwrap_or(0);
         let (selector, mut summary) =
             (self.selector(location, action), Summary { total, ..Summary::default() });
         let mut is_satisfied = self.limit == 0;
-        let mut judge = |message| {
+        let mut judge = |message, key| {
             // A count can lag, so it is not the end by itself. But a scan must not follow new dead letters for ever.
             if counted.is_some_and(|counted| summary.seen() >= counted) {
                 let is_new = DeadLetter::of(&message).is_some_and(|letter| letter.at > selector.now);
@@ -127,7 +154,7 @@ impl DeadLetters {
             match verdict {
                 Verdict::Selected => {
                     summary.done += 1;
-                    is_satisfied = visit(message).is_break() || summary.done == self.limit as u64;
+                    is_satisfied = visit(message, key).is_break() || summary.done == self.limit as u64;
                 }
                 Verdict::Kept => summary.kept += 1,
                 Verdict::Foreign | Verdict::Neighbour => summary.foreign += 1,
@@ -145,7 +172,7 @@ impl DeadLetters {
         let selects_all =
             self.filter.is_empty() && !location.may_be_shared && action != Some(Action::Redrive);
         let limit = if selects_all || self.limit == 0 { self.limit } else { usize::MAX };
-        let visitor = Visitor::new(limit, &mut judge);
+        let visitor = Visitor::new(Part::Browsed, limit, &mut judge);
         self.broker.backend("browse")?.scan(&location.queue, &location.options, visitor).await?;
         summary.ended_early |= !is_satisfied && summary.seen() < summary.total;
         Ok(summary)

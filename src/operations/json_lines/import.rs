@@ -1,18 +1,18 @@
 //! Publishes the lines of a file.
 
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, io};
+use std::time::Duration;
 
 use futures::channel::mpsc;
 use futures::{SinkExt, Stream, StreamExt};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
+use tokio::io::AsyncBufRead;
 
+use super::lines::{Line, Lines};
 use super::{invalid, read};
 use crate::broker::{Broker, Copying};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
-
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// An import ends after this many bad lines in a row, because the fault is then hardly in single lines.
 const MAX_BAD_LINES: u64 = 100;
@@ -27,6 +27,7 @@ pub struct Import {
     broker: Broker,
     queue: String,
     headers: Headers,
+    delay: Option<Duration>,
     max_line_bytes: usize,
     on_bad_line: Arc<dyn Fn(&Error) + Send + Sync>,
 }
@@ -48,6 +49,7 @@ impl Import {
             broker: broker.clone(),
             queue: queue.to_owned(),
             headers: Headers::new(),
+            delay: None,
             max_line_bytes: 32 << 20,
             on_bad_line: Arc::new(|_| {}),
         }
@@ -57,6 +59,11 @@ impl Import {
     pub fn header(mut self, name: impl Into<String>, value: impl Into<HeaderValue>) -> Self {
         self.headers.insert(name, value);
         self
+    }
+
+    /// Publishes each message [with a delay](Broker::publish_after).
+    pub fn delay(self, delay: Duration) -> Self {
+        Self { delay: Some(delay), ..self }
     }
 
     /// Sets the size of the longest line. Default: 32 MiB, which has room for a body of 16 MiB in Base64.
@@ -78,17 +85,20 @@ impl Import {
     /// An error of the input, or one of the broker that is not about a single message. `Invalid` after 100 bad lines in
     /// a row. The error names its line. All good lines before it are published, and some later ones may be.
     ///
-    /// `Invalid` if the input is UTF-16.
+    /// `Invalid` with the operation `read input` for UTF-16, and for JSON that spans several lines. No part of such JSON is
+    /// published. To publish none of the lines before it either, [`check`](Self::check) the input first.
     pub async fn run(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
-        self.pass_through(input, |messages| self.broker.publish_stream(&self.queue, messages, usize::MAX))
-            .await
+        self.pass_through(input, |messages| {
+            self.broker.publish_stream(&self.queue, messages, usize::MAX, self.delay)
+        })
+        .await
     }
 
     /// Reads the lines like [`run`](Self::run), and publishes nothing. The broker may still refuse some of them.
     ///
     /// # Errors
     ///
-    /// An error of the input, and `Invalid` for UTF-16 or after 100 bad lines in a row.
+    /// An error of the input, and `Invalid` as for [`run`](Self::run).
     pub async fn check(&self, input: impl AsyncBufRead + Unpin) -> Result<Imported> {
         self.pass_through(input, |messages| messages.map(|(_, number)| (number, Ok(())))).await
     }
@@ -123,26 +133,14 @@ impl Import {
     /// Returns the number of lines that cannot be read.
     async fn read_all(
         &self,
-        mut input: impl AsyncBufRead + Unpin,
+        input: impl AsyncBufRead + Unpin,
         mut sender: mpsc::Sender<(Message, u64)>,
     ) -> Result<u64> {
-        let (mut line, mut unreadable, mut in_a_row, mut has_copies) = (Vec::new(), 0, 0, false);
-        for number in 1.. {
-            let failed = |error| {
-                Error::new(ErrorKind::Other, "read input")
-                    .with_context("line", format!("{number}"))
-                    .with_source(error)
-            };
-            let Some(bytes) = read_line(&mut input, &mut line, self.max_line_bytes).await.map_err(failed)?
-            else {
-                break;
-            };
-            if number == 1 && matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-                return Err(invalid("the input is UTF-16; save it as UTF-8"));
-            }
-            match self.message(&line, bytes) {
-                Ok(None) => {}
-                Ok(Some(message)) => {
+        let mut lines = Lines::new(input, self.max_line_bytes);
+        let (mut unreadable, mut in_a_row, mut has_copies) = (0, 0, false);
+        while let Some(line @ Line { number, .. }) = lines.next().await? {
+            match self.message(&line) {
+                Ok(message) => {
                     in_a_row = 0;
                     if message.is_copy() && !std::mem::replace(&mut has_copies, true) {
                         self.broker.warn_of(self.broker.caveats(Copying::Import, &self.queue), &self.queue);
@@ -153,6 +151,7 @@ impl Import {
                         .map_err(|_| Error::new(ErrorKind::Closed, "publish"))?;
                 }
                 Err(error) => {
+                    lines.refuse_continued(&line).await?;
                     unreadable += 1;
                     self.report(error, number, &mut in_a_row)?;
                 }
@@ -161,18 +160,16 @@ impl Import {
         Ok(unreadable)
     }
 
-    /// Returns `None` for an empty line. `bytes` is the size of the whole line.
-    fn message(&self, line: &[u8], bytes: usize) -> Result<Option<Message>> {
-        let max = self.max_line_bytes;
+    fn message(&self, line: &Line) -> Result<Message> {
+        let (bytes, max) = (line.bytes, self.max_line_bytes);
         if bytes > max {
             return Err(invalid(format!(
                 "the line has {bytes} bytes, at most {max} are allowed; shorten it, or raise `max_line_bytes`"
             )));
         }
-        let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii();
         let add =
             |message: Message, (name, value): (&str, &HeaderValue)| message.with_header(name, value.clone());
-        (!line.is_empty()).then(|| Ok(self.headers.iter().fold(read(line)?, add))).transpose()
+        Ok(self.headers.iter().fold(read(line.text())?, add))
     }
 
     fn report(&self, error: Error, number: u64, in_a_row: &mut u64) -> Result<()> {
@@ -183,28 +180,6 @@ impl Import {
         }
         let text = format!("{MAX_BAD_LINES} lines in a row are bad; check the input and the queue");
         Err(invalid(text).with_context("line", number.to_string()))
-    }
-}
-
-/// Reads a line, and returns its size without the line break. Keeps at most `max` bytes. Returns `None` at the end.
-async fn read_line(
-    input: &mut (impl AsyncBufRead + Unpin),
-    line: &mut Vec<u8>,
-    max: usize,
-) -> io::Result<Option<usize>> {
-    let mut dropped = 0;
-    loop {
-        line.clear();
-        // There is room for CRLF.
-        let room = (max as u64).saturating_add(2);
-        let count = (&mut *input).take(room).read_until(b'\n', line).await?;
-        if line.ends_with(b"\n") || (count as u64) < room {
-            let text = line.strip_suffix(b"\n").unwrap_or(line);
-            return Ok(
-                (dropped + count > 0).then(|| dropped + text.strip_suffix(b"\r").unwrap_or(text).len())
-            );
-        }
-        dropped += count;
     }
 }
 

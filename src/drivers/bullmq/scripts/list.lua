@@ -1,12 +1,22 @@
--- Returns the ids of up to `ARGV[1]` ready jobs in the order of their delivery.
+-- Returns the ids of up to `ARGV[1]` jobs in the order of their delivery: the delayed ones if `ARGV[2]` is 1, or else the
+-- ready ones. A job from the set `delayed` has its due time, and a parent that waits for its children has 0.
 if is_missing() then return nil end
-local limit, ids = tonumber(ARGV[1]), {}
+local limit, jobs = tonumber(ARGV[1]), {}
+
+local function add_set(name, min, max, time)
+  local found = call('ZRANGEBYSCORE', prefix .. name, min, max, 'WITHSCORES', 'LIMIT', 0, limit - #jobs)
+  for i = 1, #found, 2 do jobs[#jobs + 1] = { found[i], name == 'delayed' and math.floor(found[i + 1] / TICK) or time } end
+end
+
+if ARGV[2] == '1' then
+  add_set('delayed', LAST_DUE + 1, '+inf')
+  add_set('waiting-children', '-inf', '+inf', 0)
+  return jobs
+end
 for _, list in ipairs({ 'paused', 'wait' }) do
-  local found = #ids < limit and call('LRANGE', prefix .. list, #ids - limit, -1) or {}
-  for index = #found, 1, -1 do ids[#ids + 1] = found[index] end
+  local found = #jobs < limit and call('LRANGE', prefix .. list, #jobs - limit, -1) or {}
+  for index = #found, 1, -1 do jobs[#jobs + 1] = { found[index], false } end
 end
-for _, set in ipairs({ { 'prioritized', '+inf' }, { 'delayed', LAST_DUE } }) do
-  local found = call('ZRANGEBYSCORE', prefix .. set[1], '-inf', set[2], 'LIMIT', 0, limit - #ids)
-  for _, id in ipairs(found) do ids[#ids + 1] = id end
-end
-return ids
+add_set('prioritized', '-inf', '+inf', false)
+add_set('delayed', '-inf', LAST_DUE)
+return jobs

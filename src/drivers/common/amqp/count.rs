@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::broker::{Presence, QueueStats, Survey};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -25,6 +26,15 @@ impl Count {
     /// Returns true if the queue itself must have given this reply, which `took` so long.
     pub(crate) fn is_certain(self, took: Duration) -> bool {
         self != Self::default() || took < BROKER_LIMIT
+    }
+}
+
+impl From<Count> for Survey {
+    fn from(Count { messages, has_consumers }: Count) -> Self {
+        Self {
+            presence: Presence::known(has_consumers),
+            ..QueueStats { ready: messages, ..QueueStats::default() }.into()
+        }
     }
 }
 

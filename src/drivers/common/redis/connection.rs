@@ -171,6 +171,14 @@ impl Connection {
         Box::pin(async { limit.check(operation, &*self.link(key).await?, size).await }).await
     }
 
+    /// Returns an error unless a server answers. A missing permission is an answer.
+    pub(crate) async fn ping(&self) -> Result<()> {
+        match self.run::<()>("check health", "", &redis::cmd("PING")).await {
+            Err(error) if super::errors::is_denial(&error) => Ok(()),
+            answer => answer,
+        }
+    }
+
     /// Returns the digest that can replace the script of a command.
     pub(super) fn digest(&self, command: &Cmd) -> Option<&str> {
         self.servers.digests.get()?.of(command)

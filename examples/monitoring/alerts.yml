@@ -1,0 +1,93 @@
+# Alerts for windlass. `promtool test rules alerts_test.yml` tests them.
+#
+# Several instances of a job report the same queue, so each rule takes their maximum, and never their sum.
+groups:
+  - name: windlass-queues
+    rules:
+      - alert: WindlassMetricsMissing
+        expr: |
+          max by (job, system) (max_over_time(windlass_broker_up[1h])) unless max by (job, system) (windlass_broker_up)
+            or absent_over_time(windlass_broker_up[1h])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No process counts the queues, so their alerts cannot fire
+          description: Check that `windlass metrics` runs, can connect, and is scraped.
+
+      - alert: WindlassBrokerDown
+        expr: max by (job, system) (windlass_broker_up) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The broker {{ $labels.system }} does not answer
+          description: The log of the job {{ $labels.job }} has the reason.
+
+      - alert: WindlassQueueNotCounted
+        expr: max by (job, system, queue, group) (windlass_queue_up) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The queue {{ $labels.queue }} cannot be counted
+          description: It is missing, or a permission is. The log of the job {{ $labels.job }} has the reason.
+
+      # If a broker does not know its consumers, nothing in flight stands for none.
+      - alert: WindlassQueueWithoutConsumer
+        expr: |
+          max by (job, system, queue, group) (windlass_queue_backlog_messages) > 0 and (
+            max by (job, system, queue, group) (windlass_queue_has_consumers) == 0
+              or max by (job, system, queue, group) (windlass_queue_in_flight_messages) == 0
+                unless max by (job, system, queue, group) (windlass_queue_has_consumers) == 1
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Nothing consumes the queue {{ $labels.queue }}
+          description: Check that its service runs, and uses this queue and group.
+
+      # Set this to the longest time that your users accept.
+      - alert: WindlassMessagesTooOld
+        expr: max by (job, system, queue, group) (windlass_queue_oldest_age_seconds) > 900
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A message of {{ $labels.queue }} is unfinished after {{ $value | humanizeDuration }}
+          description: Run `windlass status --watch {{ $labels.queue }}` to see if the backlog shrinks.
+
+      # SQS and the quorum queues of RabbitMQ report no age, so this is their sign of consumers that fall behind or hang.
+      - alert: WindlassBacklogNotShrinking
+        expr: |
+          max by (job, system, queue, group) (min_over_time(windlass_queue_ready_messages[15m])) > 100
+            and max by (job, system, queue, group) (deriv(windlass_queue_ready_messages[15m])) > -0.001
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The backlog of {{ $labels.queue }} does not shrink
+          description: Add consumers, or find out why they are slow.
+
+      - alert: WindlassNewDeadLetters
+        expr: |
+          max by (job, system, queue, group) (
+            windlass_queue_dead_messages - min_over_time(windlass_queue_dead_messages[15m])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The queue {{ $labels.queue }} has new dead letters
+          description: Run `windlass dlq summary {{ $labels.queue }}` to see their causes.
+
+  - name: windlass-consumers
+    rules:
+      - alert: WindlassConsumerStalled
+        expr: sum by (job, queue, reason) (windlass_consumers_stalled) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A consumer of {{ $labels.queue }} makes no progress ({{ $labels.reason }})
+          description: Its log has the details.
+
+      - alert: WindlassSettlementsFail
+        expr: sum by (job, queue, kind) (rate(windlass_settle_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Settlements of {{ $labels.queue }} fail ({{ $labels.kind }})
+          description: These messages are delivered again. The log of the consumer has the errors.

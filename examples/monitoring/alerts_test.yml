@@ -1,0 +1,202 @@
+# The tests of `alerts.yml`, for `promtool test rules`.
+rule_files:
+  - alerts.yml
+
+tests:
+  - name: a new instance replaces the old one, and then the last one ends
+    interval: 1m
+    input_series:
+      - series: 'windlass_broker_up{job="windlass",instance="a",system="redis"}'
+        values: 1x10 stale
+      - series: 'windlass_broker_up{job="windlass",instance="b",system="redis"}'
+        values: _x10 1x20 stale
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: WindlassMetricsMissing
+        exp_alerts: []
+      - eval_time: 45m
+        alertname: WindlassMetricsMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis}
+            exp_annotations:
+              summary: No process counts the queues, so their alerts cannot fire
+              description: Check that `windlass metrics` runs, can connect, and is scraped.
+      - eval_time: 2h
+        alertname: WindlassMetricsMissing
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: No process counts the queues, so their alerts cannot fire
+              description: Check that `windlass metrics` runs, can connect, and is scraped.
+
+  - name: the broker is down only if no instance reaches it
+    interval: 1m
+    input_series:
+      - series: 'windlass_broker_up{job="windlass",instance="a",system="redis"}'
+        values: 0x20
+      - series: 'windlass_broker_up{job="windlass",instance="b",system="redis"}'
+        values: 1x9 0x10
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: WindlassBrokerDown
+        exp_alerts: []
+      - eval_time: 13m
+        alertname: WindlassBrokerDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis}
+            exp_annotations:
+              summary: The broker redis does not answer
+              description: The log of the job windlass has the reason.
+
+  - name: a queue cannot be counted
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_up{job="windlass",instance="a",system="redis",queue="missing"}'
+        values: 0x10
+      - series: 'windlass_queue_up{job="windlass",instance="a",system="redis",queue="orders"}'
+        values: 1x10
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: WindlassQueueNotCounted
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: missing}
+            exp_annotations:
+              summary: The queue missing cannot be counted
+              description: It is missing, or a permission is. The log of the job windlass has the reason.
+
+  - name: only a backlog needs a consumer
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="abandoned"}'
+        values: 3050x10
+      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="abandoned"}'
+        values: 0x10
+      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="idle"}'
+        values: 0x10
+      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="idle"}'
+        values: 0x10
+      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="limited"}'
+        values: 9x10
+      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="limited"}'
+        values: 1x10
+      - series: 'windlass_queue_in_flight_messages{job="windlass",instance="a",system="redis",queue="limited"}'
+        values: 0x10
+      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="untouched"}'
+        values: 9x10
+      - series: 'windlass_queue_in_flight_messages{job="windlass",instance="a",system="redis",queue="untouched"}'
+        values: 0x10
+      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="unknown"}'
+        values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
+      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="unknown"}'
+        values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: WindlassQueueWithoutConsumer
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: WindlassQueueWithoutConsumer
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: abandoned}
+            exp_annotations:
+              summary: Nothing consumes the queue abandoned
+              description: Check that its service runs, and uses this queue and group.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: untouched}
+            exp_annotations:
+              summary: Nothing consumes the queue untouched
+              description: Check that its service runs, and uses this queue and group.
+
+  - name: a message gets too old
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_oldest_age_seconds{job="windlass",instance="a",system="redis",queue="orders",group="billing"}'
+        values: 0+60x30
+      - series: 'windlass_queue_oldest_age_seconds{job="windlass",instance="a",system="redis",queue="mails"}'
+        values: 600x30
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: WindlassMessagesTooOld
+        exp_alerts: []
+      - eval_time: 25m
+        alertname: WindlassMessagesTooOld
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: orders, group: billing}
+            exp_annotations:
+              summary: A message of orders is unfinished after 25m 0s
+              description: Run `windlass status --watch orders` to see if the backlog shrinks.
+
+  - name: a large backlog is fine while it shrinks
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="growing"}'
+        values: 200+10x40
+      - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="standing"}'
+        values: 500x40
+      - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="shrinking"}'
+        values: 90000-100x40
+      - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="small"}'
+        values: 5x40
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: WindlassBacklogNotShrinking
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: growing}
+            exp_annotations:
+              summary: The backlog of growing does not shrink
+              description: Add consumers, or find out why they are slow.
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: standing}
+            exp_annotations:
+              summary: The backlog of standing does not shrink
+              description: Add consumers, or find out why they are slow.
+
+  - name: only new dead letters raise an alert
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_dead_messages{job="windlass",instance="a",system="redis",queue="orders"}'
+        values: 50x9 51x30
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: WindlassNewDeadLetters
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: WindlassNewDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: orders}
+            exp_annotations:
+              summary: The queue orders has new dead letters
+              description: Run `windlass dlq summary orders` to see their causes.
+      - eval_time: 30m
+        alertname: WindlassNewDeadLetters
+        exp_alerts: []
+
+  - name: a consumer stalls and recovers
+    interval: 1m
+    input_series:
+      - series: 'windlass_consumers_stalled{job="windlass",instance="a",queue="orders",reason="workers_busy"}'
+        values: 1x9 0x5
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: WindlassConsumerStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, queue: orders, reason: workers_busy}
+            exp_annotations:
+              summary: A consumer of orders makes no progress (workers_busy)
+              description: Its log has the details.
+      - eval_time: 11m
+        alertname: WindlassConsumerStalled
+        exp_alerts: []
+
+  - name: only settlements that keep failing raise an alert
+    interval: 1m
+    input_series:
+      - series: 'windlass_settle_errors_total{job="windlass",instance="a",queue="orders",kind="stale"}'
+        values: 0+3x20
+      - series: 'windlass_settle_errors_total{job="windlass",instance="a",queue="mails",kind="timeout"}'
+        values: 0 0 4x18
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: WindlassSettlementsFail
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, queue: orders, kind: stale}
+            exp_annotations:
+              summary: Settlements of orders fail (stale)
+              description: These messages are delivered again. The log of the consumer has the errors.

@@ -1,0 +1,34 @@
+# Scales the consumers of one queue, on any broker, down to zero.
+#
+# The counts must come from a process that keeps running, such as `windlass metrics orders` in its own Deployment. On
+# RabbitMQ, give it `--admin-url`. Otherwise, it sees no messages in flight, and busy consumers can be stopped.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: orders
+spec:
+  scaleTargetRef:
+    name: orders-consumer
+  minReplicaCount: 0
+  # On Kafka, more replicas than partitions stay idle.
+  maxReplicaCount: 20
+  pollingInterval: 15
+  cooldownPeriod: 300
+  # While the count is unknown, messages may be waiting.
+  fallback:
+    failureThreshold: 3
+    replicas: 1
+  triggers:
+    - type: prometheus
+      metricType: AverageValue
+      metadata:
+        serverAddress: http://prometheus.monitoring:9090
+        # The backlog has the messages that are ready or in flight, with the retries that are due. `>= 0` drops NaN, which
+        # stands for an unknown count. For another group than the default one, put its name into `group`.
+        query: max(windlass_queue_backlog_messages{queue="orders", group=""} >= 0)
+        # The backlog for each replica. Choose a few times its `max_concurrent`.
+        threshold: "100"
+        # A single message starts the first replica.
+        activationThreshold: "0"
+        # An unknown count is an error, and not an empty queue.
+        ignoreNullValues: "false"

@@ -1,0 +1,130 @@
+//! The command line for waiting messages, and the options that they share with dead letters.
+
+use clap::builder::NonEmptyStringValueParser as Text;
+use clap::{ArgGroup, Args, Subcommand};
+
+/// The options that select waiting messages.
+const FILTERS: [&str; 8] = ["kinds", "errors", "ids", "headers", "texts", "limit", "ready", "delayed"];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Messages {
+    /// List waiting messages with their due times and last errors, 20 by default
+    List(Selection),
+    /// Show the headers and the body of waiting messages, 1 by default
+    Peek {
+        #[command(flatten)]
+        selection: Selection,
+
+        /// Do not shorten long bodies and headers
+        #[arg(long)]
+        full: bool,
+    },
+    /// End the delays of messages, all by default
+    RunNow {
+        #[command(flatten)]
+        selection: Selection,
+
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Delete the waiting messages that an option selects. To delete all, use `empty`
+    #[command(group(ArgGroup::new("filter").args(FILTERS).multiple(true).required(true)))]
+    Delete {
+        #[command(flatten)]
+        selection: Selection,
+
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+impl Messages {
+    pub(crate) fn selection(&self) -> &Selection {
+        match self {
+            Self::List(selection)
+            | Self::Peek { selection, .. }
+            | Self::RunNow { selection, .. }
+            | Self::Delete { selection, .. } => selection,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// The queue, such as `orders`
+    pub(crate) queue: String,
+
+    /// Only messages that wait for a consumer
+    #[arg(long, conflicts_with = "delayed")]
+    pub(crate) ready: bool,
+
+    /// Only messages that wait for a retry, or were published with a delay
+    #[arg(long)]
+    pub(crate) delayed: bool,
+
+    #[command(flatten)]
+    pub(crate) filter: Filter,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Filter {
+    /// Only messages of this kind, such as `order.created`. Can be repeated
+    #[arg(long = "kind", value_name = "KIND", value_parser = Text::new())]
+    pub(crate) kinds: Vec<String>,
+
+    /// Only messages whose last error contains this text. Can be repeated
+    #[arg(long = "error", value_name = "TEXT", value_parser = Text::new())]
+    pub(crate) errors: Vec<String>,
+
+    /// Only messages with this header, or with this value in it. Can be repeated
+    #[arg(long = "header", value_name = "NAME[=VALUE]", value_parser = Text::new())]
+    pub(crate) headers: Vec<String>,
+
+    /// Only messages whose body contains this text. Can be repeated
+    #[arg(long = "body-contains", value_name = "TEXT", value_parser = Text::new())]
+    pub(crate) texts: Vec<String>,
+
+    /// Only the message with this id. Can be repeated
+    #[arg(long = "id", value_name = "ID")]
+    pub(crate) ids: Vec<String>,
+
+    /// At most this many messages
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    pub(crate) limit: Option<usize>,
+}
+
+/// Applies a [`Filter`] without its limit to `DeadLetters` or `WaitingMessages`, which have the same methods.
+macro_rules! filtered {
+    ($selected:expr, $filter:expr) => {{
+        let filter = $filter;
+        let selected = filter.kinds.iter().fold($selected, |selected, kind| selected.kind(kind));
+        let selected = filter.errors.iter().fold(selected, |selected, text| selected.error_contains(text));
+        let selected = filter.ids.iter().fold(selected, |selected, id| selected.id(id));
+        let selected = filter.texts.iter().fold(selected, |selected, text| selected.body_contains(text));
+        filter.headers.iter().fold(selected, |selected, header| match header.split_once('=') {
+            Some((name, value)) => selected.header(name, value),
+            None => selected.has_header(header),
+        })
+    }};
+}
+pub(crate) use filtered;
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Consent {
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+
+    /// Show what would happen, and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WholeQueue {
+    /// The queue, such as `orders`
+    pub(crate) queue: String,
+
+    #[command(flatten)]
+    pub(crate) consent: Consent,
+}

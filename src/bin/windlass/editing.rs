@@ -1,0 +1,147 @@
+//! The command `dlq edit`.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use windlass::codec::{Codec, Decompress, Raw};
+use windlass::dead_letters::{DeadLetters, Edit};
+use windlass::{Error, ErrorKind, Message, Result};
+
+use super::args::letters::Changes;
+use super::args::{Consent, variable};
+use super::terminal::{Exit, Output, agrees, note, printable, shorten, warn_of};
+use super::views;
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, "edit").with_message(text)
+}
+
+/// `letters` must select one dead letter.
+pub(crate) async fn run(
+    letters: DeadLetters,
+    queue: &str,
+    changes: &Changes,
+    consent: Consent,
+    stop: &CancellationToken,
+) -> Result<Output> {
+    let message = match <[_; 1]>::try_from(letters.list().await?) {
+        Ok([message]) => message,
+        Err(all) if all.is_empty() => {
+            return Err(invalid("no dead letter matches; find its id with `dlq list`"));
+        }
+        Err(_) => {
+            return Err(invalid("several dead letters match; select one with `--id`, or add `--limit 1`"));
+        }
+    };
+    let (letters, Changes { set_body, file, set_header, remove_header }) =
+        (letters.id(message.id()).limit(1), changes);
+    let has_changes =
+        set_body.is_some() || file.is_some() || !set_header.is_empty() || !remove_header.is_empty();
+    let draft = if has_changes { None } else { Some(Draft::edit(&message).await?) };
+    let body = match (&draft, file) {
+        (Some(draft), _) => Some(draft.body.clone()),
+        (_, Some(file)) => Some(read(file)?),
+        _ => set_body.clone().map(String::into_bytes),
+    };
+    let mut edit = body.clone().into_iter().fold(Edit::default(), Edit::with_body);
+    edit = remove_header.iter().fold(edit, Edit::without_header);
+    edit = set_header.iter().fold(edit, |edit, (name, value)| edit.with_header(name, &**value));
+    let output = redrive(&letters.edit(edit), queue, &message, body.as_deref(), consent, stop).await;
+    if let Some(Draft { path, .. }) = draft {
+        let is_sent = !consent.dry_run && output.as_ref().is_ok_and(|output| output.exit == Exit::Done);
+        if !is_sent || fs::remove_file(&path).is_err() {
+            note(&format!("your text stays in {}, which `--file` reads", path.display()));
+        }
+    }
+    output
+}
+
+async fn redrive(
+    letters: &DeadLetters,
+    queue: &str,
+    message: &Message,
+    body: Option<&[u8]>,
+    Consent { yes, dry_run }: Consent,
+    stop: &CancellationToken,
+) -> Result<Output> {
+    let (plan, id) = (letters.plan_redrive().await?, views::id(message));
+    if plan.breakdown().summary.done == 0 {
+        return Err(invalid(
+            "the dead letter is gone, or comes from another queue; check it with `dlq peek`",
+        ));
+    }
+    warn_of(&plan.caveats(), queue);
+    if let Some(body) = body.filter(|_| dry_run || !yes) {
+        note(&format!("the new body is: {}", shorten(&String::from_utf8_lossy(body), 500)));
+    }
+    let json = |count: u64| json!({ "id": message.id(), "redriven": count, "dry_run": dry_run });
+    if dry_run {
+        return Ok(Output::new(format!("{} would be edited and redriven", printable(&id)), json(1)));
+    }
+    if !yes && !agrees(format!("Redrive {id} to {queue} with these changes?"), stop).await {
+        return Ok(Output::unconfirmed("redriven"));
+    }
+    let done = plan.run().await?.done;
+    let result =
+        if done == 0 { "not redriven; another consumer has taken it" } else { "edited and redriven" };
+    Ok(Output::new(format!("{} {result}", printable(&id)), json(done)).exit_if(done == 0, Exit::Incomplete))
+}
+
+fn read(file: &Path) -> Result<Vec<u8>> {
+    let failed = |error| {
+        invalid("cannot read the new body")
+            .with_context("file", file.display().to_string())
+            .with_source(error)
+    };
+    fs::read(file).map_err(failed)
+}
+
+/// A body that the user has written in an editor. Its file stays until the body is sent, so that no work is lost.
+struct Draft {
+    path: PathBuf,
+    body: Vec<u8>,
+}
+
+impl Draft {
+    async fn edit(message: &Message) -> Result<Self> {
+        let editor = variable("VISUAL").or_else(|| variable("EDITOR"));
+        let editor = editor
+            .ok_or_else(|| invalid("there is no change; pass `--set-body` or `--file`, or set EDITOR"))?;
+        let old = Decompress::new(Raw).decode(message).ok().filter(|body| str::from_utf8(body).is_ok());
+        let old = old.ok_or_else(|| invalid("the body is no text; pass the new one with `--file`"))?;
+        let extension = if old.starts_with(b"{") { "json" } else { "txt" };
+        let path =
+            std::env::temp_dir().join(format!("windlass-{}.{extension}", uuid::Uuid::new_v4().simple()));
+        let (file, text, command) = (path.clone(), old.clone(), editor.clone());
+        let opened = tokio::task::spawn_blocking(move || open(&command, &file, &text)).await;
+        if let Err(error) = opened.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+            // The file has private data, and may not exist.
+            let _ = fs::remove_file(&path);
+            return Err(
+                invalid(format!("the editor `{editor}` has failed, so nothing is sent")).with_source(error)
+            );
+        }
+        let mut body = read(&path)?;
+        // Many editors end the last line.
+        body.pop_if(|last| *last == b'\n' && !old.ends_with(b"\n"));
+        Ok(Self { path, body })
+    }
+}
+
+/// Writes a file that only this user can read, and waits until the editor has closed it.
+fn open(editor: &str, path: &Path, text: &[u8]) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.write(true).create_new(true).open(path)?.write_all(text)?;
+    // The variable can have arguments and quotes.
+    let status = match cfg!(unix) {
+        true => Command::new("sh").args(["-c", &format!("{editor} \"$@\""), "sh"]).arg(path).status(),
+        false => Command::new("cmd").args(["/C", editor]).arg(path).status(),
+    }?;
+    if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) }
+}

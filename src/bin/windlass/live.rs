@@ -1,0 +1,182 @@
+//! The commands of `messages`, and `empty` and `delete`.
+
+use std::time::SystemTime;
+
+use serde_json::{Value, json};
+use windlass::clock::{Clock, SystemClock};
+use windlass::live::{Repair, Waiting, WaitingMessages};
+use windlass::source::SourceOptions;
+use windlass::{Broker, Result};
+
+use super::args::live::{Messages, Selection, filtered};
+use super::args::{Consent, WholeQueue};
+use super::bodies::{self, Shown};
+use super::terminal::{
+    Exit, Output, Progress, age, agrees, cell, note, printable, several, stop_signal, table,
+};
+use super::views;
+
+/// The texts of a repair.
+struct Words {
+    question: fn(&str, &str) -> String,
+    /// Also the name of the number in JSON.
+    done: &'static str,
+}
+
+pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Messages) -> Result<Output> {
+    let selection @ Selection { queue, filter, .. } = command.selection();
+    let messages = filtered!(WaitingMessages::new(broker, queue).options(options.clone()), filter);
+    let messages = match (selection.ready, selection.delayed) {
+        (true, _) => messages.ready(),
+        (_, true) => messages.delayed(),
+        _ => messages,
+    };
+    let limited = || messages.clone().limit(filter.limit.unwrap_or(usize::MAX));
+    match *command {
+        Messages::List(_) => show(messages, filter.limit.unwrap_or(20), list).await,
+        Messages::Peek { full, .. } => {
+            let peek = |all: &[Waiting], shown: &[Shown]| {
+                let facts = all.iter().map(|waiting| {
+                    let known = [("attempt", waiting.message.attempt().to_string()), ("due", due(waiting))];
+                    known
+                        .into_iter()
+                        .chain(waiting.last_error.clone().map(|error| ("last error", error)))
+                        .collect()
+                });
+                views::peek(shown.iter().zip(facts), full)
+            };
+            show(messages, filter.limit.unwrap_or(1), peek).await
+        }
+        Messages::RunNow { consent, .. } => {
+            let words = Words {
+                question: |queue, messages| format!("End the delays of {messages} in {queue}?"),
+                done: "made ready",
+            };
+            carry_out(limited().plan_run_now().await?, queue, consent, &words).await
+        }
+        Messages::Delete { consent, .. } => {
+            let words = Words {
+                question: |queue, messages| format!("Delete the {messages} in {queue} that match?"),
+                done: "deleted",
+            };
+            carry_out(limited().plan_delete().await?, queue, consent, &words).await
+        }
+    }
+}
+
+pub(crate) async fn empty(
+    broker: &Broker,
+    options: &SourceOptions,
+    WholeQueue { queue, consent }: &WholeQueue,
+) -> Result<Output> {
+    let words = Words {
+        question: |queue, messages| format!("Empty {queue}, and delete {messages}?"),
+        done: "deleted",
+    };
+    carry_out(Repair::empty_queue(broker, queue, options).await?, queue, *consent, &words).await
+}
+
+pub(crate) async fn delete(
+    broker: &Broker,
+    options: &SourceOptions,
+    WholeQueue { queue, consent }: &WholeQueue,
+) -> Result<Output> {
+    let repair = Repair::delete_queue(broker, queue, options).await?;
+    repair.caveats().iter().for_each(|caveat| note(caveat));
+    let (messages, json) = (
+        several(repair.count(), "message"),
+        json!({ "deleted": repair.count(), "dry_run": consent.dry_run }),
+    );
+    if !consent.dry_run {
+        if !consent.yes && !agrees(format!("Delete the queue {queue} with {messages}?"), &stop_signal()).await
+        {
+            return Ok(Output::unconfirmed("deleted"));
+        }
+        repair.run().await?;
+    }
+    let verb = if consent.dry_run { "would be deleted" } else { "deleted" };
+    Ok(Output::new(format!("queue {} {verb} with {messages}; dead letters stay", printable(queue)), json))
+}
+
+async fn carry_out(
+    repair: Repair,
+    queue: &str,
+    Consent { yes, dry_run }: Consent,
+    Words { question, done }: &Words,
+) -> Result<Output> {
+    repair.caveats().iter().for_each(|caveat| note(caveat));
+    let (count, stop) = (repair.count(), stop_signal());
+    let json = |changed: u64| json!({ "found": count, done.replace(' ', "_"): changed, "dry_run": dry_run });
+    if dry_run {
+        return Ok(Output::new(format!("{} would be {done}", several(count, "message")), json(count)));
+    }
+    if count > 0 && !yes && !agrees(question(queue, &several(count, "message")), &stop).await {
+        return Ok(Output::unconfirmed(done));
+    }
+    let bar = Progress::new();
+    let repair = repair.until(stop.cancelled_owned()).on_progress(move |changed| bar.set(changed, count));
+    // Without a question, nothing may change. A broker that empties a queue at once would take messages that it has not counted.
+    let changed = if count == 0 { 0 } else { repair.run().await? };
+    let mut text = format!("{} {done}", several(changed, "message"));
+    if changed < count {
+        text += &format!(
+            "\n{} not reached; the command was stopped, or they have left their place",
+            count - changed
+        );
+    }
+    Ok(Output::new(text, json(changed)).exit_if(changed < count, Exit::Incomplete))
+}
+
+/// Shows the first matches. Looks for one more, to know if these are all.
+async fn show(
+    messages: WaitingMessages,
+    limit: usize,
+    view: impl Fn(&[Waiting], &[Shown]) -> String,
+) -> Result<Output> {
+    let mut all = messages.limit(limit.saturating_add(1)).list().await?;
+    let more = all.get(limit).map(|next| {
+        let delayed = if next.is_delayed { "" } else { ", or pass `--delayed` for the delayed ones" };
+        format!("showing only the first {limit}; raise `--limit` to see more{delayed}")
+    });
+    all.truncate(limit);
+    let shown = Shown::all(all.iter().map(|waiting| waiting.message.clone()).collect());
+    let text =
+        if all.is_empty() && more.is_none() { "no waiting messages".into() } else { view(&all, &shown) };
+    Ok(Output::new(text, Value::from_iter(all.iter().zip(&shown).map(to_json))).with_notes(more))
+}
+
+fn list(all: &[Waiting], shown: &[Shown]) -> String {
+    let rows = all.iter().zip(shown).map(|(waiting @ Waiting { message, .. }, shown)| {
+        [
+            views::id(message),
+            if waiting.is_delayed { "delayed" } else { "ready" }.into(),
+            due(waiting),
+            message.attempt().to_string(),
+            waiting.last_error.as_ref().map_or("-".into(), |error| cell(error, 60)),
+            preview(shown.body()),
+        ]
+    });
+    table(["id", "state", "due", "attempt", "last error", "body"], rows)
+}
+
+fn preview(body: &[u8]) -> String {
+    str::from_utf8(bodies::start(body, 200)).map_or("(binary)".into(), |text| cell(text, 40))
+}
+
+fn due(Waiting { due_at, .. }: &Waiting) -> String {
+    match due_at.map(|time| time.duration_since(SystemClock.wall())) {
+        Some(Ok(left)) => format!("in {}", age(left)),
+        Some(Err(past)) => format!("{} ago", age(past.duration())),
+        None => "-".into(),
+    }
+}
+
+fn to_json((waiting, shown): (&Waiting, &Shown)) -> Value {
+    let since_epoch = waiting.due_at.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let mut json = views::content_to_json(shown);
+    json["state"] = if waiting.is_delayed { "delayed" } else { "ready" }.into();
+    json["due_at"] = since_epoch.map(|time| views::time(time.as_secs())).into();
+    json["attempt"] = waiting.message.attempt().into();
+    json["error"] = waiting.last_error.clone().into();
+    json
+}

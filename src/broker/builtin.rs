@@ -1,0 +1,28 @@
+//! The methods that only built-in backends have. [`Backend`](super::Backend) is released, so it gains none.
+
+use futures::future::BoxFuture;
+
+use super::{Change, Key, LiveFacts, Migration, Survey};
+use crate::error::Result;
+use crate::source::SourceOptions;
+
+/// Leads from a built-in [`Backend`](super::Backend) to its private methods. Other crates cannot name it.
+#[allow(missing_debug_implementations, unnameable_types)]
+pub struct Builtin<'a>(pub(crate) &'a dyn PrivateMethods);
+
+/// The methods of `BuiltinBackend` with the same names describe these.
+pub(crate) trait PrivateMethods: Sync {
+    fn live_facts(&self) -> LiveFacts;
+    fn migrate(&self) -> BoxFuture<'_, Result<Option<Migration>>>;
+    fn ping(&self) -> BoxFuture<'_, Result<()>>;
+    fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<Survey>>;
+    fn empty<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<()>>;
+
+    fn change<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        change: Change,
+        keys: &'a [Key],
+    ) -> BoxFuture<'a, Result<u64>>;
+}

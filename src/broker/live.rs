@@ -1,0 +1,157 @@
+//! Inspects and changes the messages of a queue in their place, without a delivery.
+
+// Each driver uses only some of these.
+#![cfg_attr(not(feature = "cli"), allow(dead_code))]
+
+use std::time::Duration;
+
+use super::{Broker, PrivateMethods, QueueStats};
+use crate::error::{Error, ErrorKind, Result};
+use crate::source::SourceOptions;
+
+/// The messages that a scan visits.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Part {
+    /// Those of [`Broker::browse`]: the ready ones, and on NATS also those that were delivered and not acked.
+    Browsed,
+    Ready,
+    Delayed,
+}
+
+/// The place of a message that a scan has found.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Key {
+    Number(i64),
+    Text(Box<[u8]>),
+    /// The message cannot be changed, for this reason.
+    Fixed(&'static str),
+}
+
+impl Key {
+    pub(crate) fn number(&self) -> Option<i64> {
+        if let Self::Number(number) = self { Some(*number) } else { None }
+    }
+
+    pub(crate) fn text(&self) -> Option<&[u8]> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+}
+
+impl From<String> for Key {
+    fn from(text: String) -> Self {
+        Self::Text(text.into_bytes().into())
+    }
+}
+
+/// A change of a waiting message. A message that is in flight or gone is skipped.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Change {
+    Delete,
+    /// Ends the delay.
+    RunNow,
+}
+
+/// The counts of a queue, with the signs of its consumers.
+pub(crate) struct Survey {
+    pub(crate) stats: QueueStats,
+    pub(crate) presence: Presence,
+    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Backend::age_of_oldest) leaves out.
+    pub(crate) oldest_other: Option<Duration>,
+}
+
+impl From<QueueStats> for Survey {
+    fn from(stats: QueueStats) -> Self {
+        Self { stats, presence: Presence::Unknown, oldest_other: None }
+    }
+}
+
+/// The broker's knowledge about the consumers of a queue.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Presence {
+    Present,
+    Absent,
+    /// No consumer is at work. An idle one leaves no trace, so only a message that keeps waiting shows that there is none.
+    Silent,
+    Unknown,
+}
+
+impl Presence {
+    pub(crate) fn known(has_consumers: bool) -> Self {
+        if has_consumers { Self::Present } else { Self::Absent }
+    }
+
+    /// For a broker whose only trace of a consumer is a lease that has not ended.
+    pub(crate) fn by_leases(stats: &QueueStats) -> Self {
+        if stats.in_flight > Some(0) { Self::Present } else { Self::Silent }
+    }
+}
+
+/// The things that a kind of broker lets an operator do with the messages of a queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LiveFacts {
+    /// The reason why waiting messages cannot be listed.
+    pub(crate) no_listing: Option<&'static str>,
+    /// The reason why no single message can be changed.
+    pub(crate) no_changes: Option<&'static str>,
+    pub(crate) emptying: Emptying,
+    /// The surprise of deleting a queue.
+    pub(crate) deletion_caveat: Option<&'static str>,
+    /// True if single dead letters are deleted by their keys. Otherwise, a source takes them.
+    pub(crate) has_dead_letters_in_place: bool,
+}
+
+/// The way to delete all waiting messages.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Emptying {
+    ByKeys,
+    /// The broker has a command, which takes the ready messages, or all.
+    AtOnce {
+        takes_all: bool,
+        caveat: &'static str,
+    },
+    /// There is none, for this reason.
+    Never(&'static str),
+}
+
+impl LiveFacts {
+    pub(crate) const ALL: Self = Self {
+        no_listing: None,
+        no_changes: None,
+        emptying: Emptying::ByKeys,
+        deletion_caveat: None,
+        has_dead_letters_in_place: false,
+    };
+
+    pub(crate) const NONE: Self = {
+        const REASON: &str = "the driver of this broker cannot do that; use the tools of the broker";
+        Self {
+            no_listing: Some(REASON),
+            no_changes: Some(REASON),
+            emptying: Emptying::Never(REASON),
+            ..Self::ALL
+        }
+    };
+}
+
+impl Broker {
+    /// Returns the private methods of the backend. Returns `None` for that of another crate.
+    pub(crate) fn builtin(&self, operation: &'static str) -> Result<Option<&dyn PrivateMethods>> {
+        Ok(self.backend(operation)?.builtin().map(|builtin| builtin.0))
+    }
+
+    /// Like [`builtin`](Self::builtin), for an operation that the backend of another crate cannot have.
+    pub(crate) fn only_builtin(&self, operation: &'static str) -> Result<&dyn PrivateMethods> {
+        self.builtin(operation)?.ok_or_else(|| Error::new(ErrorKind::Unsupported, operation))
+    }
+
+    pub(crate) fn live_facts(&self) -> LiveFacts {
+        self.0.backend.builtin().map_or(LiveFacts::NONE, |builtin| builtin.0.live_facts())
+    }
+
+    pub(crate) async fn survey(&self, queue: &str, options: &SourceOptions) -> Result<Survey> {
+        match self.builtin("stats")? {
+            Some(backend) => backend.survey(queue, options).await,
+            None => self.stats_with(queue, options).await.map(Survey::from),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Finds the workers of a queue, and the age of their jobs.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use redis::cmd;
+
+use super::queue::{Part, Queue};
+use super::scripts;
+use crate::broker::{Presence, Survey};
+use crate::drivers::common::memo::Memo;
+use crate::drivers::common::redis::errors::optional;
+use crate::error::Result;
+
+/// The names of the clients of a server, without those of single workers. Empty if the user may not list them.
+pub(super) type ClientNames = Memo<Result<HashSet<String>>>;
+
+impl Queue {
+    /// Returns the name of the connection of a worker. BullMQ can append `:w:` and a name.
+    pub(super) fn worker_name(&self) -> String {
+        format!("{}:{}", self.prefix, STANDARD.encode(&self.name))
+    }
+}
+
+pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool) -> Result<Survey> {
+    let stats = queue.count().await?;
+    if queue.part == Part::Failed {
+        return Ok(stats.into());
+    }
+    let activity = queue.run::<(Option<u64>, bool, bool)>("stats", &queue.script(&scripts::ACTIVITY)).await;
+    let Some((oldest, is_locked, is_held_back)) = optional(activity)? else { return Ok(stats.into()) };
+    // In a cluster, each queue can have another server.
+    let server = if in_cluster { &queue.meta } else { "" };
+    let is_present = is_locked
+        || names
+            .get(server, list(queue))
+            .await
+            .as_ref()
+            .as_ref()
+            .map_err(Clone::clone)?
+            .contains(&queue.worker_name());
+    // A worker may lack the permission to name its connection, and a proxy can hide the name.
+    let presence = match (is_present, is_held_back) {
+        (true, _) => Presence::Present,
+        (false, true) => Presence::Unknown,
+        (false, false) => Presence::Silent,
+    };
+    Ok(Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis) })
+}
+
+async fn list(queue: &Queue) -> Result<HashSet<String>> {
+    let clients = optional(queue.run::<Bytes>("stats", cmd("CLIENT").arg("LIST")).await)?.unwrap_or_default();
+    let clients = String::from_utf8_lossy(&clients);
+    let names = clients.split_ascii_whitespace().filter_map(|field| field.strip_prefix("name="));
+    Ok(names.map(|name| name.split_once(":w:").map_or(name, |(queue, _)| queue).to_owned()).collect())
+}

@@ -1,0 +1,34 @@
+-- Deletes waiting jobs, or promotes delayed ones if `ARGV[1]` is 1. The ids follow. Returns the number of changed jobs.
+if is_missing() then return nil end
+ignore_memory_limit()
+local queue = open(prefix)
+
+-- Takes a job out of its state, and returns the name of that. Returns nil for a job that does not wait.
+local function take(id)
+  for _, set in ipairs({ 'delayed', 'prioritized' }) do
+    if call('ZREM', prefix .. set, id) == 1 then return set end
+  end
+  -- The oldest jobs are at the end of a list.
+  for _, list in ipairs({ 'wait', 'paused' }) do
+    if call('LREM', prefix .. list, -1, id) == 1 then return list end
+  end
+end
+
+local function delete(id)
+  local state = take(id)
+  if not state then return 0 end
+  remove(id)
+  emit(queue, 'removed', 'jobId', id, 'prev', state)
+  return 1
+end
+
+local function promote(id)
+  if call('ZREM', prefix .. 'delayed', id) == 0 then return 0 end
+  call('HSET', prefix .. id, 'delay', 0)
+  enqueue(queue, id, false, 'delayed')
+  return 1
+end
+
+local changed = 0
+for at = 2, #ARGV do changed = changed + (ARGV[1] == '1' and promote or delete)(ARGV[at]) end
+return changed

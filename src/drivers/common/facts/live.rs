@@ -1,0 +1,58 @@
+//! The things that each kind of broker lets an operator do with waiting messages.
+
+use crate::broker::{Emptying, LiveFacts};
+
+pub(super) const TABLES: LiveFacts = LiveFacts { has_dead_letters_in_place: true, ..LiveFacts::ALL };
+
+pub(super) const REDIS: LiveFacts =
+    LiveFacts { deletion_caveat: Some("this deletes the stream for all its groups"), ..TABLES };
+
+pub(super) const BULLMQ: LiveFacts = LiveFacts {
+    deletion_caveat: Some("this also deletes the completed jobs and the job schedulers"),
+    ..LiveFacts::ALL
+};
+
+pub(super) const NATS: LiveFacts = LiveFacts {
+    deletion_caveat: Some("only the stream of a queue from `create_queue` can be deleted"),
+    ..LiveFacts::ALL
+};
+
+pub(super) const RABBITMQ: LiveFacts = LiveFacts {
+    no_listing: Some(
+        "RabbitMQ shows a message only by delivering it, which holds up consumers and can change the order; count the \
+         queue instead",
+    ),
+    no_changes: Some(
+        "RabbitMQ cannot change a single waiting message; empty the queue, or move its messages",
+    ),
+    emptying: Emptying::AtOnce {
+        takes_all: false,
+        caveat: "messages that arrive before the confirmation are deleted, too, and delayed messages stay",
+    },
+    deletion_caveat: Some("delayed messages can stay, and arrive if the queue is created again"),
+    ..LiveFacts::ALL
+};
+
+pub(super) const SQS: LiveFacts = LiveFacts {
+    no_listing: Some(
+        "SQS shows a message only by delivering it, which uses up one of its attempts; count the queue instead",
+    ),
+    no_changes: Some("SQS cannot change a single waiting message; empty the queue, or move its messages"),
+    emptying: Emptying::AtOnce {
+        takes_all: true,
+        caveat: "messages in flight are deleted, too, and so may be those that are published within the next minute",
+    },
+    deletion_caveat: Some("the name of a deleted queue stays reserved for a minute"),
+    ..LiveFacts::ALL
+};
+
+pub(super) const KAFKA: LiveFacts = {
+    const REASON: &str = "Kafka cannot change the records of a topic, which other groups may read; to skip them, stop the \
+        consumers, and run `kafka-consumer-groups --reset-offsets`";
+    LiveFacts {
+        no_changes: Some(REASON),
+        emptying: Emptying::Never(REASON),
+        deletion_caveat: Some("this deletes the topic for all its groups"),
+        ..LiveFacts::ALL
+    }
+};

@@ -1,0 +1,50 @@
+//! Finds the members that read a topic, without joining their group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::consumer::Consumer;
+use rdkafka::groups::GroupList;
+
+use super::LOG;
+use super::clients::Clients;
+use super::errors::Request;
+use super::names::Topic;
+use crate::broker::Presence;
+use crate::drivers::common::memo::Memo;
+use crate::error::{Chain, Escaped};
+
+/// The time limit for describing a group. The request waits for all brokers, so it fails while one is down.
+const LIMIT: Duration = Duration::from_secs(1);
+
+/// The subscription of each member of a group. `None` if they are unknown.
+pub(super) type Subscriptions = Memo<Option<Vec<Vec<u8>>>>;
+
+pub(super) async fn presence(clients: &Arc<Clients>, known: &Subscriptions, topic: &Topic) -> Presence {
+    let subscriptions = known.get(&topic.group, describe(clients, topic.clone())).await;
+    // A subscription has each topic after the length of its name.
+    let name = [&(topic.name.len() as u16).to_be_bytes(), topic.name.as_bytes()].concat();
+    let has_topic = |subscription: &Vec<u8>| subscription.windows(name.len()).any(|bytes| bytes == name);
+    subscriptions.as_deref().map_or(Presence::Unknown, |all| Presence::known(all.iter().any(has_topic)))
+}
+
+async fn describe(clients: &Arc<Clients>, topic: Topic) -> Option<Vec<Vec<u8>>> {
+    let described = clients.inspect("stats", move |inspector| {
+        inspector.once().ask(&topic, |client, _| {
+            let list = client.fetch_group_list(Some(&topic.group), LIMIT);
+            list.map(|list| read(&list)).map_err(|error| Request::read("stats", &topic).failed(error))
+        })
+    });
+    described.await.unwrap_or_else(|error| {
+        tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "the members of the group are unknown");
+        None
+    })
+}
+
+fn read(list: &GroupList) -> Option<Vec<Vec<u8>>> {
+    let Some(group) = list.groups().first() else { return Some(Vec::new()) };
+    // Subscriptions are missing during a rebalance. A group with the new protocol is `Dead` for this request.
+    matches!(group.state(), "Empty" | "Stable").then(|| {
+        group.members().iter().map(|member| member.metadata().unwrap_or_default().to_vec()).collect()
+    })
+}

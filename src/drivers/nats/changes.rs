@@ -1,0 +1,54 @@
+//! Deletes waiting messages and ends their delays, without a delivery.
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::api::{Api, Stored};
+use super::message::{self, Place};
+use super::names::{self, Names};
+use super::parts;
+use super::queues::{Queue, is_private};
+use crate::broker::{Change, Key};
+use crate::error::Result;
+
+/// The number of messages that are changed at once.
+const MAX_CONCURRENT: usize = 16;
+
+/// Returns the key of a message in the stream of `queue`.
+pub(super) fn key(queue: &Queue, names: &Names, sequence: u64) -> Key {
+    match i64::try_from(sequence) {
+        Ok(sequence) if is_private(&queue.stream, &names.group) => Key::Number(sequence),
+        _ => Key::Fixed(
+            "the stream belongs to another program, and other consumers may read it; use `nats stream`",
+        ),
+    }
+}
+
+pub(super) async fn apply(api: Api<'_>, names: &Names, change: Change, keys: &[Key]) -> Result<u64> {
+    let queue = &Queue::get(api, &names.queue, &names.group).await?;
+    let sequences = keys.iter().filter_map(Key::number).map(i64::unsigned_abs);
+    let changes =
+        Vec::from_iter(sequences.map(|sequence| Box::pin(apply_to(api, names, queue, change, sequence))));
+    stream::iter(changes)
+        .buffered(MAX_CONCURRENT)
+        .try_fold(0, async |sum, is_changed| Ok(sum + u64::from(is_changed)))
+        .await
+}
+
+async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, sequence: u64) -> Result<bool> {
+    let stream = &*queue.stream.name;
+    let found = api.message(stream, sequence, ">").await?.filter(|stored| stored.seq == sequence);
+    let Some(stored) = found else { return Ok(false) };
+    let is_delayed = stored.subject != names::subject(stream);
+    if !is_delayed && (change == Change::RunNow || sequence <= queue.consumer.delivered.stream_seq) {
+        return Ok(false);
+    }
+    let place = Place { queue: &names.queue, stream, sequence };
+    let (found, parts) = parts::read(api, Stored::into_frame(stored), &place, 1).await?;
+    if change == Change::RunNow {
+        // If the delay ends between this copy and the deletion, the message arrives twice.
+        parts::store_copy(api, stream, &message::unscheduled(found), None).await?;
+    }
+    let is_deleted = api.delete_message(stream, sequence).await?;
+    parts::delete(api, stream, &parts).await;
+    Ok(is_deleted || change == Change::RunNow)
+}

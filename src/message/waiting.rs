@@ -1,0 +1,62 @@
+//! The time from which a stored message is ready, and the error for which it waits.
+//!
+//! Only brokers that list delayed messages store the error. It is a header there, which neither a handler nor a listing sees.
+
+use std::num::NonZeroU64;
+use std::time::{Duration, SystemTime};
+
+use super::{HeaderValue, Message};
+
+/// The length at which the error is cut. A retry must fit wherever a dead letter does.
+const MAX_ERROR_CHARACTERS: usize = 250;
+
+// Each driver uses only some of these.
+#[cfg_attr(not(feature = "cli"), allow(dead_code))]
+impl Message {
+    pub(crate) const LAST_ERROR: &str = "windlass-last-error";
+
+    /// Returns the time of the publish or the end of the last delay, if the broker reports it.
+    pub(crate) fn ready_at(&self) -> Option<SystemTime> {
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.ready_at?.get()))
+    }
+
+    pub(crate) fn with_ready_at(self, time: Option<SystemTime>) -> Self {
+        let since_epoch = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+        self.with_ready_at_millis(since_epoch.and_then(|time| time.as_millis().try_into().ok()))
+    }
+
+    /// Takes milliseconds since the Unix epoch.
+    pub(crate) fn with_ready_at_millis(self, millis: Option<u64>) -> Self {
+        Self { ready_at: millis.and_then(NonZeroU64::new), ..self }
+    }
+
+    /// Returns the cause of the last retry or postponement.
+    pub(crate) fn last_error(&self) -> Option<&str> {
+        self.content.last_error.as_deref()
+    }
+
+    pub(crate) fn with_last_error(self, mut error: String) -> Self {
+        if let Some((end, _)) = error.char_indices().nth(MAX_ERROR_CHARACTERS) {
+            error.replace_range(end.., "…");
+        }
+        self.edit(|content| content.last_error = Some(error.into()))
+    }
+
+    /// Returns the message in the form in which a retry is stored.
+    pub(crate) fn with_error_header(&self) -> Self {
+        self.last_error()
+            .into_iter()
+            .fold(self.clone(), |copy, error| copy.with_header(Self::LAST_ERROR, error))
+    }
+
+    /// Undoes [`with_error_header`](Self::with_error_header).
+    pub(crate) fn without_error_header(self) -> Self {
+        if self.headers().get(Self::LAST_ERROR).is_none() {
+            return self;
+        }
+        self.edit(|content| {
+            let error = content.headers.remove(Self::LAST_ERROR);
+            content.last_error = error.as_ref().and_then(HeaderValue::as_str).map(Into::into);
+        })
+    }
+}

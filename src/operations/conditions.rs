@@ -1,0 +1,110 @@
+//! The conditions that select both dead letters and waiting messages. Does no I/O.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use super::wording;
+use crate::codec::compression::plain_body;
+use crate::message::{HeaderValue, Message};
+use crate::source::DeadLetter;
+
+/// The length at which the record of a dead letter cuts a kind.
+const MAX_KIND_BYTES: usize = 255;
+
+/// A message must meet each condition that is set, with any of its values.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Conditions {
+    pub(super) ids: Vec<String>,
+    pub(super) kinds: Vec<String>,
+    pub(super) errors: Vec<String>,
+    /// Each name is a separate condition.
+    pub(super) headers: Vec<(String, Option<String>)>,
+    pub(super) texts: Vec<String>,
+    pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
+}
+
+impl Conditions {
+    pub(super) fn matches(
+        &self,
+        message: &Message,
+        letter: Option<&DeadLetter>,
+        error: Option<&str>,
+    ) -> bool {
+        any_or_none(&self.ids, |id| id == message.id())
+            && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(shorten(kind)))
+            && any_or_none(&self.errors, |text| error.is_some_and(|error| wording::contains(error, text)))
+            && self.matches_headers(message)
+            && self.fingerprints.as_ref().is_none_or(|known| known.contains(&fingerprint(message)))
+            // The body comes last, because it may have to be decompressed.
+            && (self.texts.is_empty() || body_contains_any(message, &self.texts))
+    }
+
+    fn matches_headers(&self, message: &Message) -> bool {
+        self.headers.iter().all(|(name, _)| {
+            let Some(found) = message.headers().get(name) else { return false };
+            let mut values = self.headers.iter().filter(|(other, _)| other == name);
+            values.any(|(_, value)| value.is_none() || value.as_deref() == scalar_text(found).as_deref())
+        })
+    }
+}
+
+pub(super) fn any_or_none<T>(values: &[T], matches: impl Fn(&T) -> bool) -> bool {
+    values.is_empty() || values.iter().any(matches)
+}
+
+/// Returns the kind that a router has recorded, or else the one that the publisher has set.
+pub(super) fn kind_of<'a>(message: &'a Message, letter: Option<&'a DeadLetter>) -> Option<&'a str> {
+    let kind = letter.and_then(|letter| letter.cause.kind()).or_else(|| message.kind());
+    kind.filter(|kind| !kind.is_empty()).map(shorten)
+}
+
+/// Cuts a kind as a record does, so that it is the same with and without one.
+fn shorten(kind: &str) -> &str {
+    (0..=MAX_KIND_BYTES).rev().find_map(|end| kind.get(..end)).unwrap_or_default()
+}
+
+/// Searches the body as people read it. A body that cannot be decompressed is searched as it was sent.
+///
+/// Holds one decompressed body, and no copy of it as text, which could be three times as large.
+fn body_contains_any(message: &Message, texts: &[String]) -> bool {
+    let body = plain_body(message).unwrap_or(Cow::Borrowed(message.body()));
+    let is_in = |part: &str| texts.iter().any(|text| part.contains(text));
+    is_in("") || body.utf8_chunks().any(|chunk| !chunk.valid().is_empty() && is_in(chunk.valid()))
+}
+
+/// Returns a header as it is typed on a command line. `None` for lists and tables.
+fn scalar_text(value: &HeaderValue) -> Option<Cow<'_, str>> {
+    Some(match value {
+        HeaderValue::Text(text) => text.into(),
+        HeaderValue::RawText(bytes) | HeaderValue::Bytes(bytes) => String::from_utf8_lossy(bytes),
+        HeaderValue::Bool(value) => value.to_string().into(),
+        HeaderValue::F32(number) => number.to_string().into(),
+        HeaderValue::F64(number) => number.to_string().into(),
+        HeaderValue::Timestamp(seconds) => seconds.to_string().into(),
+        other => other.as_i64()?.to_string().into(),
+    })
+}
+
+/// Returns a number that identifies a message in this process. Several can have the same id.
+///
+/// It must be the same in each delivery and in a copy. So it leaves out the attempts, and the headers that a broker
+/// writes. Two causes get their time only when the message is read.
+pub(super) fn fingerprint(message: &Message) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (message.id(), message.body()).hash(&mut hasher);
+    if let Some(DeadLetter { cause, queue, at, .. }) = DeadLetter::of(message) {
+        let at = Some(at).filter(|_| !matches!(cause.code(), "invalid_properties" | "unreadable"));
+        (cause, queue, at).hash(&mut hasher);
+    }
+    let is_from_broker =
+        |name: &str| name.starts_with("x-") && (name.contains("-death") || name.ends_with("-count"));
+    let is_added = |name: &str| DeadLetter::HEADERS.contains(&name) || Message::WITHHELD.contains(&name);
+    for (name, value) in message.headers().iter() {
+        if let Some(text) = scalar_text(value).filter(|_| !is_added(name) && !is_from_broker(name)) {
+            (name, text).hash(&mut hasher);
+        }
+    }
+    hasher.finish()
+}

@@ -1,0 +1,151 @@
+//! The pages that read waiting messages: the ready or the delayed ones of a queue, and a single one.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use askama::Template;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+
+use super::App;
+use super::message::MessagePage;
+use super::page::{Frame, Page, render};
+use super::queues::Cards;
+use super::selection::{List, ROWS, Selection};
+use super::text::{self, age, number, start};
+use crate::codec::compression::plain_body_within;
+use crate::error::{Chain, ErrorKind, Result};
+use crate::live::Waiting;
+use crate::message::Message;
+
+/// The size of the messages at which a page ends early, so that it loads in time.
+const MAX_BYTES: usize = 16 << 20;
+
+#[derive(Template)]
+#[template(path = "waiting.html")]
+struct WaitingPage {
+    frame: Frame,
+    selection: Selection,
+    cards: Cards,
+    /// The messages, or the reason why there are none to show.
+    found: Result<Found, String>,
+}
+
+struct Found {
+    rows: Vec<Row>,
+    has_errors: bool,
+    range: String,
+    previous: Option<String>,
+    next: Option<String>,
+}
+
+struct Row {
+    url: String,
+    id: String,
+    kind: String,
+    body: String,
+    error: String,
+    attempt: u32,
+    due: String,
+}
+
+pub(super) async fn list(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
+    selection.list = selection.list.or(Some(List::Ready));
+    app.status(&selection).await?;
+    let found = match app.last_board(|board, now| board.outage(now)).await {
+        Some(_) => Err("The messages cannot be read while the broker is unreachable.".to_owned()),
+        None => find(&app, &selection).await.map_err(|error| match (error.kind(), error.message()) {
+            (ErrorKind::Unsupported, Some(reason)) => format!("The messages cannot be listed: {reason}."),
+            _ => Chain(&error).to_string(),
+        }),
+    };
+    let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
+    Ok(render(&WaitingPage { frame: app.frame(), selection, cards, found }))
+}
+
+/// Reads one page, and one more match, which shows that there is a next page.
+async fn find(app: &App, selection: &Selection) -> Result<Found> {
+    let (all, skip, now) = (selection.all(), selection.skip, app.monitor.clock.wall());
+    let (mut rows, mut position, mut bytes, mut has_more) = (Vec::new(), 0, 0, false);
+    let note = |waiting: Waiting| {
+        has_more = rows.len() as u64 == ROWS || bytes > MAX_BYTES;
+        if has_more {
+            return ControlFlow::Break(());
+        }
+        if position >= skip {
+            bytes += waiting.message.size();
+            rows.push(Row::new(&waiting, &all, now));
+        }
+        position += 1;
+        ControlFlow::Continue(())
+    };
+    let limit = skip.saturating_add(ROWS + 1).try_into().unwrap_or(usize::MAX);
+    selection.waiting(&app.overview).limit(limit).scan(note).await?;
+    let page = |skip| Selection { skip, ..selection.clone() }.list_url();
+    Ok(Found {
+        has_errors: rows.iter().any(|row| !row.error.is_empty()),
+        range: format!("{} to {}", number(skip.saturating_add(1)), number(position)),
+        previous: (skip > 0).then(|| page(skip.min(position).saturating_sub(ROWS))),
+        next: has_more.then(|| page(position)),
+        rows,
+    })
+}
+
+pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
+    app.status(&selection).await?;
+    // Its delay may have ended since it was listed.
+    selection.list = None;
+    let found =
+        selection.waiting(&app.overview).limit(1).list().await.map_err(|error| app.failure(&error))?;
+    let waiting @ Waiting { message, is_delayed, last_error, .. } = found.first().ok_or_else(|| {
+        app.problem(
+            StatusCode::NOT_FOUND,
+            "No such message",
+            "A consumer has received it, or it was deleted.",
+        )
+    })?;
+    let facts = [
+        ("Kind", message.kind().map(Into::into)),
+        ("Last error", last_error.clone()),
+        ("Next attempt", Some(message.attempt().to_string())),
+        (if *is_delayed { "Due" } else { "Ready" }, Some(due(waiting, app.monitor.clock.wall()))),
+    ];
+    let all = selection.of_list(Some(if *is_delayed { List::Delayed } else { List::Ready }));
+    Ok(render(&MessagePage::new(app.frame(), &all, message, facts)))
+}
+
+fn due(Waiting { due_at, is_delayed, .. }: &Waiting, now: SystemTime) -> String {
+    match due_at {
+        Some(time) if *is_delayed => format!("in {}", age(time.duration_since(now).unwrap_or_default())),
+        time => text::ago(*time, now),
+    }
+}
+
+/// Returns the start of the body on one line.
+fn preview(message: &Message) -> String {
+    let Ok(body) = plain_body_within(message, 256 << 10) else { return "(compressed)".into() };
+    let shown = &body[..body.len().min(400)];
+    match str::from_utf8(shown) {
+        Err(error) if error.error_len().is_some() => format!("(binary, {} bytes)", number(body.len() as u64)),
+        _ => start(&String::from_utf8_lossy(shown), 90),
+    }
+}
+
+impl Row {
+    fn new(
+        waiting @ Waiting { message, last_error, .. }: &Waiting,
+        all: &Selection,
+        now: SystemTime,
+    ) -> Self {
+        Self {
+            url: all.only(message).url("message"),
+            id: text::id(message, 60),
+            kind: start(message.kind().unwrap_or_default(), 60),
+            body: preview(message),
+            error: start(last_error.as_deref().unwrap_or_default(), 160),
+            attempt: message.attempt(),
+            due: due(waiting, now),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Changes a dead letter for its redrive. Does no I/O.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use bytes::Bytes;
+
+use crate::codec::compression::{plain_body, without_labels};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{HeaderValue, Message};
+
+/// The changes with which dead letters are [redriven](super::DeadLetters::edit).
+///
+/// ```
+/// # async fn repair(broker: &windlass::Broker) -> windlass::Result<()> {
+/// use windlass::dead_letters::{DeadLetters, Edit};
+///
+/// let edit = Edit::default().with_body(r#"{"item": "lamp"}"#).without_header("coupon");
+/// DeadLetters::new(broker, "orders").id("order-7").edit(edit).redrive().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Default)]
+#[must_use]
+pub struct Edit {
+    body: Option<Bytes>,
+    /// `None` removes a header.
+    headers: Vec<(String, Option<HeaderValue>)>,
+}
+
+impl Edit {
+    /// Replaces the body. The new one is not compressed, even if the old one was.
+    ///
+    /// With the feature `json`, a body that is JSON can only be replaced with JSON, which catches typing errors.
+    pub fn with_body(self, body: impl Into<Bytes>) -> Self {
+        Self { body: Some(body.into()), ..self }
+    }
+
+    /// Sets a header.
+    pub fn with_header(mut self, name: impl Into<String>, value: impl Into<HeaderValue>) -> Self {
+        self.headers.push((name.into(), Some(value.into())));
+        self
+    }
+
+    /// Removes a header.
+    pub fn without_header(mut self, name: impl Into<String>) -> Self {
+        self.headers.push((name.into(), None));
+        self
+    }
+
+    /// Returns true if a compressed body would become a plain one.
+    pub(super) fn decompresses(&self, message: &Message) -> bool {
+        self.body.is_some() && !matches!(plain_body(message), Ok(Cow::Borrowed(_)))
+    }
+
+    pub(super) fn apply(&self, mut message: Message) -> Result<Message> {
+        if let Some(body) = &self.body {
+            if let Some(fault) =
+                json_fault(body).filter(|_| plain_body(&message).is_ok_and(|old| json_fault(&old).is_none()))
+            {
+                let text = format!("the dead letter is JSON, and the new body is not: {fault}; correct it");
+                return Err(Error::new(ErrorKind::Invalid, "edit").with_message(text));
+            }
+            message = without_labels(message).with_body(body.clone());
+        }
+        let mut headers = message.headers().clone();
+        for (name, value) in &self.headers {
+            match value {
+                Some(value) => headers.insert(name, value.clone()),
+                None => headers.remove(name),
+            };
+        }
+        Ok(message.with_headers(headers).into_edited())
+    }
+}
+
+#[cfg(feature = "json")]
+fn json_fault(body: &[u8]) -> Option<String> {
+    serde_json::from_slice::<serde::de::IgnoredAny>(body).err().map(|error| error.to_string())
+}
+
+#[cfg(not(feature = "json"))]
+fn json_fault(_: &[u8]) -> Option<String> {
+    None
+}
+
+/// Leaves out the body and the values of the headers, because they are private data.
+impl fmt::Debug for Edit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Edit")
+            .field("bytes", &self.body.as_ref().map(Bytes::len))
+            .field("headers", &Vec::from_iter(self.headers.iter().map(|(name, _)| name)))
+            .finish()
+    }
+}

@@ -1,0 +1,78 @@
+//! Purges or redrives some dead letters by their keys, so that the others are not touched.
+//!
+//! A key is no lease, so two redrives at the same moment would both copy a dead letter. Only a redrive of a few named ones
+//! takes that risk.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use futures::FutureExt;
+
+use super::action::Action;
+use super::{DeadLetters, Location, Summary};
+use crate::broker::{Change, Key};
+use crate::error::Result;
+use crate::message::Message;
+use crate::operations::pacer::Pacer;
+
+/// The number of dead letters that one request deletes.
+const BATCH: usize = 1_000;
+
+/// The limits for the dead letters of a redrive, which are held until the scan has ended.
+const MAX_COPIES: usize = 100;
+const MAX_BYTES: usize = 64 << 20;
+
+impl DeadLetters {
+    /// Returns `None` if the run needs a source. It has changed nothing then.
+    pub(super) async fn run_in_place(&self, action: Action, location: &Location) -> Result<Option<Summary>> {
+        let is_worth_it = match action {
+            // A run that takes all leaves no order to keep, and needs no memory for keys.
+            Action::Delete => !self.filter.is_empty() || location.may_be_shared,
+            _ => !self.filter.conditions.ids.is_empty(),
+        };
+        if !is_worth_it || !self.broker.live_facts().has_dead_letters_in_place {
+            return Ok(None);
+        }
+        let Some((found, keys, copies)) = self.find_keys(action).await? else { return Ok(None) };
+        if !copies.is_empty() {
+            self.broker.warn_of(self.caveats(action), &self.queue);
+        }
+        let (backend, clock) = (self.broker.only_builtin("delete messages")?, &*self.broker.clock());
+        let (mut summary, mut copies) = (Summary { done: 0, ..found }, copies.into_iter());
+        let mut pacer = Pacer::new(self.rate, clock.now());
+        for batch in keys.chunks(if action == Action::Delete && self.rate.is_none() { BATCH } else { 1 }) {
+            tokio::select! {
+                biased;
+                () = self.stop.clone() => break,
+                () = pacer.ready(clock) => pacer.count(clock.now()),
+            }
+            let copy = copies.next();
+            let is_copied = copy.is_some();
+            if let Some(message) = copy {
+                self.send_again(message).await?;
+            }
+            let deleted = backend.change(&location.queue, &location.options, Change::Delete, batch).await?;
+            summary.done += deleted.max(is_copied.into());
+            (self.on_progress)(&summary);
+        }
+        Ok(Some(Summary { ended_early: found.ended_early || summary.done < found.done, ..summary }))
+    }
+
+    /// Returns the keys of the selected dead letters, and for a redrive also their messages.
+    async fn find_keys(&self, action: Action) -> Result<Option<(Summary, Vec<Key>, Vec<Message>)>> {
+        let (mut keys, mut copies, mut bytes, mut is_possible) = (Vec::new(), Vec::new(), 0, true);
+        let keep = |message: Message, key| {
+            if action == Action::Redrive {
+                bytes += message.size();
+                copies.push(message.without_origin_header());
+            }
+            is_possible = !matches!(key, Key::Fixed(_)) && copies.len() <= MAX_COPIES && bytes <= MAX_BYTES;
+            keys.push(key);
+            if is_possible { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let report = Arc::clone(&self.on_progress);
+        let search = self.clone().on_progress(move |summary| report(&Summary { done: 0, ..*summary }));
+        let found = search.scan_for(Some(action), keep).boxed().await?;
+        Ok(is_possible.then_some((found, keys, copies)))
+    }
+}

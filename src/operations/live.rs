@@ -1,0 +1,206 @@
+//! The live queue: list the messages that wait, end their delays, delete them, or empty or delete their queue.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> windlass::Result<()> {
+//! # let broker = windlass::open("memory:").await?;
+//! # broker.create_queue("orders").await?;
+//! # broker.publish_after("orders", "{}", std::time::Duration::from_secs(3_600)).await?;
+//! use windlass::live::WaitingMessages;
+//!
+//! let delayed = WaitingMessages::new(&broker, "orders").delayed();
+//! for waiting in delayed.clone().limit(20).list().await? {
+//!     println!("{} {:?} {:?}", waiting.message.id(), waiting.due_at, waiting.last_error);
+//! }
+//! let repair = delayed.plan_run_now().await?;
+//! assert_eq!(repair.run().await?, 1);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Listing delivers no message, so consumers go on meanwhile. A [`Repair`] counts its messages first, and changes nothing
+//! until it runs. A broker that lacks an operation returns `Unsupported`, with the reason.
+//! [On call](crate::guide::on_call#the-live-queue) has a table.
+
+mod repair;
+
+use std::fmt;
+use std::ops::ControlFlow;
+use std::time::SystemTime;
+
+pub use repair::Repair;
+
+use super::conditions::Conditions;
+use crate::broker::{Broker, Key, Part, Visitor};
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::precompiled::Precompiled;
+use crate::source::SourceOptions;
+
+/// The ready and the delayed messages of one queue, or those that match a filter.
+///
+/// A message must meet each type of condition, with any of its values, as for
+/// [`DeadLetters`](crate::dead_letters::DeadLetters).
+#[derive(Clone)]
+#[must_use = "this only selects messages; call `list`, `plan_run_now` or `plan_delete`"]
+pub struct WaitingMessages {
+    broker: Broker,
+    queue: String,
+    options: SourceOptions,
+    parts: &'static [Part],
+    pub(super) conditions: Conditions,
+    limit: usize,
+}
+
+/// A message that waits in its queue.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Waiting {
+    /// The message, with the number of its next attempt.
+    pub message: Message,
+    /// True if its delay has not ended.
+    pub is_delayed: bool,
+    /// The time of its publish or the end of its delay, if the broker reports it.
+    pub due_at: Option<SystemTime>,
+    /// The start of the cause of its last retry or postponement.
+    pub last_error: Option<String>,
+}
+
+impl WaitingMessages {
+    /// Selects all waiting messages of a queue: first the ready ones, and then the delayed ones.
+    pub fn new(broker: &Broker, queue: &str) -> Self {
+        Self {
+            broker: broker.clone(),
+            queue: queue.to_owned(),
+            options: SourceOptions::default(),
+            parts: &[Part::Ready, Part::Delayed],
+            conditions: Conditions::default(),
+            limit: usize::MAX,
+        }
+    }
+
+    /// Sets the options with which the queue is consumed, such as its group.
+    pub fn options(self, options: SourceOptions) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Selects only the messages that wait for a consumer.
+    pub fn ready(self) -> Self {
+        Self { parts: &[Part::Ready], ..self }
+    }
+
+    /// Selects only the messages that wait for a retry, or were published with a delay.
+    pub fn delayed(self) -> Self {
+        Self { parts: &[Part::Delayed], ..self }
+    }
+
+    /// Selects the message with this id. Call it again to add another id.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.conditions.ids.push(id.into());
+        self
+    }
+
+    /// Selects messages of this [kind](Message::with_kind). Call it again to add another kind.
+    pub fn kind(mut self, kind: impl Into<String>) -> Self {
+        self.conditions.kinds.push(kind.into());
+        self
+    }
+
+    /// Selects messages whose [last error](Waiting::last_error) contains this text. Call it again to add another text.
+    pub fn error_contains(mut self, text: impl Into<String>) -> Self {
+        self.conditions.errors.push(text.into());
+        self
+    }
+
+    /// Selects messages that have this header, with any value.
+    pub fn has_header(mut self, name: impl Into<String>) -> Self {
+        self.conditions.headers.push((name.into(), None));
+        self
+    }
+
+    /// Selects messages whose header has this value. Call it again to add another value, or to require another header.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.conditions.headers.push((name.into(), Some(value.into())));
+        self
+    }
+
+    /// Selects messages whose body contains this text, also if it is compressed. Call it again to add another text.
+    pub fn body_contains(mut self, text: impl Into<String>) -> Self {
+        self.conditions.texts.push(text.into());
+        self
+    }
+
+    /// Sets how many messages are listed or changed. Default: all.
+    pub fn limit(self, count: usize) -> Self {
+        Self { limit: count, ..self }
+    }
+
+    /// Returns the selected messages. If there may be many, set a [limit](Self::limit), or use [`scan`](Self::scan).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`scan`](Self::scan).
+    pub async fn list(&self) -> Result<Vec<Waiting>> {
+        let mut all = Vec::new();
+        let mut keep = |waiting, _| {
+            all.push(waiting);
+            ControlFlow::Continue(())
+        };
+        self.search(&mut keep).await?;
+        Ok(all)
+    }
+
+    /// Passes each selected message to `visit`, until that breaks. Reads them page by page. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` on RabbitMQ and SQS, which show a message only by delivering it.
+    pub async fn scan(&self, mut visit: impl FnMut(Waiting) -> ControlFlow<()> + Send) -> Result<()> {
+        self.search(&mut |waiting, _| visit(waiting)).await
+    }
+
+    #[inline(never)]
+    fn search<'a>(
+        &'a self,
+        visit: &'a mut (dyn FnMut(Waiting, Key) -> ControlFlow<()> + Send),
+    ) -> Precompiled<'a, Result<()>> {
+        Box::pin(async move {
+            self.refuse("list messages", self.broker.live_facts().no_listing)?;
+            let mut left = self.limit;
+            for &part in self.parts {
+                let limit = if self.conditions == Conditions::default() { left } else { usize::MAX };
+                let mut judge = |message: Message, key| {
+                    if left > 0 && self.conditions.matches(&message, None, message.last_error()) {
+                        let (due_at, last_error) = (message.ready_at(), message.last_error().map(Into::into));
+                        let message = message.without_origin_header();
+                        let waiting =
+                            Waiting { message, is_delayed: part == Part::Delayed, due_at, last_error };
+                        left = if visit(waiting, key).is_break() { 0 } else { left - 1 };
+                    }
+                    if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                };
+                let visitor = Visitor::new(part, limit, &mut judge);
+                self.broker.backend("list messages")?.scan(&self.queue, &self.options, visitor).await?;
+                if left == 0 {
+                    break;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns `Unsupported` if there is a reason.
+    fn refuse(&self, operation: &'static str, reason: Option<&str>) -> Result<()> {
+        let error = |reason| Error::new(ErrorKind::Unsupported, operation).with_message(reason);
+        reason.map_or(Ok(()), |reason| Err(error(reason).with_context("queue", &self.queue)))
+    }
+}
+
+impl fmt::Debug for WaitingMessages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WaitingMessages")
+            .field("queue", &self.queue)
+            .field("ids", &self.conditions.ids)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,305 @@
+//! Plans a change of a live queue, and carries it out.
+
+use std::fmt;
+use std::future::pending;
+use std::ops::ControlFlow;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+
+use super::WaitingMessages;
+use crate::broker::{Broker, Change, Emptying, Key, Part, Presence, QueueStats};
+use crate::error::Result;
+use crate::precompiled::Precompiled;
+use crate::source::SourceOptions;
+
+/// The number of messages that one request changes.
+const BATCH: usize = 1_000;
+
+/// The number of keys that emptying a queue holds at once.
+const ROUND: usize = 10_000;
+
+/// A change of a live queue that has counted its messages, and has changed nothing yet.
+///
+/// ```
+/// # async fn empty(broker: &windlass::Broker, ask: impl Fn(String) -> bool) -> windlass::Result<()> {
+/// use windlass::live::Repair;
+///
+/// let repair = Repair::empty_queue(broker, "orders", &Default::default()).await?;
+/// if ask(format!("Delete {} messages? {}", repair.count(), repair.caveats().join("; "))) {
+///     repair.run().await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "a repair changes nothing until it runs"]
+pub struct Repair {
+    messages: WaitingMessages,
+    work: Work,
+    count: u64,
+    caveats: Vec<String>,
+    stop: Shared<BoxFuture<'static, ()>>,
+    on_progress: Box<dyn Fn(u64) + Send + Sync>,
+}
+
+enum Work {
+    Change(Change, Vec<Key>),
+    /// Deletes the first messages of each part, until it has reached the count. Has the number of delayed ones.
+    EmptyByKeys(u64),
+    EmptyAtOnce,
+    DeleteQueue,
+}
+
+/// The keys that a scan has found, and the messages that cannot be changed.
+#[derive(Default)]
+struct Found {
+    keys: Vec<Key>,
+    fixed: usize,
+    /// The reason of the first such message.
+    reason: Option<&'static str>,
+}
+
+impl WaitingMessages {
+    /// Finds the selected messages, to delete them. Those that a consumer receives before the run are skipped.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` on RabbitMQ, SQS and Kafka, and for a stream on Redis or NATS that
+    /// other groups may read.
+    pub async fn plan_delete(&self) -> Result<Repair> {
+        self.plan("delete messages", Change::Delete).await
+    }
+
+    /// Finds the selected messages that are delayed, to make them ready. Each keeps its attempt.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`plan_delete`](Self::plan_delete).
+    pub async fn plan_run_now(&self) -> Result<Repair> {
+        let parts: &[_] = if self.parts.contains(&Part::Delayed) { &[Part::Delayed] } else { &[] };
+        Self { parts, ..self.clone() }.plan("run messages now", Change::RunNow).await
+    }
+
+    #[inline(never)]
+    fn plan(&self, operation: &'static str, change: Change) -> Precompiled<'_, Result<Repair>> {
+        Box::pin(async move {
+            self.refuse(operation, self.broker.live_facts().no_changes)?;
+            let Found { keys, fixed, reason } = self.find_some(operation).await?;
+            let caveat =
+                reason.map(|reason| format!("{fixed} of the matches cannot be changed, because {reason}"));
+            Ok(Repair::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveat))
+        })
+    }
+
+    async fn find(&self) -> Result<Found> {
+        let mut found = Found::default();
+        let mut keep = |_, key| {
+            match key {
+                Key::Fixed(reason) => {
+                    (found.fixed, found.reason) = (found.fixed + 1, found.reason.or(Some(reason)))
+                }
+                key => found.keys.push(key),
+            }
+            ControlFlow::Continue(())
+        };
+        self.search(&mut keep).await?;
+        Ok(found)
+    }
+
+    /// Returns `Unsupported` if there are matches, and none of them can be changed.
+    async fn find_some(&self, operation: &'static str) -> Result<Found> {
+        let found = self.find().await?;
+        self.refuse(operation, found.reason.filter(|_| found.keys.is_empty())).map(|()| found)
+    }
+}
+
+impl Repair {
+    fn new(
+        messages: WaitingMessages,
+        count: u64,
+        work: Work,
+        caveats: impl IntoIterator<Item = String>,
+    ) -> Self {
+        let caveats = caveats.into_iter().collect();
+        Self {
+            messages,
+            work,
+            count,
+            caveats,
+            stop: pending().boxed().shared(),
+            on_progress: Box::new(|_| {}),
+        }
+    }
+
+    /// Counts the ready and the delayed messages of a queue, to delete them. The queue and its dead letters stay.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` on Kafka, and for a stream on Redis or NATS that other groups
+    /// may read.
+    pub async fn empty_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
+        Self::plan_emptying(WaitingMessages::new(broker, queue).options(options.clone())).await
+    }
+
+    #[inline(never)]
+    fn plan_emptying(messages: WaitingMessages) -> Precompiled<'static, Result<Self>> {
+        Box::pin(async move {
+            let emptying = messages.broker.live_facts().emptying;
+            if let Emptying::Never(reason) = emptying {
+                messages.refuse("empty queue", Some(reason))?;
+            }
+            let stats = messages.broker.stats_with(&messages.queue, &messages.options).await?;
+            if let Emptying::AtOnce { takes_all, caveat } = emptying {
+                let count = if takes_all { total(&stats) } else { stats.ready };
+                return Ok(Self::new(messages, count, Work::EmptyAtOnce, [caveat.to_owned()]));
+            }
+            let reason = messages.clone().limit(BATCH).find_some("empty queue").await?.reason;
+            let caveats = [
+                reason.map(|reason| format!("some messages stay, because {reason}")),
+                stats.in_flight.filter(|count| *count > 0).map(|count| format!("the {count} in flight stay")),
+            ];
+            let delayed = stats.delayed.unwrap_or(0);
+            Ok(Self::new(
+                messages,
+                stats.ready + delayed,
+                Work::EmptyByKeys(delayed),
+                caveats.into_iter().flatten(),
+            ))
+        })
+    }
+
+    /// Counts all messages of a queue, to [delete the queue](Broker::delete_queue) with them. Its dead letters stay.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist.
+    pub async fn delete_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
+        Self::plan_deletion(WaitingMessages::new(broker, queue).options(options.clone())).await
+    }
+
+    #[inline(never)]
+    fn plan_deletion(messages: WaitingMessages) -> Precompiled<'static, Result<Self>> {
+        Box::pin(async move {
+            let survey = messages.broker.survey(&messages.queue, &messages.options).await?;
+            let caveats = [
+                (survey.presence == Presence::Present).then_some("the queue has a consumer"),
+                messages.broker.live_facts().deletion_caveat,
+            ];
+            Ok(Self::new(
+                messages,
+                total(&survey.stats),
+                Work::DeleteQueue,
+                caveats.into_iter().flatten().map(Into::into),
+            ))
+        })
+    }
+
+    /// Returns the number of messages that the repair has found.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns a sentence for each thing that may surprise, such as messages that stay. Show them before a confirmation.
+    pub fn caveats(&self) -> &[String] {
+        &self.caveats
+    }
+
+    /// Ends the run early when `stop` completes. Dropping the future of the run is safe, too.
+    pub fn until(self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { stop: stop.boxed().shared(), ..self }
+    }
+
+    /// Sets a function that receives the number of changed messages, after each batch.
+    pub fn on_progress(self, observe: impl Fn(u64) + Send + Sync + 'static) -> Self {
+        Self { on_progress: Box::new(observe), ..self }
+    }
+
+    /// Carries out the repair, and returns the number of changed messages.
+    ///
+    /// That number is below the [count](Self::count) if consumers have taken messages meanwhile, or the run was stopped.
+    ///
+    /// # Errors
+    ///
+    /// The first error of the broker. Earlier changes stay, so plan the repair again to continue.
+    pub async fn run(self) -> Result<u64> {
+        self.run_boxed().await
+    }
+
+    #[inline(never)]
+    fn run_boxed(self) -> Precompiled<'static, Result<u64>> {
+        Box::pin(async move {
+            let Self { messages: messages @ WaitingMessages { broker, queue, options, .. }, work, .. } =
+                &self;
+            let (count, mut run) = (self.count, Run { repair: &self, done: 0 });
+            match work {
+                Work::Change(change, keys) => run.change(*change, keys).await?,
+                Work::EmptyByKeys(delayed) => {
+                    // In this order, a message whose delay ends meanwhile is not missed.
+                    run.empty(messages.clone().delayed(), *delayed).await?;
+                    run.empty(messages.clone().ready(), count).await?;
+                }
+                Work::EmptyAtOnce => {
+                    return broker.only_builtin("empty queue")?.empty(queue, options).await.map(|()| count);
+                }
+                Work::DeleteQueue => return broker.delete_queue(queue).await.map(|()| count),
+            }
+            Ok(run.done)
+        })
+    }
+}
+
+fn total(stats: &QueueStats) -> u64 {
+    stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0)
+}
+
+struct Run<'a> {
+    repair: &'a Repair,
+    done: u64,
+}
+
+impl Run<'_> {
+    fn is_stopped(&self) -> bool {
+        self.repair.stop.clone().now_or_never().is_some()
+    }
+
+    async fn change(&mut self, change: Change, keys: &[Key]) -> Result<()> {
+        let WaitingMessages { broker, queue, options, .. } = &self.repair.messages;
+        for batch in keys.chunks(BATCH) {
+            if self.is_stopped() {
+                break;
+            }
+            self.done +=
+                broker.only_builtin("change messages")?.change(queue, options, change, batch).await?;
+            (self.repair.on_progress)(self.done);
+        }
+        Ok(())
+    }
+
+    /// Deletes the first messages of a part, until `goal` are done in all. So publishers cannot keep the run going.
+    async fn empty(&mut self, part: WaitingMessages, goal: u64) -> Result<()> {
+        let mut fixed = 0;
+        while self.done < goal && !self.is_stopped() {
+            let (before, wanted) = (self.done, (goal - self.done).min(ROUND as u64) as usize);
+            // Each round passes the messages again that cannot be deleted.
+            let limit = wanted + 2 * fixed;
+            let mut found = part.clone().limit(limit).find().await?;
+            let is_last = found.keys.len() + found.fixed < limit;
+            found.keys.truncate(wanted);
+            self.change(Change::Delete, &found.keys).await?;
+            if is_last || self.done == before && found.fixed <= fixed {
+                break;
+            }
+            fixed = found.fixed;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Repair")
+            .field("queue", &self.messages.queue)
+            .field("count", &self.count)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,198 @@
+//! Counts the queues while a page or a scrape asks for them. All callers share one count, which bounds the load on the broker.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::history::{self, Histories, History};
+use super::{Counts, Overview, QueueStatus};
+use crate::clock::{Clock, after, within};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The shortest pause between two counts.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The shortest time after which the broker counts as silent.
+const SILENCE: Duration = Duration::from_secs(5);
+
+/// The needs of a caller.
+#[derive(Clone, Copy)]
+pub(crate) struct Patience {
+    /// The time for which a count is fresh enough.
+    pub(crate) pause: Duration,
+    /// The time for which the caller waits for a new count. After that, it gets the last one.
+    pub(crate) wait: Duration,
+}
+
+pub(crate) struct Monitor {
+    pub(super) overview: Overview,
+    pub(crate) clock: Arc<dyn Clock>,
+    board: watch::Sender<Board>,
+    counting: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+/// The latest knowledge about the queues. It keeps the queues of the last successful count.
+#[derive(Default)]
+pub(crate) struct Board {
+    pub(crate) queues: Vec<QueueStatus>,
+    /// The reason why the last count has failed as a whole.
+    failure: Option<Error>,
+    /// The end of the last successful count, and the time that it took.
+    pub(crate) counted_at: Option<Instant>,
+    took: Duration,
+    /// The start of the count that runs.
+    started_at: Option<Instant>,
+    /// The end of the last count, and the shortest pause after it.
+    ended: Option<(Instant, Duration)>,
+    pub(crate) totals: History,
+    histories: Histories,
+}
+
+impl Monitor {
+    pub(crate) fn new(overview: Overview) -> Self {
+        Self {
+            clock: overview.broker.clock(),
+            overview,
+            board: watch::Sender::default(),
+            counting: Mutex::default(),
+        }
+    }
+
+    /// Starts a count if one is due, waits for it, and passes the board and the time to `read`.
+    pub(crate) async fn read<T>(&self, patience: Patience, read: impl FnOnce(&Board, Instant) -> T) -> T {
+        let now = self.clock.now();
+        if self.board.send_if_modified(|board| board.begin(now, patience.pause)) {
+            let (overview, board, clock) =
+                (self.overview.clone(), self.board.clone(), Arc::clone(&self.clock));
+            let count = tokio::spawn(async move {
+                let queues = overview.read().await;
+                board.send_modify(|board| board.end(queues, clock.now()));
+            });
+            *self.counting.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(AbortOnDropHandle::new(count));
+        }
+        let (mut board, is_first) = (self.board.subscribe(), self.board.borrow().ended.is_none());
+        let counted = async { board.wait_for(|board| board.started_at.is_none()).await.is_ok() };
+        within(&*self.clock, if is_first { SILENCE } else { patience.wait }, counted).await;
+        read(&self.board.borrow(), self.clock.now())
+    }
+}
+
+impl Board {
+    /// Returns true if the caller must count now.
+    fn begin(&mut self, now: Instant, wanted: Duration) -> bool {
+        let is_due = self.started_at.is_none()
+            && self.ended.is_none_or(|(end, pause)| after(end, pause.max(wanted)) <= now);
+        self.started_at = self.started_at.or(is_due.then_some(now));
+        is_due
+    }
+
+    fn end(&mut self, queues: Result<Vec<QueueStatus>>, now: Instant) {
+        let (took, known) =
+            (self.started_at.take().map(|start| now - start).unwrap_or_default(), self.errors());
+        match queues {
+            Ok(mut queues) => {
+                self.histories.record(&mut queues, now);
+                // A server that hangs lets each queue wait in vain.
+                let is_silent = |status: &QueueStatus| status.counts.as_ref().is_err_and(is_no_answer);
+                self.failure = queues
+                    .first()
+                    .filter(|_| queues.iter().all(is_silent))
+                    .and_then(|first| first.counts.clone().err());
+                self.queues = queues;
+            }
+            Err(error) => {
+                self.histories.record_outage(now);
+                self.failure = Some(error);
+            }
+        }
+        // A count that spans an outage says nothing about the load that counting causes. One that has timed out does.
+        let pause = match &self.failure {
+            Some(error) if error.kind() != ErrorKind::Timeout => PAUSE,
+            _ => took.min(self.took * 2 + PAUSE) * 4,
+        };
+        self.ended = Some((now, pause.max(PAUSE)));
+        if self.failure.is_none() {
+            (self.counted_at, self.took) = (Some(now), pause / 4);
+        }
+        for error in self.errors().difference(&known) {
+            tracing::warn!(target: "windlass::overview", error = %Escaped(error), "cannot count");
+        }
+        let total = self.total();
+        history::add(&mut self.totals, total, now);
+    }
+
+    fn errors(&self) -> HashSet<String> {
+        let of_queues = self.queues.iter().filter_map(|status| status.counts.as_ref().err());
+        self.failure
+            .iter()
+            .chain(of_queues.filter(|_| self.failure.is_none()))
+            .map(|error| Chain(error).to_string())
+            .collect()
+    }
+
+    fn total(&self) -> Option<Counts> {
+        let mut dead_letter_queues = HashSet::new();
+        let own = self.queues.iter().filter(|_| self.failure.is_none()).filter_map(|status| {
+            let counts = *status.counts.as_ref().ok()?;
+            // Queues can share their dead-letter queue.
+            let dead_letters =
+                counts.dead_letters.filter(|_| dead_letter_queues.insert(&status.dead_letter_queue));
+            Some(Counts { dead_letters, ..counts })
+        });
+        own.reduce(sum)
+    }
+
+    /// Returns the time for which the running count has had no answer, if that is too long.
+    fn silence(&self, now: Instant) -> Option<Duration> {
+        self.started_at.map(|start| now - start).filter(|silence| *silence >= SILENCE.max(self.took * 3))
+    }
+
+    pub(super) fn is_up(&self, now: Instant) -> bool {
+        self.counted_at.is_some() && self.failure.is_none() && self.silence(now).is_none()
+    }
+}
+
+#[cfg(feature = "dashboard")]
+impl Board {
+    /// Returns the reason why no counts are known now.
+    pub(crate) fn outage(&self, now: Instant) -> Option<String> {
+        let counts = || self.queues.iter().map(|status| status.counts.as_ref());
+        let of_all = counts().find_map(Result::err).filter(|_| counts().all(|counts| counts.is_err()));
+        let silence =
+            self.silence(now).map(|time| format!("The broker has not answered for {} s.", time.as_secs()));
+        self.failure.as_ref().or(of_all).map(|error| Chain(error).to_string()).or(silence)
+    }
+
+    pub(crate) fn find(&self, queue: &str, group: Option<&str>) -> Option<&QueueStatus> {
+        self.queues.iter().find(|status| status.queue == queue && status.group.as_deref() == group)
+    }
+
+    pub(crate) fn history(&self, status: &QueueStatus) -> &History {
+        static EMPTY: History = History::new();
+        self.histories.of(status).unwrap_or(&EMPTY)
+    }
+}
+
+fn is_no_answer(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Timeout | ErrorKind::Unauthorized | ErrorKind::Closed | ErrorKind::Other
+    )
+}
+
+fn sum(one: Counts, other: Counts) -> Counts {
+    let add = |one: Option<u64>, other| one.into_iter().chain(other).reduce(u64::saturating_add);
+    Counts {
+        ready: one.ready.saturating_add(other.ready),
+        delayed: add(one.delayed, other.delayed),
+        in_flight: add(one.in_flight, other.in_flight),
+        dead_letters: add(one.dead_letters, other.dead_letters),
+        oldest: one.oldest.max(other.oldest),
+        oldest_unfinished: one.oldest_unfinished.max(other.oldest_unfinished),
+        has_consumers: None,
+    }
+}

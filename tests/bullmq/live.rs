@@ -1,0 +1,59 @@
+//! The repairs of waiting and failed jobs, as Node sees them.
+
+use serde_json::json;
+use windlass::dead_letters::{DeadLetters, Edit};
+use windlass::live::{Repair, WaitingMessages};
+use windlass::overview::Overview;
+
+use crate::Shop;
+use crate::support::until;
+
+with_both_versions!(
+    emptying_keeps_schedulers_and_promoting_wakes_node,
+    an_edited_job_keeps_its_id_and_its_options
+);
+
+async fn emptying_keeps_schedulers_and_promoting_wakes_node(
+    Shop { mut node, broker, server: _server }: Shop,
+) {
+    node.run(
+        "await kept.queue.add('plain', {}, { deduplication: { id: 'key' } });
+        await kept.queue.add('urgent', {}, { priority: 3 });
+        await kept.queue.add('later', {}, { delay: 3600000 });
+        await kept.queue.upsertJobScheduler('yearly', { pattern: '0 0 29 2 *' });",
+    )
+    .await;
+    let repair = Repair::empty_queue(&broker, "orders", &Default::default()).await.unwrap();
+    assert!(repair.caveats()[0].contains("job scheduler"), "{:?}", repair.caveats());
+    assert_eq!(repair.run().await.unwrap(), 3);
+    let left =
+        "await kept.queue.add('again', {}, { deduplication: { id: 'key' }, delay: 3600000, jobId: 'again' });
+        return (await kept.queue.getJobs()).map((job) => job.name).sort();";
+    assert_eq!(node.run(left).await, json!(["again", "yearly"]));
+
+    node.run("kept.worker = work('orders', async (job) => { kept.done = job.name; }, { name: 'one' })").await;
+    let has_consumers =
+        async || Overview::new(&broker).read().await.unwrap().remove(0).counts.unwrap().has_consumers;
+    until("the idle worker is seen", async || has_consumers().await == Some(true)).await;
+    let repair = WaitingMessages::new(&broker, "orders").id("again").plan_run_now().await.unwrap();
+    assert_eq!(repair.run().await.unwrap(), 1);
+    assert_eq!(node.run("return until(() => kept.done)").await, "again");
+}
+
+async fn an_edited_job_keeps_its_id_and_its_options(Shop { mut node, broker, server: _server }: Shop) {
+    node.run(
+        "await kept.queue.add('ship', { itme: 'lamp' }, { jobId: 'order-7', priority: 2 });
+        kept.worker = work('orders', async (job) => {
+            if (!job.data.item) throw new Error('no item');
+            kept.done = [job.id, job.name, job.data, job.opts.priority];
+        });
+        await until(() => kept.queue.getFailedCount());",
+    )
+    .await;
+    let edit = Edit::default().with_body(r#"{"item": "lamp"}"#);
+    assert_eq!(DeadLetters::new(&broker, "orders").id("order-7").edit(edit).redrive().await.unwrap().done, 1);
+    assert_eq!(
+        node.run("return until(() => kept.done)").await,
+        json!(["order-7", "ship", { "item": "lamp" }, 2])
+    );
+}
