@@ -30,7 +30,7 @@ pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
 pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
-pub(crate) use live::{Change, Emptying, Key, LiveFacts, Part, Presence, Survey};
+pub(crate) use live::{Change, Emptying, Hold, Key, LiveFacts, Part, Presence, Remark, Survey};
 pub use migration::Migration;
 pub(crate) use once::cannot_deduplicate;
 pub use once::{Once, Published};

@@ -19,7 +19,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The broker {{ $labels.system }} does not answer
+          summary: The broker {{ $labels.system }} does not answer, or refuses to list its queues
           description: The log of the job {{ $labels.job }} has the reason.
 
       - alert: WindlassQueueNotCounted

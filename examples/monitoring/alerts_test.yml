@@ -45,7 +45,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: windlass, system: redis}
             exp_annotations:
-              summary: The broker redis does not answer
+              summary: The broker redis does not answer, or refuses to list its queues
               description: The log of the job windlass has the reason.
 
   - name: a queue cannot be counted

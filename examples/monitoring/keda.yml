@@ -24,7 +24,7 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # The backlog has the messages that are ready or in flight, with the retries that are due. `>= 0` drops NaN, which
-        # stands for an unknown count. For another group than the default one, put its name into `group`.
+        # stands for an unknown count. If `windlass metrics` has `--group`, put that name into `group`.
         query: max(windlass_queue_backlog_messages{queue="orders", group=""} >= 0)
         # The backlog for each replica. Choose a few times its `max_concurrent`.
         threshold: "100"

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 
-use super::{Change, Key, LiveFacts, Migration, Survey};
+use super::{Change, Hold, Key, LiveFacts, Migration, Survey};
 use crate::error::Result;
 use crate::source::SourceOptions;
 
@@ -25,4 +25,12 @@ pub(crate) trait PrivateMethods: Sync {
         change: Change,
         keys: &'a [Key],
     ) -> BoxFuture<'a, Result<u64>>;
+
+    fn hold<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        step: Hold,
+        key: &'a Key,
+    ) -> BoxFuture<'a, Result<bool>>;
 }

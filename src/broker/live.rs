@@ -3,6 +3,7 @@
 // Each driver uses only some of these.
 #![cfg_attr(not(feature = "cli"), allow(dead_code))]
 
+use std::fmt;
 use std::time::Duration;
 
 use super::{Broker, PrivateMethods, QueueStats};
@@ -12,7 +13,7 @@ use crate::source::SourceOptions;
 /// The messages that a scan visits.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Part {
-    /// Those of [`Broker::browse`]: the ready ones, and on NATS also those that were delivered and not acked.
+    /// The messages of [`Broker::browse`]: the ready ones, and on NATS also those that were delivered and not acked.
     Browsed,
     Ready,
     Delayed,
@@ -51,17 +52,61 @@ pub(crate) enum Change {
     RunNow,
 }
 
+/// A step of the lease on a dead letter that is redriven in its place.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Hold {
+    /// Takes it for [`Hold::MILLIS`], unless it is gone or taken.
+    Take,
+    Release,
+    Delete,
+}
+
+impl Hold {
+    pub(crate) const MILLIS: i64 = 60_000;
+}
+
+/// A fact without which the counts of a queue would mislead.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Remark {
+    Paused,
+    /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
+    NewGroup(Vec<String>),
+    /// The group has no position, and begins at the end. So its backlog stays 0 until a consumer has run.
+    NoStart,
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Paused => f.write_str("the queue is paused, so its workers take no jobs"),
+            Self::NewGroup(others) if others.is_empty() => {
+                f.write_str("this group has not read the queue yet; if the queue has consumers, choose their group")
+            }
+            Self::NewGroup(others) => write!(
+                f,
+                "this group has not read the queue yet; choose the group of its consumers: {}",
+                others.join(", ")
+            ),
+            Self::NoStart => f.write_str(
+                "this group has no commit, so with `auto.offset.reset=latest` it skips all records until its first \
+                 consumer starts",
+            ),
+        }
+    }
+}
+
 /// The counts of a queue, with the signs of its consumers.
 pub(crate) struct Survey {
     pub(crate) stats: QueueStats,
     pub(crate) presence: Presence,
     /// The age of the oldest unfinished message that [`age_of_oldest`](super::Backend::age_of_oldest) leaves out.
     pub(crate) oldest_other: Option<Duration>,
+    pub(crate) remark: Option<Remark>,
 }
 
 impl From<QueueStats> for Survey {
     fn from(stats: QueueStats) -> Self {
-        Self { stats, presence: Presence::Unknown, oldest_other: None }
+        Self { stats, presence: Presence::Unknown, oldest_other: None, remark: None }
     }
 }
 
@@ -94,9 +139,11 @@ pub(crate) struct LiveFacts {
     /// The reason why no single message can be changed.
     pub(crate) no_changes: Option<&'static str>,
     pub(crate) emptying: Emptying,
+    /// The surprise of deleting a message.
+    pub(crate) removal_caveat: Option<&'static str>,
     /// The surprise of deleting a queue.
     pub(crate) deletion_caveat: Option<&'static str>,
-    /// True if single dead letters are deleted by their keys. Otherwise, a source takes them.
+    /// True if single dead letters are [held](Hold) and deleted by their keys. Otherwise, a source takes them.
     pub(crate) has_dead_letters_in_place: bool,
 }
 
@@ -118,6 +165,7 @@ impl LiveFacts {
         no_listing: None,
         no_changes: None,
         emptying: Emptying::ByKeys,
+        removal_caveat: None,
         deletion_caveat: None,
         has_dead_letters_in_place: false,
     };

@@ -18,6 +18,7 @@ mod message;
 mod notifier;
 mod once;
 mod options;
+mod policies;
 mod pool;
 mod prepared;
 mod publisher;

@@ -34,7 +34,7 @@ pub use self::metrics::QueueMetrics;
 pub(super) use self::history::{HISTORY, History};
 
 use self::history::Histories;
-use crate::broker::{Broker, ListedQueue, Presence, QueueStats, Survey};
+use crate::broker::{Broker, ListedQueue, Presence, QueueStats, Remark, Survey};
 use crate::dead_letters::{DeadLetters, Location};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::precompiled::Precompiled;
@@ -72,6 +72,7 @@ pub struct QueueStatus {
     pub stuck: Option<Stuck>,
     /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
     pub trend: Option<Trend>,
+    remark: Option<Remark>,
 }
 
 /// An [`Overview`] that remembers its counts, and so knows the [trend](QueueStatus::trend) of each queue.
@@ -97,7 +98,7 @@ pub struct Counts {
     pub oldest: Option<Duration>,
     /// The age of the oldest message that is ready or in flight, since its publish or the end of its delay.
     pub oldest_unfinished: Option<Duration>,
-    /// True if anything consumes the queue. Most brokers cannot tell while the queue is empty.
+    /// True if anything consumes the queue. On most brokers, this is unknown while the queue is empty.
     pub has_consumers: Option<bool>,
 }
 
@@ -111,6 +112,11 @@ impl Counts {
 }
 
 impl QueueStatus {
+    /// Returns a sentence if the counts alone would mislead, as for a paused queue or a group that has never read it.
+    pub fn remark(&self) -> Option<String> {
+        self.remark.as_ref().map(Remark::to_string)
+    }
+
     fn is_dead_letter_queue(&self) -> bool {
         self.dead_letter_queue.as_ref() == Some(&self.queue) || origin_of(&self.queue).is_some()
     }
@@ -250,27 +256,36 @@ impl Overview {
     }
 
     async fn status(&self, entry: Entry, listed: &HashMap<&str, &ListedQueue>) -> Result<QueueStatus> {
-        let counts = match (&entry.location, entry.queue.stats) {
+        let counted = match (&entry.location, entry.queue.stats) {
             (Ok(location), Some(stats)) => {
-                self.count_reported(&entry, stats, listed.get(&*location.queue).copied()).await
+                let dead = listed.get(&*location.queue).copied();
+                self.count_reported(&entry, stats, dead).await.map(|counts| (counts, None))
             }
             _ => self.count(&entry).await,
         };
+        // A list of all topics has many that the group does not read.
+        let is_useful = |remark: &Remark| !self.names.is_empty() || !matches!(remark, Remark::NewGroup(_));
+        let remark = counted.as_ref().ok().and_then(|(_, remark)| remark.clone()).filter(is_useful);
         let mut status = QueueStatus {
             queue: entry.queue.name,
             group: entry.queue.group,
             dead_letter_queue: entry.location.ok().map(|location| location.queue),
-            counts: unless_disconnected(counts)?,
+            counts: unless_disconnected(counted.map(|(counts, _)| counts))?,
             stuck: None,
             trend: None,
+            remark,
         };
         status.stuck =
             status.counts.as_ref().ok().filter(|_| !status.is_dead_letter_queue()).and_then(Stuck::of);
         Ok(status)
     }
 
-    async fn count(&self, Entry { queue, options, letters, location }: &Entry) -> Result<Counts> {
-        let Survey { stats, presence, oldest_other } = self.broker.survey(&queue.name, options).await?;
+    async fn count(
+        &self,
+        Entry { queue, options, letters, location }: &Entry,
+    ) -> Result<(Counts, Option<Remark>)> {
+        let Survey { stats, presence, oldest_other, remark } =
+            self.broker.survey(&queue.name, options).await?;
         let QueueStats { ready, delayed, in_flight } = stats;
         let dead_letters = match async { letters.count_in(location.as_ref().map_err(Error::clone)?).await }
             .await
@@ -294,7 +309,10 @@ impl Overview {
             Presence::Silent => (oldest_unfinished >= Some(PICKUP_LIMIT)).then_some(false),
             Presence::Unknown => None,
         };
-        Ok(Counts { ready, delayed, in_flight, dead_letters, oldest, oldest_unfinished, has_consumers })
+        Ok((
+            Counts { ready, delayed, in_flight, dead_letters, oldest, oldest_unfinished, has_consumers },
+            remark,
+        ))
     }
 
     /// Combines the numbers of a management API with those of the connection, which are fresher.
@@ -326,7 +344,7 @@ impl Overview {
             Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed) => {
                 Ok(reported)
             }
-            fresh => fresh.map(|Counts { ready, dead_letters, has_consumers, .. }| Counts {
+            fresh => fresh.map(|(Counts { ready, dead_letters, has_consumers, .. }, _)| Counts {
                 ready,
                 dead_letters,
                 has_consumers,

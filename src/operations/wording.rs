@@ -1,6 +1,6 @@
 //! Compares errors that differ only in their ids, times and positions. Does no I/O.
 //!
-//! Such a part is a word with a digit. In a template, `#` stands for one.
+//! A variable part is a word with a digit. In a template, `#` stands for one.
 
 /// Words with digits that name a type or a standard. Errors that differ in one have different causes.
 const NAMES: &str = "u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 f32 f64 int32 int64 uint32 uint64 int2 int4 int8 float4 float8 \

@@ -10,7 +10,8 @@ use crate::support::until;
 
 with_both_versions!(
     emptying_keeps_schedulers_and_promoting_wakes_node,
-    an_edited_job_keeps_its_id_and_its_options
+    an_edited_job_keeps_its_id_and_its_options,
+    a_paused_queue_has_a_remark_and_a_promoted_job_no_due_time
 );
 
 async fn emptying_keeps_schedulers_and_promoting_wakes_node(
@@ -25,6 +26,7 @@ async fn emptying_keeps_schedulers_and_promoting_wakes_node(
     .await;
     let repair = Repair::empty_queue(&broker, "orders", &Default::default()).await.unwrap();
     assert!(repair.caveats()[0].contains("job scheduler"), "{:?}", repair.caveats());
+    assert!(repair.caveats()[1].contains("a parent no longer waits"), "{:?}", repair.caveats());
     assert_eq!(repair.run().await.unwrap(), 3);
     let left =
         "await kept.queue.add('again', {}, { deduplication: { id: 'key' }, delay: 3600000, jobId: 'again' });
@@ -56,4 +58,16 @@ async fn an_edited_job_keeps_its_id_and_its_options(Shop { mut node, broker, ser
         node.run("return until(() => kept.done)").await,
         json!(["order-7", "ship", { "item": "lamp" }, 2])
     );
+}
+
+async fn a_paused_queue_has_a_remark_and_a_promoted_job_no_due_time(
+    Shop { mut node, broker, server: _server }: Shop,
+) {
+    node.run("await (await kept.queue.add('later', {}, { delay: 3600000 })).promote()").await;
+    let waiting = WaitingMessages::new(&broker, "orders").list().await.unwrap().remove(0);
+    assert_eq!((waiting.is_delayed, waiting.due_at), (false, None));
+    let remark = async || Overview::new(&broker).read().await.unwrap()[0].remark();
+    assert_eq!(remark().await, None);
+    node.run("await kept.queue.pause()").await;
+    assert!(remark().await.unwrap().contains("paused"));
 }

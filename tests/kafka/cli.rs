@@ -31,7 +31,7 @@ async fn the_program_shows_redrives_and_purges_dead_letters() {
         ("dlq peek on-call --id on-call-0-3", "/0/headers/windlass-key", json!("1")),
         ("dlq redrive on-call --cause b --newer-than 1h --rate 100", "/redriven", json!(2)),
         ("dlq purge on-call --limit 1 --yes", "/deleted", json!(1)),
-        ("status on-call", "/0/delayed", json!(2)),
+        ("status on-call", "/0/ready", json!(3)),
         ("status on-call", "/0/dead_letters", json!(2)),
         ("dlq purge on-call.dlq --all --yes", "/deleted", json!(2)),
         ("dlq list on-call", "", json!([])),

@@ -160,7 +160,7 @@ async fn a_hundred_retries_change_no_byte_and_pile_up_no_headers() {
     }
     source.close().await.unwrap();
     let copies = java::read("hundred.hundred.retry").await;
-    assert_eq!(Vec::from_iter(copies.iter().map(|copy| copy.headers.len())), [8; 100]);
+    assert_eq!(Vec::from_iter(copies.iter().map(|copy| copy.headers.len())), [9; 100]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -123,6 +123,7 @@ async fn a_body_that_looks_like_a_file_gets_a_hint() {
         );
     }
     assert_eq!(site.program.run(r#"publish orders "a.json""#).await.notes, "");
+    assert!(site.program.run(r#"publish orders {"a":1"#).await.notes.contains("starts like JSON"));
 }
 
 #[tokio::test]

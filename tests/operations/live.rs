@@ -5,9 +5,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use windlass::clock::{Clock, SystemClock};
-use windlass::dead_letters::DeadLetters;
+use windlass::dead_letters::{DeadLetters, Edit};
+use windlass::overview::{Overview, QueueMetrics};
 use windlass::source::{Cause, DeadLetter, Health, Nack};
-use windlass::{Context, HandlerError, Message, QueueConsumer};
+use windlass::{Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
 use crate::sites::{Site, numbered, on_each_broker};
 use crate::support::{bounded, receive, until, until_some};
@@ -299,4 +300,52 @@ async fn the_metrics_have_no_counts_while_the_broker_is_down() {
     assert!(!text.contains("orders"), "{text}");
     server.thaw();
     web.until("metrics", ready).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_edits_in_place_only_one_wins_and_a_failed_one_keeps_the_dead_letter() {
+    for site in [Site::postgres().await, Site::sqlite().await, Site::redis().await] {
+        site.fail("races", numbered(20), |_| Cause::new("validation")).await;
+        site.expect_counts("races", 0, 20).await;
+        let edit = async |id: u32, body: &'static str| {
+            let letters = DeadLetters::new(&site.broker, "races").id(id.to_string());
+            letters.edit(Edit::default().with_body(body)).redrive().await
+        };
+        for id in 0..19 {
+            let (one, other) = tokio::join!(edit(id, "1"), edit(id, "2"));
+            assert_eq!(one.unwrap().done + other.unwrap().done, 1, "{}", site.url);
+        }
+        site.expect_counts("races", 19, 1).await;
+
+        site.program.run("delete races.dlq --dry-run").await.expect(0, &["these are the dead letters of"]);
+        site.broker.delete_queue("races").await.unwrap();
+        assert_eq!(edit(19, "1").await.unwrap_err().kind(), ErrorKind::Unroutable);
+        site.broker.create_queue("races").await.unwrap();
+        assert_eq!(edit(19, "1").await.unwrap().done, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistyped_group_gets_a_remark() {
+    for (site, text) in
+        [(Site::redis().await, "consumers: windlass"), (Site::kafka().await, "choose their group")]
+    {
+        site.fill("remarks", numbered(1)).await;
+        let status = site.program.run("status remarks --group biling").await;
+        status.expect(0, &["remarks: this group has not read the queue yet", text]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_kafka_group_that_starts_at_the_end_has_no_backlog_until_its_first_consumer() {
+    let site = Site::kafka().await;
+    site.fill("from_the_end", numbered(1)).await;
+    let broker = windlass::open(&format!("{}&auto.offset.reset=latest", site.url)).await.unwrap();
+    let overview = Overview::new(&broker).queues(["from_the_end"]);
+    assert!(overview.read().await.unwrap()[0].remark().unwrap().contains("no commit"));
+    let has_backlog =
+        async || QueueMetrics::new(overview.clone()).render().await.contains("backlog_messages{");
+    assert!(!has_backlog().await);
+    broker.source("from_the_end").await.unwrap().close().await.unwrap();
+    until("the backlog is known", has_backlog).await;
 }

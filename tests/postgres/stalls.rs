@@ -30,6 +30,20 @@ async fn row_level_security_without_a_policy_is_refused_with_the_fix() {
 }
 
 #[tokio::test]
+async fn rows_that_security_hides_are_not_counted_as_none() {
+    let (user, url) = new_database("blind").await;
+    let (owner, broker) = (migrate(&url).await, windlass::open(&user).await.unwrap());
+    let hide = "GRANT USAGE ON SCHEMA windlass TO blind; GRANT SELECT ON windlass.messages, windlass.queues TO blind;
+        SELECT windlass.publish('orders', 'a'); ALTER TABLE windlass.messages ENABLE ROW LEVEL SECURITY";
+    owner.batch_execute(hide).await.unwrap();
+    let fix = "CREATE POLICY windlass ON windlass.messages TO <user> USING (true)";
+    assert_fails(broker.stats("orders").await, ErrorKind::Refused, fix);
+    assert_fails(broker.browse("orders", 1).await, ErrorKind::Refused, fix);
+    owner.batch_execute(&fix.replace("<user>", "blind")).await.unwrap();
+    assert_eq!(broker.stats("orders").await.unwrap().ready, 1);
+}
+
+#[tokio::test]
 async fn a_consumer_reports_messages_that_another_transaction_has_locked() {
     let (server, owner, broker) = counting_server().await;
     let (locker, logs) = (connect(&url(&server)).await, Logs::default());

@@ -95,7 +95,8 @@ pub(crate) async fn delete(
         repair.run().await?;
     }
     let verb = if consent.dry_run { "would be deleted" } else { "deleted" };
-    Ok(Output::new(format!("queue {} {verb} with {messages}; dead letters stay", printable(queue)), json))
+    let kept = if queue.ends_with(".dlq") { "" } else { "; its dead-letter queue stays" };
+    Ok(Output::new(format!("queue {} {verb} with {messages}{kept}", printable(queue)), json))
 }
 
 async fn carry_out(

@@ -45,6 +45,10 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
         command.headers.iter().fold(message, |message, (name, value)| message.with_header(name, &**value));
     if serde_json::from_str::<IgnoredAny>(body).is_ok() {
         message = message.with_content_type("application/json");
+    } else if body.is_empty() {
+        note("the body is empty");
+    } else if body.starts_with(['{', '[']) {
+        note("the body starts like JSON, and is not valid; it is published as text");
     }
     let has_ending = [".json", ".jsonl", ".ndjson"].iter().any(|ending| body.ends_with(ending));
     if body == "-" || Path::new(body).is_file() || has_ending && !body.contains([' ', '"']) {

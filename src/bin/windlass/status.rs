@@ -82,9 +82,11 @@ fn describe(statuses: &[QueueStatus]) -> Output {
     let header = ["queue", "ready", "delayed", "in flight", "dead letters", "oldest", "consumed", "backlog"];
     let text = if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
     let errors = Vec::from_iter(statuses.iter().filter_map(|status| status.counts.as_ref().err()));
+    let remarks =
+        statuses.iter().filter_map(|status| Some(format!("{}: {}", status.queue, status.remark()?)));
     Output::new(text, Value::from_iter(statuses.iter().map(to_json)))
         .exit_if(!errors.is_empty(), Exit::Failed)
-        .with_notes(errors.into_iter().map(|error| Chain(error).to_string()))
+        .with_notes(errors.into_iter().map(|error| Chain(error).to_string()).chain(remarks))
 }
 
 /// Names the options of this program, in place of the calls of the library.
@@ -130,7 +132,7 @@ fn describe_trend(Trend { per_second, gone_in, .. }: Trend) -> Option<String> {
     )
 }
 
-fn to_json(QueueStatus { queue, group, counts, stuck, trend, .. }: &QueueStatus) -> Value {
+fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &QueueStatus) -> Value {
     let known = counts.as_ref().ok();
     let mut value = json!({
         "queue": queue,
@@ -146,6 +148,9 @@ fn to_json(QueueStatus { queue, group, counts, stuck, trend, .. }: &QueueStatus)
     if let Some(trend) = trend {
         value["growth_per_second"] = json!(trend.per_second);
         value["gone_in_seconds"] = json!(trend.gone_in.map(|time| time.as_secs()));
+    }
+    if let Some(remark) = status.remark() {
+        value["remark"] = json!(remark);
     }
     if let Some(group) = group {
         value["group"] = json!(group);

@@ -10,7 +10,7 @@ use redis::cmd;
 
 use super::queue::{Part, Queue};
 use super::scripts;
-use crate::broker::{Presence, Survey};
+use crate::broker::{Presence, Remark, Survey};
 use crate::drivers::common::memo::Memo;
 use crate::drivers::common::redis::errors::optional;
 use crate::error::Result;
@@ -30,8 +30,11 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
     if queue.part == Part::Failed {
         return Ok(stats.into());
     }
-    let activity = queue.run::<(Option<u64>, bool, bool)>("stats", &queue.script(&scripts::ACTIVITY)).await;
-    let Some((oldest, is_locked, is_held_back)) = optional(activity)? else { return Ok(stats.into()) };
+    let activity =
+        queue.run::<(Option<u64>, bool, bool, bool)>("stats", &queue.script(&scripts::ACTIVITY)).await;
+    let Some((oldest, is_locked, is_paused, is_limited)) = optional(activity)? else {
+        return Ok(stats.into());
+    };
     // In a cluster, each queue can have another server.
     let server = if in_cluster { &queue.meta } else { "" };
     let is_present = is_locked
@@ -43,12 +46,17 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
             .map_err(Clone::clone)?
             .contains(&queue.worker_name());
     // A worker may lack the permission to name its connection, and a proxy can hide the name.
-    let presence = match (is_present, is_held_back) {
+    let presence = match (is_present, is_paused || is_limited) {
         (true, _) => Presence::Present,
         (false, true) => Presence::Unknown,
         (false, false) => Presence::Silent,
     };
-    Ok(Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis) })
+    Ok(Survey {
+        stats,
+        presence,
+        oldest_other: oldest.map(Duration::from_millis),
+        remark: is_paused.then_some(Remark::Paused),
+    })
 }
 
 async fn list(queue: &Queue) -> Result<HashSet<String>> {

@@ -9,6 +9,7 @@ use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
 use super::scripts;
 use crate::broker::{self, Change, Key, ListedQueue, Visitor};
+use crate::clock::{Clock, SystemClock};
 use crate::drivers::common::redis::connection::Connection;
 use crate::error::Result;
 use crate::message::Message;
@@ -72,7 +73,13 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
                 visitor.visit(job.into_letter(&failure, queue, "".into()).0);
             } else if job.exists() {
                 let (key, (message, _)) = (key(&job, *due), job.into_message(queue, "".into()));
-                let message = if due.is_some() { message.with_ready_at_millis(*due) } else { message };
+                // A promoted job keeps the delay in its options, and has no record of its promotion.
+                let ready_at = message.ready_at().filter(|time| *time <= SystemClock.wall());
+                let message = if due.is_some() {
+                    message.with_ready_at_millis(*due)
+                } else {
+                    message.with_ready_at(ready_at)
+                };
                 visitor.visit_at(failure.reason().into_iter().fold(message, Message::with_last_error), key);
             }
         }

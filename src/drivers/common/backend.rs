@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, ready};
 pub(crate) use super::facts::BrokerFacts;
 use super::facts::Routing;
 use crate::broker::{
-    Backend, Broker, Builtin, Change, Key, ListedQueue, LiveFacts, Migration, Once, PrivateMethods,
+    Backend, Broker, Builtin, Change, Hold, Key, ListedQueue, LiveFacts, Migration, Once, PrivateMethods,
     Published, QueueStats, Survey, Visitor, browse_by_scan, cannot_deduplicate, cannot_list, unsupported,
 };
 use crate::clock::{Clock, SystemClock};
@@ -109,6 +109,11 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
     /// Changes messages that a scan has found, and returns their number. There are at most 1,000 keys.
     fn change(&self, _: View<'_>, _: Change, _: &[Key]) -> impl Future<Output = Result<u64>> + Send {
         unsupported("change messages")
+    }
+
+    /// Returns false if [`Hold::Take`] has not got the dead letter.
+    fn hold(&self, _: View<'_>, _: Hold, _: &Key) -> impl Future<Output = Result<bool>> + Send {
+        unsupported("redrive")
     }
 
     /// Empties a queue with a command of the broker.
@@ -415,5 +420,15 @@ impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
         keys: &'a [Key],
     ) -> BoxFuture<'a, Result<u64>> {
         self.run_with(queue, options, |view| self.0.change(view, change, keys))
+    }
+
+    fn hold<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+        step: Hold,
+        key: &'a Key,
+    ) -> BoxFuture<'a, Result<bool>> {
+        self.run_with(queue, options, move |view| self.0.hold(view, step, key))
     }
 }

@@ -10,9 +10,9 @@ use super::LOG;
 use super::clients::Clients;
 use super::errors::Request;
 use super::names::Topic;
-use crate::broker::Presence;
+use crate::broker::{Presence, Remark};
 use crate::drivers::common::memo::Memo;
-use crate::error::{Chain, Escaped};
+use crate::error::{Chain, Escaped, Result};
 
 /// The time limit for describing a group. The request waits for all brokers, so it fails while one is down.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -26,6 +26,22 @@ pub(super) async fn presence(clients: &Arc<Clients>, known: &Subscriptions, topi
     let name = [&(topic.name.len() as u16).to_be_bytes(), topic.name.as_bytes()].concat();
     let has_topic = |subscription: &Vec<u8>| subscription.windows(name.len()).any(|bytes| bytes == name);
     subscriptions.as_deref().map_or(Presence::Unknown, |all| Presence::known(all.iter().any(has_topic)))
+}
+
+/// Returns a remark if the group has no commit in the topic.
+pub(super) async fn remark(
+    clients: &Arc<Clients>,
+    topic: Topic,
+    has_backlog: bool,
+) -> Result<Option<Remark>> {
+    let skips = clients.cluster.options.skips_uncommitted(&topic, false);
+    if !skips && !has_backlog {
+        return Ok(None);
+    }
+    let commits =
+        clients.inspect("stats", move |inspector| inspector.commits(&topic, &inspector.partitions(&topic)?));
+    let remark = if skips { Remark::NoStart } else { Remark::NewGroup(Vec::new()) };
+    Ok(commits.await?.is_empty().then_some(remark))
 }
 
 async fn describe(clients: &Arc<Clients>, topic: Topic) -> Option<Vec<Vec<u8>>> {

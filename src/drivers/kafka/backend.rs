@@ -263,12 +263,16 @@ impl BuiltinBackend for Kafka {
         let (mut survey, mut presences) = (Survey::from(self.count_all(&all).await?), Vec::new());
         for topics in all {
             let Topics::Queue { main, retries, .. } = topics else { continue };
-            presences.push(activity::presence(&self.clients, &self.subscriptions, &main).await);
+            let presence = activity::presence(&self.clients, &self.subscriptions, &main).await;
+            if presence != Presence::Present && survey.remark.is_none() {
+                survey.remark = activity::remark(&self.clients, main, survey.stats.ready > 0).await?;
+            }
+            presences.push(presence);
             let Some(delayed @ 1..) = survey.stats.delayed else { continue };
             let due = self
                 .clients
                 .inspect("stats", move |inspector| Reader { inspector, topic: &retries }.due_retries());
-            // A user who may not read them cannot tell. A scaler must then see all, or it would strand them.
+            // If the user may not read them, all count as due. Otherwise a scaler would strand them.
             let (due, earliest) = unless_missing(due.await)?.unwrap_or((delayed, None));
             survey.stats.ready += due.min(delayed);
             survey.stats.delayed = Some(delayed.saturating_sub(due));

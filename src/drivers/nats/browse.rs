@@ -88,7 +88,7 @@ pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
     };
     let mut times = Vec::new();
     for queue @ Queue { stream, consumer } in redriven.iter().chain([&main]) {
-        // Before its first ack, a consumer does not show where it has started.
+        // Before its first ack, a consumer does not show its start.
         let has_floor = consumer.ack_floor.consumer_seq > 0
             || stream.is_work_queue()
             || consumer.config.deliver_policy == "all";
@@ -99,7 +99,7 @@ pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
             }
         }
     }
-    Ok(Survey { stats, presence, oldest_other: age_of_earliest(times) })
+    Ok(Survey { stats, presence, oldest_other: age_of_earliest(times), remark: None })
 }
 
 pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<Duration>> {

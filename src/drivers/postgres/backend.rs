@@ -17,7 +17,9 @@ use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
 use super::{browse, changes, queues};
-use crate::broker::{Broker, Change, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Broker, Change, Hold, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor,
+};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::batcher::Batcher;
@@ -191,6 +193,10 @@ impl BuiltinBackend for PostgresBackend {
 
     async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
         changes::apply(&self.connection, queue, change, keys).await
+    }
+
+    async fn hold(&self, View { queue, .. }: View<'_>, step: Hold, key: &Key) -> Result<bool> {
+        changes::hold(&self.connection, queue, step, key).await
     }
 
     async fn ping(&self) -> Result<()> {

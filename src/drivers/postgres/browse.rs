@@ -7,6 +7,7 @@ use tokio_postgres::types::Type;
 use super::bookmark;
 use super::connection::Connection;
 use super::message::read;
+use super::policies::{self, without_policy};
 use super::queues::{is_missing, live_queues, name_missing};
 use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::error::Result;
@@ -20,8 +21,10 @@ SELECT
     count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
     count(*) FILTER (WHERE due_at > now()) AS delayed,
     count(*) FILTER (WHERE leased_until > now()) AS in_flight,
-    date_part('epoch', now()) - date_part('epoch', min(due_at) FILTER (WHERE leased_until > now())) AS oldest_in_flight
-FROM ",
+    date_part('epoch', now()) - date_part('epoch', min(due_at) FILTER (WHERE leased_until > now())) AS oldest_in_flight,
+    ",
+    without_policy!("{windlass.messages}", "{r}"),
+    " FROM ",
     live_queues!(),
     " LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name"
 );
@@ -36,7 +39,7 @@ macro_rules! page {
         concat!("
 SELECT
     number, delivery, attempt, unsettled, id, body, properties::text, date_part('epoch', due_at) AS ready_at,
-    to_json(due_at) #>> '{}' AS position
+    to_json(due_at) #>> '{}' AS position, ", without_policy!("{windlass.messages}", "{r}"), "
 FROM ", live_queues!(), " LEFT JOIN (
     SELECT *, sum(octet_length(body)) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) AS bytes
     FROM windlass.messages
@@ -61,6 +64,7 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
     let rows =
         connection.query("stats", STATS, &[(&queue, Type::TEXT)]).await.map_err(name_missing(queue))?;
     let row = rows.first().ok_or_else(|| missing("stats", queue))?;
+    policies::check("stats", row)?;
     let count = |column| row.get::<_, i64>(column).unsigned_abs();
     let stats = QueueStats {
         ready: count("ready"),
@@ -69,7 +73,7 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
     };
     let oldest =
         row.get::<_, Option<f64>>("oldest_in_flight").and_then(|age| Duration::try_from_secs_f64(age).ok());
-    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest })
+    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest, remark: None })
 }
 
 pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Result<Option<Duration>> {
@@ -91,6 +95,7 @@ pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visi
             (&(Visitor::PAGE_BYTES as i64) as _, Type::INT8),
         ];
         let rows = connection.query("browse", page, &values).await.map_err(name_missing(queue))?;
+        rows.first().map_or(Ok(()), |row| policies::check("browse", row))?;
         let messages = read("browse", &rows, queue)?;
         messages
             .into_iter()

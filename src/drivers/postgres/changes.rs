@@ -1,11 +1,11 @@
-//! Deletes waiting messages and ends their delays, without a lease.
+//! Changes waiting messages by their numbers, without a delivery.
 
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
 use super::queues::{name_missing, row_key};
 use super::statements::{DELETE_WAITING, RUN_NOW};
-use crate::broker::{Change, Key};
+use crate::broker::{Change, Hold, Key};
 use crate::error::Result;
 
 pub(super) async fn apply(connection: &Connection, queue: &str, change: Change, keys: &[Key]) -> Result<u64> {
@@ -18,4 +18,20 @@ pub(super) async fn apply(connection: &Connection, queue: &str, change: Change, 
     let rows =
         connection.query(operation, statement, &[(&queue, Type::TEXT), (&numbers, Type::INT8_ARRAY)]).await?;
     Ok(rows.len() as u64)
+}
+
+pub(super) async fn hold(connection: &Connection, queue: &str, step: Hold, key: &Key) -> Result<bool> {
+    let statement = match step {
+        Hold::Take => {
+            "UPDATE windlass.messages SET leased_until = now() + $3 * interval '1 ms'
+            WHERE number = $2 AND queue = $1 AND leased_until <= now() RETURNING true"
+        }
+        Hold::Release => {
+            "UPDATE windlass.messages SET leased_until = '-infinity' WHERE number = $2 AND queue = $1 RETURNING true"
+        }
+        Hold::Delete => "DELETE FROM windlass.messages WHERE number = $2 AND queue = $1 RETURNING true",
+    };
+    let values =
+        [(&queue as _, Type::TEXT), (&key.number() as _, Type::INT8), (&Hold::MILLIS as _, Type::INT8)];
+    Ok(!connection.query("redrive", statement, &values).await?.is_empty())
 }

@@ -10,6 +10,7 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::driver::Access;
 use super::head::Head;
+use super::policies::{hidden_rows, without_policy};
 use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
@@ -35,17 +36,15 @@ const INSPECT: &str = concat!(
         CASE WHEN NOT has_table_privilege('windlass.messages', 'DELETE') THEN 'DELETE' END
     ) AS missing_grants,
     current_setting('transaction_read_only')::bool AS is_read_only,
-    (
-        SELECT min(relation) FROM unnest(
-            '{windlass.queues, windlass.messages, windlass.messages, windlass.messages}'::text[], '{r, r, w, d}'::text[]
-        ) AS needed (relation, command)
-        WHERE row_security_active(relation) AND NOT EXISTS (
-            SELECT FROM pg_catalog.pg_policy, unnest(polroles) AS role
-            WHERE polrelid = relation::regclass AND polpermissive AND polcmd::text IN ('*', command)
-                AND CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END
-        )
-    ) AS without_policy,
-    (SELECT is_exclusive FROM ", live_queues!(), " WHERE name = $1) AS is_exclusive,
+    ",
+    without_policy!(
+        "{windlass.queues, windlass.messages, windlass.messages, windlass.messages}",
+        "{r, r, w, d}"
+    ),
+    ",
+    (SELECT is_exclusive FROM ",
+    live_queues!(),
+    " WHERE name = $1) AS is_exclusive,
     EXISTS (SELECT FROM windlass.queues WHERE name = $2) AS has_dead_letters,
     has_any_column_privilege('windlass.queues', 'INSERT') AS may_create"
 );
@@ -95,9 +94,7 @@ impl Checks<'_> {
             found.get::<_, &str>("missing_grants"),
             found.get::<_, Option<&str>>("without_policy"),
         ) {
-            (_, Some(table)) => format!(
-                "row-level security hides the rows of `{table}`; run `CREATE POLICY windlass ON {table} TO <user> USING (true)`"
-            ),
+            (_, Some(table)) => hidden_rows(table),
             _ if is_exclusive.is_none() => return Err(missing(operation, queue)),
             _ if is_exclusive == Some(true) && !is_owner => {
                 return Err(taken(operation, queue).with_transient(!is_first));

@@ -13,7 +13,7 @@ use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
 use super::{LOG, browse, retention, scripts};
-use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
+use crate::broker::{Broker, Change, Hold, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::dialer::log_events;
@@ -185,6 +185,10 @@ impl BuiltinBackend for RedisBackend {
 
     async fn change(&self, View { queue, options }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
         self.find(queue, options).await?.change(change, keys).await
+    }
+
+    async fn hold(&self, View { queue, options }: View<'_>, step: Hold, key: &Key) -> Result<bool> {
+        self.find(queue, options).await?.hold(step, key).await
     }
 
     async fn ping(&self) -> Result<()> {

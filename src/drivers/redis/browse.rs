@@ -14,7 +14,7 @@ use super::message::{self, Entry, Fields};
 use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
 use super::scripts;
-use crate::broker::{Change, Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
+use crate::broker::{Change, Hold, Key, ListedQueue, Part, Presence, QueueStats, Remark, Survey, Visitor};
 use crate::drivers::common::redis::connection::Connection;
 use crate::drivers::common::redis::errors::{is_denial, optional};
 use crate::error::{ErrorKind, Result};
@@ -74,14 +74,18 @@ impl Queue {
 
     pub(super) async fn survey(&self) -> Result<Survey> {
         let stats = self.stats().await?;
-        let activity = self.run::<(Option<u64>, String)>("stats", &self.script(&scripts::ACTIVITY)).await;
-        let Some((oldest, presence)) = optional(activity)? else { return Ok(stats.into()) };
+        let activity =
+            self.run::<(Option<u64>, String, Vec<String>)>("stats", &self.script(&scripts::ACTIVITY)).await;
+        let Some((oldest, presence, mut others)) = optional(activity)? else { return Ok(stats.into()) };
         let presence = match &*presence {
             "present" => Presence::Present,
             "silent" => Presence::Silent,
             _ => Presence::Unknown,
         };
-        Ok(Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis) })
+        others.sort();
+        others.truncate(5);
+        let remark = (!others.is_empty()).then_some(Remark::NewGroup(others));
+        Ok(Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis), remark })
     }
 
     /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
@@ -177,5 +181,13 @@ impl Queue {
         script.arg(change == Change::RunNow);
         keys.iter().filter_map(Key::text).for_each(|key| _ = script.arg(key));
         self.run("change messages", &script).await
+    }
+
+    pub(super) async fn hold(&self, step: Hold, key: &Key) -> Result<bool> {
+        if step == Hold::Delete {
+            self.change(Change::Delete, std::slice::from_ref(key)).await?;
+        }
+        let millis = if step == Hold::Take { Hold::MILLIS } else { 0 };
+        self.run("redrive", self.script(&scripts::HOLD).arg(key.text()).arg(millis)).await
     }
 }

@@ -21,6 +21,7 @@ scripts! {
     CREATE = "stream" "claimed" "create";
     DELAYED_PAGE = "stream" "now" "claimed" "ids" "queue" "delayed_page";
     FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
+    HOLD = "stream" "now" "claimed" "ids" "queue" "hold";
     JOIN = "stream" "now" "claimed" "ids" "queue" "join";
     OLDEST = "stream" "now" "claimed" "ids" "queue" "oldest";
     OWNER = "stream" "owner";

@@ -11,7 +11,9 @@ use super::jobs::Access;
 use super::leases::Source;
 use super::options::{Mode, Options};
 use super::{browse, changes, publisher, queues, schema};
-use crate::broker::{Broker, Change, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Broker, Change, Hold, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor,
+};
 use crate::clock::SystemClock;
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::common::driver::BuiltinDriver;
@@ -110,6 +112,10 @@ impl BuiltinBackend for SqliteBackend {
 
     async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
         changes::apply(&self.database, queue, change, keys).await
+    }
+
+    async fn hold(&self, View { queue, .. }: View<'_>, step: Hold, key: &Key) -> Result<bool> {
+        changes::hold(&self.database, queue, step, key).await
     }
 
     async fn ping(&self) -> Result<()> {

@@ -94,7 +94,7 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
             transaction.prepare(OLDEST_IN_FLIGHT)?.query_row((&queue, now), |row| row.get(0))?;
         Ok(due_at.map(|due_at| Duration::from_millis(now.abs_diff(due_at))))
     });
-    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest.await? })
+    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest.await?, remark: None })
 }
 
 pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Option<Duration>> {

@@ -1,8 +1,8 @@
-//! Deletes waiting messages and ends their delays, without a lease.
+//! Changes waiting messages by their numbers, without a delivery.
 
 use super::database::{Call, Database};
 use super::jobs::Access;
-use crate::broker::{Change, Key};
+use crate::broker::{Change, Hold, Key};
 use crate::error::Result;
 
 const DELETE: &str = "
@@ -11,6 +11,14 @@ AND NOT EXISTS (SELECT 1 FROM windlass_leases WHERE number = ?1 AND ends_at > ?3
 
 const RUN_NOW: &str =
     "UPDATE windlass_messages SET due_at = ?3, delay = 0 WHERE number = ?1 AND queue = ?2 AND due_at > ?3";
+
+const TAKE: &str = "
+INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled)
+SELECT number, NULL, ?3 + ?4, coalesce(unsettled, 0) FROM windlass_messages LEFT JOIN windlass_leases USING (number)
+WHERE number = ?1 AND queue = ?2 AND coalesce(ends_at, 0) <= ?3";
+
+const RELEASE: &str = "UPDATE windlass_leases SET ends_at = 0 WHERE number = ?1 AND delivery IS NULL";
+const DELETE_HELD: &str = "DELETE FROM windlass_messages WHERE number = ?1";
 
 pub(super) async fn apply(database: &Database, queue: &str, change: Change, keys: &[Key]) -> Result<u64> {
     let (operation, statement) = match change {
@@ -27,4 +35,14 @@ pub(super) async fn apply(database: &Database, queue: &str, change: Change, keys
         numbers.iter().map(|number| Ok(transaction.execute(statement, (number, &queue, now))? as u64)).sum()
     });
     changed.await
+}
+
+pub(super) async fn hold(database: &Database, queue: &str, step: Hold, key: &Key) -> Result<bool> {
+    let (queue, number) = (queue.to_owned(), key.number());
+    let changed = database.run(Call::new("redrive", Access::Durable), move |transaction| match step {
+        Hold::Take => transaction.execute(TAKE, (number, &queue, transaction.now, Hold::MILLIS)),
+        Hold::Release => transaction.execute(RELEASE, (number,)),
+        Hold::Delete => transaction.execute(DELETE_HELD, (number,)),
+    });
+    Ok(changed.await? > 0)
 }

@@ -85,11 +85,11 @@ impl Words {
                 "Deleted messages cannot be restored. Messages that arrive from now on stay.",
             ),
             Task::Empty => {
-                ("message", "Deleted messages cannot be restored. The queue and its dead letters stay.")
+                ("message", "Deleted messages cannot be restored. The queue and its dead-letter queue stay.")
             }
             Task::DeleteQueue => (
                 "message",
-                "Deleted messages cannot be restored, and publishers will fail. The dead letters stay.",
+                "Deleted messages cannot be restored, and publishers will fail. Its dead-letter queue stays.",
             ),
         };
         Self { verb, participle, thing, effect, deletes: verb == "Delete" }

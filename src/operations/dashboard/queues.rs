@@ -37,6 +37,7 @@ pub(super) struct Cards {
     outage: Option<String>,
     /// The title and the text of the warning for a queue that does not move.
     stuck: Option<(&'static str, &'static str)>,
+    remark: Option<String>,
     note: String,
     cards: Vec<Card>,
 }
@@ -61,6 +62,7 @@ struct Row {
     cells: Vec<(Cell, Option<String>)>,
     stuck: Option<Stuck>,
     trend: Option<String>,
+    remark: Option<String>,
     oldest: String,
     chart: Chart,
     error: Option<String>,
@@ -113,6 +115,7 @@ impl Queues {
                 selection,
                 stuck: counts.and(status.stuck),
                 trend: counts.and(status.trend).and_then(text::trend),
+                remark: counts.and(status.remark()),
                 oldest: counts
                     .map_or(UNKNOWN.into(), |counts| counts.oldest_unfinished.map_or(UNREPORTED.into(), age)),
                 chart: Chart::new(board.history(status), NUMBERS[0].2, now),
@@ -156,6 +159,7 @@ impl Cards {
                     "Its consumers may be paused, or hang. Their logs have the reason.",
                 ),
             });
+            cards.remark = status.remark();
             let trend = status.trend.and_then(text::trend).map(|trend| format!("The backlog {trend}."));
             let consumers = counts.has_consumers.filter(|_| cards.stuck.is_none());
             let consumers = consumers.map(|has| {
@@ -186,6 +190,7 @@ impl Cards {
         Self {
             outage,
             stuck: None,
+            remark: None,
             note,
             cards: cells(counts.as_ref()).into_iter().zip(NUMBERS).map(card).collect(),
         }

@@ -1,7 +1,4 @@
 //! Purges or redrives some dead letters by their keys, so that the others are not touched.
-//!
-//! A key is no lease, so two redrives at the same moment would both copy a dead letter. Only a redrive of a few named ones
-//! takes that risk.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -10,8 +7,8 @@ use futures::FutureExt;
 
 use super::action::Action;
 use super::{DeadLetters, Location, Summary};
-use crate::broker::{Change, Key};
-use crate::error::Result;
+use crate::broker::{Change, Hold, Key};
+use crate::error::{Chain, Escaped, Result};
 use crate::message::Message;
 use crate::operations::pacer::Pacer;
 
@@ -46,16 +43,32 @@ impl DeadLetters {
                 () = self.stop.clone() => break,
                 () = pacer.ready(clock) => pacer.count(clock.now()),
             }
-            let copy = copies.next();
-            let is_copied = copy.is_some();
-            if let Some(message) = copy {
-                self.send_again(message).await?;
-            }
-            let deleted = backend.change(&location.queue, &location.options, Change::Delete, batch).await?;
-            summary.done += deleted.max(is_copied.into());
+            summary.done += match copies.next() {
+                Some(message) => self.redrive_held(message, &batch[0], location).await?.into(),
+                None => backend.change(&location.queue, &location.options, Change::Delete, batch).await?,
+            };
             (self.on_progress)(&summary);
         }
         Ok(Some(Summary { ended_early: found.ended_early || summary.done < found.done, ..summary }))
+    }
+
+    /// Returns false if another run has taken the dead letter.
+    async fn redrive_held(&self, message: Message, key: &Key, location: &Location) -> Result<bool> {
+        let backend = self.broker.only_builtin("redrive")?;
+        let hold = |step| backend.hold(&location.queue, &location.options, step, key);
+        if !hold(Hold::Take).await? {
+            return Ok(false);
+        }
+        let Err(error) = self.send_again(message).await else {
+            return hold(Hold::Delete).await.map(|_| true);
+        };
+        if let Err(error) = hold(Hold::Release).await {
+            tracing::warn!(
+                target: "windlass::dead_letters", error = %Escaped(Chain(&error)),
+                "the dead letter stays taken for a minute"
+            );
+        }
+        Err(error)
     }
 
     /// Returns the keys of the selected dead letters, and for a redrive also their messages.

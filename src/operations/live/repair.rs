@@ -11,6 +11,7 @@ use super::WaitingMessages;
 use crate::broker::{Broker, Change, Emptying, Key, Part, Presence, QueueStats};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
+use crate::queue::origin_of;
 use crate::source::SourceOptions;
 
 /// The number of messages that one request changes.
@@ -120,7 +121,12 @@ impl Repair {
         work: Work,
         caveats: impl IntoIterator<Item = String>,
     ) -> Self {
-        let caveats = caveats.into_iter().collect();
+        let of_letters =
+            origin_of(&messages.queue).map(|origin| format!("these are the dead letters of \"{origin}\""));
+        let deletes_some =
+            count > 0 && matches!(work, Work::Change(Change::Delete, _) | Work::EmptyByKeys(_));
+        let of_removal = messages.broker.live_facts().removal_caveat.filter(|_| deletes_some).map(Into::into);
+        let caveats = of_letters.into_iter().chain(caveats).chain(of_removal).collect();
         Self {
             messages,
             work,
@@ -216,7 +222,7 @@ impl Repair {
 
     /// Carries out the repair, and returns the number of changed messages.
     ///
-    /// That number is below the [count](Self::count) if consumers have taken messages meanwhile, or the run was stopped.
+    /// The number is below the [count](Self::count) if consumers have taken messages meanwhile, or the run was stopped.
     ///
     /// # Errors
     ///

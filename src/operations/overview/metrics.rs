@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::monitor::{Board, Monitor, Patience};
 use super::{Counts, Overview};
+use crate::broker::Remark;
 use crate::precompiled::Precompiled;
 
 /// The scrapes within 5 s share one count. Each waits for half of the usual time limit of Prometheus.
@@ -174,7 +175,9 @@ fn samples(system: &str, board: &Board, now: Instant) -> Vec<Sample> {
         for status in board.queues.iter().filter(|_| is_up) {
             let group = status.group.clone().map(|group| ("group", group));
             let labels = [system.clone(), ("queue", status.queue.clone())].into_iter().chain(group).collect();
-            samples.extend(value(status.counts.as_ref().ok()).map(|value| Sample { gauge, labels, value }));
+            // A backlog of 0 would keep a scaler from starting the first consumer.
+            let counts = status.counts.as_ref().ok().filter(|_| status.remark != Some(Remark::NoStart));
+            samples.extend(value(counts).map(|value| Sample { gauge, labels, value }));
         }
     };
     add(QUEUE_UP, &|counts| Some(counts.is_some().into()));

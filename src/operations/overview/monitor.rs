@@ -102,6 +102,13 @@ impl Board {
                     .first()
                     .filter(|_| queues.iter().all(is_silent))
                     .and_then(|first| first.counts.clone().err());
+                let known: HashSet<_> = self.queues.iter().filter_map(remark).collect();
+                for (queue, remark) in queues.iter().filter_map(remark).filter(|new| !known.contains(new)) {
+                    tracing::warn!(
+                        target: "windlass::overview", queue = %Escaped(queue), remark = %Escaped(remark),
+                        "the counts may mislead"
+                    );
+                }
                 self.queues = queues;
             }
             Err(error) => {
@@ -175,6 +182,10 @@ impl Board {
         static EMPTY: History = History::new();
         self.histories.of(status).unwrap_or(&EMPTY)
     }
+}
+
+fn remark(status: &QueueStatus) -> Option<(&str, String)> {
+    Some((&status.queue, status.remark()?))
 }
 
 fn is_no_answer(error: &Error) -> bool {

@@ -8,6 +8,7 @@ pub(super) const REDIS: LiveFacts =
     LiveFacts { deletion_caveat: Some("this deletes the stream for all its groups"), ..TABLES };
 
 pub(super) const BULLMQ: LiveFacts = LiveFacts {
+    removal_caveat: Some("in a flow, a parent no longer waits for a deleted child"),
     deletion_caveat: Some("this also deletes the completed jobs and the job schedulers"),
     ..LiveFacts::ALL
 };

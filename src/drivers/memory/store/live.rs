@@ -84,6 +84,7 @@ impl Queue {
             stats: self.stats(),
             presence: Presence::known(!self.received_before.is_empty()),
             oldest_other: oldest.map(|time| now.saturating_duration_since(time)),
+            remark: None,
         }
     }
 }

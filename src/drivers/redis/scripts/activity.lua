@@ -1,5 +1,6 @@
 -- Returns the milliseconds since the oldest pending entry was added, and the sign of a consumer: `present`, `silent` or
--- `unknown`. A consumer that has messages reads or renews them within its lease.
+-- `unknown`. A consumer that has messages reads or renews them within its lease. If the group does not exist, also
+-- returns the other groups.
 local oldest, presence = false, 'silent'
 for _, key in ipairs(lanes()) do
   local state = groups_of(key)[group]
@@ -14,4 +15,6 @@ for _, key in ipairs(lanes()) do
     if presence == 'silent' and pending > 0 and name ~= prefix .. lease_of(name) then presence = 'unknown' end
   end
 end
-return { oldest, presence }
+local others = {}
+for name in pairs(groups[group] and {} or groups) do others[#others + 1] = name end
+return { oldest, presence, others }
