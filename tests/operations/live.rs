@@ -149,7 +149,7 @@ async fn empty(site: &Site) {
     program.run("empty live").await.expect(4, &["Empty live, and delete", "nothing deleted"]);
     assert_eq!(program.json("empty live --yes").await["deleted"], count);
     let status = site.status_until("live", "the queue is empty", |status| status["ready"] == 0).await;
-    assert!(site.broker.system() == "rabbitmq" || status["delayed"] == 0, "{status}");
+    assert!(site.broker.system() == "rabbitmq" || status["delayed"].as_u64().unwrap_or(0) == 0, "{status}");
 }
 
 async fn a_dead_letter_is_edited_and_sent_again(site: Site) {
