@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 use windlass::dead_letters::DeadLetters;
-use windlass::source::{Nack, SourceOptions};
+use windlass::source::{Health, Nack, SourceOptions};
 use windlass::{Broker, ErrorKind, Result};
 
 use crate::support::{Logs, bounded, log_to, receive};
@@ -161,6 +161,8 @@ async fn a_read_only_server_can_be_counted_and_refuses_a_source() {
     let broker = windlass::open(&format!("{url}?target_session_attrs=read-only")).await.unwrap();
     assert_eq!(broker.stats("orders").await.unwrap().ready, 0);
     assert_fails(broker.source("orders").await, ErrorKind::Refused, "`target_session_attrs`");
+    let health = broker.health().await;
+    assert!(matches!(&health, Health::NotReady { reason } if reason.contains("read-only")), "{health:?}");
 }
 
 #[tokio::test]

@@ -222,6 +222,8 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
     node.memory_alarm(true).await;
     let error = broker.publish("alarm", "{}").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unconfirmed), "{error}");
+    let health = broker.health().await;
+    assert!(matches!(&health, Health::NotReady { reason } if reason.contains("alarm")), "{health:?}");
     // A retry needs a copy of the message. It waits in the process, and does not hold up the others.
     let source = broker.source("alarm").await.unwrap();
     let failed = receive(&source).await;
@@ -234,6 +236,7 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
     assert!(report.error.is_none() && report.stats.acked >= 10, "{report:?}");
     node.memory_alarm(false).await;
     until("publishing works again", async || broker.publish("alarm", "{}").await.is_ok()).await;
+    until("the broker is ready again", async || broker.health().await == Health::Ready).await;
 
     node.memory_alarm(true).await;
     for _ in 0..3 {
