@@ -2,7 +2,7 @@
 
 mod live;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -46,6 +46,8 @@ pub(super) struct Queue {
     ready: VecDeque<Stored>,
     delayed: BTreeMap<(Instant, u64), Message>,
     in_flight: BTreeMap<u64, InFlight>,
+    /// The deliveries in `in_flight` that have a lease, by its end.
+    lease_ends: BTreeSet<(Instant, u64)>,
     pub(super) lease: Option<Duration>,
     /// True if each delivery adds to the attempt, and not only a retry.
     counts_deliveries: bool,
@@ -184,13 +186,14 @@ impl Store {
         queue.record(delivery, action, result.as_ref().err().map(Error::kind), now);
         result?;
         if let Action::Extend = action {
-            queue.in_flight.entry(delivery).and_modify(|entry| {
-                entry.leased_until = entry.lease.map(|lease| after(now, lease));
-            });
+            if let Some(entry) = queue.end_delivery(delivery) {
+                let leased_until = entry.lease.map(|lease| after(now, lease));
+                queue.start_delivery(delivery, InFlight { leased_until, ..entry });
+            }
             return Ok(());
         }
         queue.notes.remove(&delivery);
-        let settled = queue.in_flight.remove(&delivery);
+        let settled = queue.end_delivery(delivery);
         match action {
             Action::Remove => queue.acked += 1,
             Action::Requeue => settled.into_iter().for_each(|entry| queue.put_back(entry.stored)),
@@ -230,17 +233,30 @@ impl Queue {
         (now, wall): (Instant, SystemTime),
     ) -> Vec<(Message, u64)> {
         let leased_until = lease.map(|lease| after(now, lease));
-        let (mut count, mut size) = (0, 0);
-        while count < max.min(self.ready.len()) && size < bytes {
-            size += self.ready[count].message.size();
-            count += 1;
+        let (mut fetched, mut size) = (Vec::with_capacity(max.min(self.ready.len())), 0);
+        while fetched.len() < max
+            && size < bytes
+            && let Some(stored) = self.ready.pop_front()
+        {
+            size += stored.message.size();
+            let delivery = next_number();
+            fetched.push((stored.message_at(now, wall), delivery));
+            self.start_delivery(delivery, InFlight { stored, source, lease, leased_until });
         }
-        let fetched = self.ready.drain(..count).map(|stored| {
-            let (message, delivery) = (stored.message_at(now, wall), next_number());
-            self.in_flight.insert(delivery, InFlight { stored, source, lease, leased_until });
-            (message, delivery)
-        });
-        fetched.collect()
+        fetched
+    }
+
+    fn start_delivery(&mut self, delivery: u64, entry: InFlight) {
+        self.lease_ends.extend(entry.leased_until.map(|end| (end, delivery)));
+        self.in_flight.insert(delivery, entry);
+    }
+
+    fn end_delivery(&mut self, delivery: u64) -> Option<InFlight> {
+        let entry = self.in_flight.remove(&delivery)?;
+        if let Some(end) = entry.leased_until {
+            self.lease_ends.remove(&(end, delivery));
+        }
+        Some(entry)
     }
 
     /// Starts another delivery of a message in flight, which belongs to no source. `ends_first` ends the first one.
@@ -250,11 +266,13 @@ impl Queue {
         let message =
             if ends_first { message.clone().with_unsettled_deliveries(unsettled) } else { message.as_sent() };
         if ends_first {
-            self.in_flight.remove(&delivery);
+            self.end_delivery(delivery);
         }
         let (stored, second) = (Stored { position, ready_at, message: message.clone() }, next_number());
-        self.in_flight
-            .insert(second, InFlight { stored, source: next_number(), lease: None, leased_until: None });
+        self.start_delivery(
+            second,
+            InFlight { stored, source: next_number(), lease: None, leased_until: None },
+        );
         Some((message, second))
     }
 
@@ -306,43 +324,41 @@ impl Queue {
             let ((due, _), message) = entry.remove_entry();
             self.publish(message, due);
         }
-        if self.lease.is_some() {
-            self.take_back(&Ending::LeaseExpired, |entry| entry.leased_until.filter(|until| *until <= now));
+        while let Some(&(end, delivery)) = self.lease_ends.first().filter(|(end, _)| *end <= now) {
+            self.take_back(delivery, Ending::LeaseExpired, end);
         }
     }
 
     /// Returns the unsettled messages of a closed source to the queue.
     pub(super) fn take_back_from(&mut self, source: u64, now: Instant) {
-        self.take_back(&Ending::ConnectionLost, |entry| (entry.source == source).then_some(now));
+        self.disconnect(|owner| owner == source, now);
         self.received_before.remove(&source);
     }
 
     /// Returns all unsettled messages to the queue.
     pub(super) fn cut_connections(&mut self, now: Instant) {
         self.lost_before.store(next_number(), Ordering::Relaxed);
-        self.take_back(&Ending::ConnectionLost, |_| Some(now));
+        self.disconnect(|_| true, now);
     }
 
-    /// Returns the messages to the queue for which `lost_at` has a time.
-    fn take_back(&mut self, ending: &Ending, lost_at: impl Fn(&InFlight) -> Option<Instant>) {
-        let lost = self.in_flight.iter().filter_map(|(delivery, entry)| Some((lost_at(entry)?, *delivery)));
-        let mut lost: Vec<_> = lost.collect();
-        lost.sort_unstable();
-        for (at, delivery) in lost {
-            let Some(entry) = self.in_flight.remove(&delivery) else { continue };
-            let is_received = self.is_received(delivery, &entry);
-            let Stored { position, ready_at, message } = entry.stored;
-            if is_received {
-                self.history.add(message.id(), message.attempt(), ending.clone(), at);
-            }
-            self.notes.remove(&delivery);
-            let unsettled = message.unsettled_deliveries().saturating_add(1);
-            self.put_back(Stored {
-                position,
-                ready_at,
-                message: message.with_unsettled_deliveries(unsettled),
-            });
+    fn disconnect(&mut self, is_lost: impl Fn(u64) -> bool, now: Instant) {
+        let lost = self.in_flight.iter().filter(|(_, entry)| is_lost(entry.source));
+        for delivery in Vec::from_iter(lost.map(|(delivery, _)| *delivery)) {
+            self.take_back(delivery, Ending::ConnectionLost, now);
         }
+    }
+
+    /// Returns a message to the queue, because its delivery has ended without a settlement.
+    fn take_back(&mut self, delivery: u64, ending: Ending, at: Instant) {
+        let Some(entry) = self.end_delivery(delivery) else { return };
+        let is_received = self.is_received(delivery, &entry);
+        let Stored { position, ready_at, message } = entry.stored;
+        if is_received {
+            self.history.add(message.id(), message.attempt(), ending, at);
+        }
+        self.notes.remove(&delivery);
+        let unsettled = message.unsettled_deliveries().saturating_add(1);
+        self.put_back(Stored { position, ready_at, message: message.with_unsettled_deliveries(unsettled) });
     }
 
     /// Returns a delivered message to its place.
@@ -362,7 +378,6 @@ impl Queue {
 
     /// Returns the time at which the next message becomes available.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        let lease_ends = self.in_flight.values().filter_map(|entry| entry.leased_until);
-        self.delayed.keys().map(|(due, _)| *due).take(1).chain(lease_ends).min()
+        self.delayed.keys().take(1).chain(self.lease_ends.first()).map(|(due, _)| *due).min()
     }
 }

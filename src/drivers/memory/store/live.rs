@@ -62,6 +62,7 @@ impl Queue {
         if takes_all {
             self.delayed.clear();
             self.in_flight.clear();
+            self.lease_ends.clear();
             self.notes.clear();
         }
     }
