@@ -349,9 +349,13 @@ async fn a_long_outage_dead_letters_at_most_20_messages() {
     let sites = all_but_kafka().await;
     #[cfg(feature = "kafka")]
     let sites = Vec::from_iter(sites.into_iter().chain([Site::kafka().await]));
+    // The cases share one task. With the publishes of all sites at once, it would poll some only after their time limit.
+    let filling = tokio::sync::Mutex::new(());
     concurrently(&sites, async |site| {
         let count = if site.url.starts_with("sqs:") { 1_000 } else { 10_000 };
+        let turn = filling.lock().await;
         let broker = filled(site, "outage", count).await;
+        drop(turn);
         let source = broker.source("outage").await.unwrap();
         let (end, failures) = (SystemClock.now() + Duration::from_secs(seconds), Counter::default());
         let counted = failures.clone();
