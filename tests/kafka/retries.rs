@@ -12,7 +12,7 @@ use windlass::{Context, HandlerError, QueueConsumer, kafka};
 
 use crate::ack_numbers;
 use crate::support::kafka::Kafka;
-use crate::support::{Logs, log_to, receive, until};
+use crate::support::{Logs, ledger, log_to, receive, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_long_delays_holds_up_neither_a_short_one_nor_the_partition() {
@@ -33,8 +33,8 @@ async fn a_flood_of_long_delays_holds_up_neither_a_short_one_nor_the_partition()
 
 /// The bench shows the memory.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_thousand_records_that_all_fail_all_return() {
-    let (kafka, queue, count) = (Kafka::shared().await, "all-fail", 100_000);
+async fn many_records_that_all_fail_all_return() {
+    let (kafka, queue, count) = (Kafka::shared().await, "all-fail", ledger::size(20_000));
     let broker = kafka.queue(queue, 3).await;
     kafka.fill(queue, 0..count, 100).await;
     let returned = Arc::new(Mutex::new(BTreeSet::new()));
@@ -50,7 +50,9 @@ async fn a_hundred_thousand_records_that_all_fail_all_return() {
         });
     // Each worker waits for its copy, which takes long on a busy machine.
     let consumer = consumer.max_concurrent(128).start().unwrap();
-    until("all records have returned", async || returned.lock().unwrap().len() as u64 == count).await;
+    for wanted in (1..=5).map(|fifths| count * fifths / 5) {
+        until("another fifth has returned", async || returned.lock().unwrap().len() as u64 >= wanted).await;
+    }
     let stats = consumer.stop().await.stats;
     assert_eq!((stats.retried, stats.acked), (count, count));
 }

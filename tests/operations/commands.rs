@@ -8,11 +8,11 @@ use windlass::Message;
 use windlass::source::Cause;
 
 use crate::sites::{Site, numbered, on_each_broker};
-use crate::support::until_some;
+use crate::support::{ledger, until_some};
 use crate::web::Web;
 
 on_each_broker!(
-    list_summary_and_purge_agree_behind_ten_thousand_dead_letters,
+    list_summary_and_purge_agree_behind_many_dead_letters,
     dead_letters_are_found_exported_and_redriven,
     messages_are_published_counted_and_moved,
 );
@@ -24,33 +24,34 @@ fn ids(letters: &Value) -> Vec<&str> {
     ids
 }
 
-async fn list_summary_and_purge_agree_behind_ten_thousand_dead_letters(site: Site) {
-    let cause = |message: &Message| match message.id().parse().unwrap() {
+async fn list_summary_and_purge_agree_behind_many_dead_letters(site: Site) {
+    // No command may stop after 10,000. `tests/run long` has that many on each broker.
+    let similar = ledger::size(if site.url.starts_with("sqlite:") { 10_000 } else { 1_000 });
+    let (hay, all) = (500 + similar, 530 + similar);
+    let cause = |message: &Message| match message.id().parse::<u64>().unwrap() {
         0..500 => Cause::new("retry_exhausted:4").with_detail("panic: boom"),
-        number @ 500..10_500 => {
+        number if number < hay => {
             Cause::new("retry_exhausted:4").with_detail(format!("handler_error: no item {number}"))
         }
         _ => Cause::new("terminal").with_detail("declined"),
     };
-    site.fail("haystack", numbered(10_530), cause).await;
-    site.expect_counts("haystack", 0, 10_530).await;
+    site.fail("haystack", numbered(all), cause).await;
+    site.expect_counts("haystack", 0, all).await;
 
     let summary = site.program.json("dlq summary haystack").await;
     let groups =
         summary["groups"].as_array().unwrap().iter().map(|group| json!([group["count"], group["error"]]));
     assert_eq!(
         Value::from_iter(groups),
-        json!([[10_000, "handler_error: no item #"], [500, "panic: boom"], [30, "declined"]])
+        json!([[similar, "handler_error: no item #"], [500, "panic: boom"], [30, "declined"]])
     );
 
     let listed = site.program.json("dlq list haystack --cause terminal --limit 100").await;
-    assert_eq!(ids(&listed), Vec::from_iter((10_500..10_530).map(|number| number.to_string())));
+    assert_eq!(ids(&listed), Vec::from_iter((hay..all).map(|number| number.to_string())));
     let purged = site.program.feed("dlq purge haystack --cause terminal", "y\n").await;
-    purged.expect(
-        0,
-        &["has 10530 dead letters. Delete the 30 that match?", "30 of 10530 dead letters deleted"],
-    );
-    site.expect_counts("haystack", 0, 10_500).await;
+    let question = format!("has {all} dead letters. Delete the 30 that match?");
+    purged.expect(0, &[&question, &format!("30 of {all} dead letters deleted")]);
+    site.expect_counts("haystack", 0, hay).await;
 }
 
 /// Parses an exported line. Leaves out RabbitMQ's count of looks, and the width of the attempts, which BullMQ changes.
