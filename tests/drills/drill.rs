@@ -187,6 +187,17 @@ impl Drill {
         self.seen.push("refuses nothing");
     }
 
+    /// Waits until a new message is handled, for longer than [`finish`](Self::finish) does.
+    pub(crate) async fn can_be_late(&mut self) {
+        let (start, first) = (SystemClock.now(), self.traffic().next);
+        self.within(REPORT_LIMIT, "a new message is handled", || {
+            self.traffic().handled.last() >= Some(&first)
+        })
+        .await;
+        println!("late by {:.1?}", SystemClock.now() - start);
+        self.seen.push("can be late");
+    }
+
     /// Checks that the consumer ends with this cause, and that publishes fail with it for good. Returns the text for README.md.
     pub(crate) async fn ends(mut self, cause: &str) -> String {
         let report =

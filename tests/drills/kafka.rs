@@ -32,6 +32,7 @@ drills! {
     long rolling_restart "a rolling restart" => run("", roll);
     long minority "the cluster loses its majority" => run("", async |service| lose_majority(service, Busy).await);
     long idle_minority "the cluster loses its majority, while idle" => run("", async |service| lose_majority(service, Idle).await);
+    long lasting_minority "the cluster loses its majority for longer than a session" => run(BROKER_SESSION, outlast_session);
     long permission "a permission goes and returns" => run(AUTHORIZER, revoke_topic);
     long group_permission "the permission for the group goes and returns" => run(&format!("{AUTHORIZER}{BROKER_SESSION}"), revoke_group);
     long quota "a quota limits the bytes per second" => run("", throttle);
@@ -82,14 +83,14 @@ async fn create_and_read(service: &Service<'_>) -> String {
 }
 
 async fn crash_all(service: &Service<'_>, load: Load) -> String {
-    let (site, (mut drill, second)) = (service.site, service.start("", load).await);
+    let (site, (mut drill, second)) = (service.site, service.start(long_session(service), load).await);
     drill.stops(service.once(async { site.cluster.nodes.iter().for_each(|node| node.server.kill()) })).await;
     service.once(site.restart(&ALL)).await;
     second.finish(drill).await
 }
 
 async fn freeze_all(service: &Service<'_>) -> String {
-    let (site, (mut drill, second)) = (service.site, service.start("", Busy).await);
+    let (site, (mut drill, second)) = (service.site, service.start(long_session(service), Busy).await);
     let nodes = &site.cluster.nodes;
     drill.stops(service.once(async { nodes.iter().for_each(|node| node.server.freeze()) })).await;
     service.once(async { nodes.iter().for_each(|node| node.server.thaw()) }).await;
@@ -118,13 +119,26 @@ async fn roll(service: &Service<'_>) -> String {
     second.finish(drill).await
 }
 
-/// The last broker still replies, but it cannot take over without a controller.
 async fn lose_majority(service: &Service<'_>, load: Load) -> String {
-    let (site, (mut drill, second)) = (service.site, service.start("", load).await);
-    let lost = [Coordinator, Leader];
+    let (mut drill, second) = service.start(long_session(service), load).await;
+    restart_majority(service, &mut drill).await;
+    second.finish(drill).await
+}
+
+/// After its session, a classic member forgets its id. The brokers still know that id, and wait for it.
+async fn outlast_session(service: &Service<'_>) -> String {
+    let (mut drill, second) = service.start(session(service), Busy).await;
+    restart_majority(service, &mut drill).await;
+    assert!(!service.is_classic() || service.logs.count("session timed out") > 0);
+    drill.can_be_late().await;
+    second.finish(drill).await
+}
+
+/// The last broker still replies, but it cannot take over without a controller.
+async fn restart_majority(service: &Service<'_>, drill: &mut Drill) {
+    let (site, lost) = (service.site, [Coordinator, Leader]);
     drill.stops(service.once(async { lost.iter().for_each(|role| site.node(*role).server.kill()) })).await;
     service.once(site.restart(&lost)).await;
-    second.finish(drill).await
 }
 
 async fn revoke_topic(service: &Service<'_>) -> String {
@@ -208,7 +222,12 @@ const BROKER_SESSION: &str = "
     group.consumer.session.timeout.ms=10000";
 
 fn session(service: &Service<'_>) -> &'static str {
-    if service.name.starts_with("classic") { SESSION } else { "" }
+    if service.is_classic() { SESSION } else { "" }
+}
+
+/// On a slow machine, an outage and the restart of the brokers would outlast the usual session of 45 s.
+fn long_session(service: &Service<'_>) -> &'static str {
+    if service.is_classic() { "&session.timeout.ms=180000" } else { "" }
 }
 
 /// Runs a drill, or the process that [`crash_child`] starts. That process runs `crashed_peer`, which must stay `long`.

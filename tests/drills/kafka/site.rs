@@ -155,6 +155,10 @@ impl Service<'_> {
         format!("kafka://{hosts}?group={name}&client.id={name}&{member}{parameters}")
     }
 
+    pub(super) fn is_classic(&self) -> bool {
+        self.name.starts_with("classic")
+    }
+
     /// Waits until all services are at this step, and until one of them has run the event.
     pub(super) async fn once(&self, event: impl Future<Output = ()>) {
         let number = self.events.fetch_add(1, Ordering::Relaxed) + 1;
