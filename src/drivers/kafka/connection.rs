@@ -44,8 +44,8 @@ const QUOTA_PATIENCE: Duration = Duration::from_secs(10);
 /// The least time between two warnings about a quota for logins.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time in which all brokers learn of a new topic.
-const PROPAGATION: Duration = Duration::from_secs(3);
+/// The time in which all brokers learn of a new topic, also busy ones.
+const PROPAGATION: Duration = Duration::from_secs(10);
 
 /// The parts that all clients of a broker share.
 pub(super) struct Cluster {
@@ -110,6 +110,16 @@ impl Cluster {
     /// Returns true if some brokers may not know yet that a topic exists.
     pub(super) fn is_new(&self, topic: &str) -> bool {
         lock(&self.new_topics).get(topic).is_some_and(|until| SystemClock.now() < *until)
+    }
+
+    /// Returns the error for a failed request. A [new](Self::is_new) topic is not missing, so the request can be repeated.
+    pub(super) fn failed(&self, request: Request<'_>, cause: KafkaError) -> Error {
+        match request.failed(cause) {
+            error if error.kind() == ErrorKind::NotFound && self.is_new(request.topic) => {
+                request.failed(KafkaError::MetadataFetch(Code::LeaderNotAvailable))
+            }
+            error => error,
+        }
     }
 
     fn warn_of_quota(&self, error: &Error) {
@@ -413,16 +423,10 @@ pub(super) fn partitions<T: Send + Sync>(
     let count = || -> KafkaResult<i32> {
         let metadata = client.fetch_metadata(Some(request.topic), limit)?;
         match metadata.topics().first().map(|topic| (topic.error(), topic.partitions().len())) {
-            Some((Some(error), _))
-                if Code::from(error) == Code::UnknownTopicOrPartition
-                    && client.context().cluster.is_new(request.topic) =>
-            {
-                Err(KafkaError::MetadataFetch(Code::LeaderNotAvailable))
-            }
             Some((Some(error), _)) => Err(KafkaError::MetadataFetch(error.into())),
             Some((None, count @ 1..)) => Ok(count as i32),
             _ => Err(KafkaError::MetadataFetch(Code::LeaderNotAvailable)),
         }
     };
-    count().map_err(|error| request.failed(error))
+    count().map_err(|error| client.context().cluster.failed(request, error))
 }

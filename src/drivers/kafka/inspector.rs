@@ -260,8 +260,8 @@ impl<'a> Inspector<'a> {
         topic: &Topic,
         send: impl Fn(&Arc<Plain>, Duration) -> KafkaResult<T>,
     ) -> Result<T> {
-        let request = Request::read(self.operation, topic);
-        self.ask(topic, |client, limit| send(client, limit).map_err(|error| request.failed(error)))
+        let (cluster, request) = (&self.clients.cluster, Request::read(self.operation, topic));
+        self.ask(topic, |client, limit| send(client, limit).map_err(|error| cluster.failed(request, error)))
     }
 
     pub(super) fn ask<T>(
