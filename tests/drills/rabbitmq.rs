@@ -204,13 +204,27 @@ async fn set_policy(site: &Site, definition: serde_json::Value) {
     site.manage("PUT", "/api/policies/{}/drill", Some(policy)).await;
 }
 
+/// Sets the time after which the broker tries again to deliver a retry that its queue has refused.
+async fn resend_after(site: &Site, milliseconds: u32) {
+    let call =
+        format!("application:set_env(rabbit, dead_letter_worker_publisher_confirm_timeout, {milliseconds}).");
+    for node in site.nodes() {
+        node.ctl(&["eval", &call]).await;
+    }
+}
+
 async fn fill_queue(site: &Site, logs: &Logs) -> String {
+    resend_after(site, 5_000).await;
     let mut drill = site.start(logs, Load::Busy).await;
     let backlog = drill.add_backlog().await;
     set_policy(site, json!({"max-length": 100, "overflow": "reject-publish"})).await;
     drill.refuses("full").await;
+    // Some of these retries are due while the queue is full.
+    let retries = logs.count("will be retried");
+    until("more messages fail", async || logs.count("will be retried") >= retries + 20).await;
     site.manage("DELETE", "/api/policies/{}/drill", None).await;
     drill.until_handled(backlog).await;
+    resend_after(site, 180_000).await;
     drill.finish().await
 }
 
