@@ -110,7 +110,7 @@ async fn a_frozen_broker_ends_every_call() {
     broker.publish("frozen", "{}").await.unwrap();
     let source = broker.source("frozen").await.unwrap();
     let delivery = receive(&source).await;
-    node.freeze().await;
+    node.freeze();
     let calls = async {
         assert!(broker.publish("frozen", "{}").await.is_err());
         assert!(broker.stats("frozen").await.is_err());

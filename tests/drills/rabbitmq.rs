@@ -75,7 +75,7 @@ async fn restart(site: &Site, logs: &Logs, load: Load) -> String {
 
 async fn freeze(site: &Site, logs: &Logs) -> String {
     let mut drill = site.start_on_first(logs, Load::Busy).await;
-    drill.stops(site.first().freeze()).await;
+    drill.stops(async { site.first().freeze() }).await;
     site.first().thaw();
     drill.finish().await
 }
@@ -95,7 +95,7 @@ async fn freeze_leader(site: &Site, logs: &Logs, load: Load) -> String {
     if load == Load::Busy {
         drill.keep_one_in_flight().await;
     }
-    drill.warns(site.first().freeze()).await;
+    drill.warns(async { site.first().freeze() }).await;
     until_replaced(site).await;
     let seen = drill.finish().await;
     site.first().thaw();

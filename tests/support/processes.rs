@@ -3,11 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-/// A process. `state` is the letter that `ps` prints, such as `T` for stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Process {
-    pub(crate) group: u32,
-    pub(crate) state: char,
+    group: u32,
 }
 
 impl Process {
@@ -21,7 +19,7 @@ impl Process {
         let state = fields.next()?.chars().next()?;
         let group = fields.nth(1)?.parse().ok()?;
         let threads = || fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-        (!matches!(state, 'Z' | 'X') || threads() > 1).then_some(Self { group, state })
+        (!matches!(state, 'Z' | 'X') || threads() > 1).then_some(Self { group })
     }
 }
 

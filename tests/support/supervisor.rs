@@ -29,6 +29,15 @@ end() {
     done
     pid=
 }
+# One thread takes the signal. On a busy machine, the others still answer until that one has had its turn.
+freeze() {
+    for _ in $(seq 3000); do
+        signal STOP
+        grep -Eqs "\) [RS] ([0-9]+ )?$pid " /proc/[0-9]*/task/*/stat || return 0
+        sleep 0.01
+    done
+    exit 1
+}
 leave() {
     end
     # Killed processes may still write a last file.
@@ -51,8 +60,12 @@ while read -r word; do
         end
         echo done
         ;;
-    *)
-        signal "$word"
+    STOP)
+        freeze
+        echo done
+        ;;
+    CONT)
+        signal CONT
         echo done
         ;;
     esac
@@ -97,7 +110,7 @@ impl Supervisor {
         self.ask("KILL");
     }
 
-    /// Freezes all processes of the server.
+    /// Freezes all processes of the server, and returns when none of their threads runs.
     pub(crate) fn freeze(&mut self) {
         self.ask("STOP");
     }

@@ -217,14 +217,8 @@ impl Node {
     }
 
     /// Freezes the node: its connections stay open, and nothing answers.
-    pub(crate) async fn freeze(&self) {
-        let group = {
-            let mut run = self.run.lock().unwrap();
-            run.supervisor.freeze();
-            run.group.expect("the node is not killed")
-        };
-        let stopped = || processes_of_group(group).iter().all(|process| process.state == 'T');
-        until("the node has stopped", || async { stopped() }).await;
+    pub(crate) fn freeze(&self) {
+        self.run.lock().unwrap().supervisor.freeze();
     }
 
     /// Continues a frozen node.
