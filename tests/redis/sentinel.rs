@@ -12,6 +12,14 @@ async fn watch(primary: &Server, line: &str) -> Server {
     start(&["--sentinel", &format!("sentinel monitor shop 127.0.0.1 {} 1", primary.port()), line]).await
 }
 
+/// Lets a Sentinel name another primary. In one request, so that no client finds the service unknown in between.
+async fn redirect(sentinel: &Server, primary: &Server) {
+    let mut both = redis::pipe();
+    both.cmd("SENTINEL").arg(&["REMOVE", "shop"]);
+    both.cmd("SENTINEL").arg(&["MONITOR", "shop", "127.0.0.1"]).arg(primary.port()).arg(1);
+    both.exec_async(&mut plain(sentinel).await).await.unwrap();
+}
+
 #[tokio::test]
 async fn publishers_and_sources_follow_a_failover() {
     let primary = start(&["--repl-diskless-sync-delay", "0"]).await;
@@ -101,10 +109,7 @@ async fn an_idle_source_leaves_a_primary_that_still_runs() {
     broker.create_queue("orders").await.unwrap();
     let receiving = start_waiting(&old, &broker.source("orders").await.unwrap()).await;
     run::<()>(&plain(&new).await, "XADD orders * body lamp").await;
-    let mut both = redis::pipe();
-    both.cmd("SENTINEL").arg(&["REMOVE", "shop"]);
-    both.cmd("SENTINEL").arg(&["MONITOR", "shop", "127.0.0.1"]).arg(new.port()).arg(1);
-    both.exec_async(&mut plain(&sentinel).await).await.unwrap();
+    redirect(&sentinel, &new).await;
     assert_eq!(receiving.await.unwrap().message.body(), "lamp");
 }
 
@@ -117,9 +122,7 @@ async fn a_frozen_sentinel_delays_neither_connecting_nor_a_failover() {
     let early = windlass::open(&url).await.unwrap();
     run::<()>(&plain(&new).await, "XADD orders * body lamp").await;
     frozen.freeze();
-    let redis = plain(&healthy).await;
-    run::<()>(&redis, "SENTINEL REMOVE shop").await;
-    run::<()>(&redis, &format!("SENTINEL MONITOR shop 127.0.0.1 {} 1", new.port())).await;
+    redirect(&healthy, &new).await;
     let follows = until_at_most(Duration::from_millis(4_500), async || early.stats("orders").await.ok());
     assert!(follows.await.is_some());
     windlass::open(&format!("{url}?startup_timeout_ms=4500")).await.unwrap();
