@@ -1,7 +1,7 @@
 //! A gateway in front of the simulator. It records requests, and plays the parts of AWS that the simulator lacks.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
@@ -32,6 +32,8 @@ pub(crate) type Reply = (u16, String);
 
 pub(crate) enum Rule {
     Pass,
+    /// Passes the request at this time.
+    PassAt(Instant),
     /// Replies without the simulator.
     Reply(Reply),
     /// Follows the rule with another input.
@@ -101,6 +103,10 @@ impl Gateway {
             let passed = pass(simulator, headers, body);
             let (status, text) = match rule {
                 Rule::Pass | Rule::Instead(..) => passed.await,
+                Rule::PassAt(time) => {
+                    SystemClock.sleep_until(time).await;
+                    passed.await
+                }
                 Rule::Reply(reply) => reply,
                 Rule::Starve => {
                     SystemClock.sleep(wait).await;

@@ -41,6 +41,19 @@ async fn concurrent_publishes_share_requests() {
     assert_eq!(queue.count().await, 300);
 }
 
+/// The server needs 12 s for all of them, and a publish has 10 s.
+#[tokio::test]
+async fn a_burst_waits_for_a_slow_server() {
+    let (queue, mut free_at) = (Plain::new("slow-server").await, SystemClock.now());
+    let gateway = Gateway::start(move |_| {
+        free_at = free_at.max(SystemClock.now()) + Duration::from_millis(120);
+        Rule::PassAt(free_at)
+    });
+    let broker = gateway.await.broker();
+    broker.publish_all(&queue.name, ["{}"; 1_000]).try_collect::<()>().await.unwrap();
+    assert_eq!(queue.count().await, 1_000);
+}
+
 #[tokio::test]
 async fn large_messages_fit_their_requests_and_a_bad_one_fails_alone() {
     let (queue, broker) = (Plain::new("sizes").await, broker(shared_server().await));

@@ -153,7 +153,7 @@ impl Outlet for Sender {
     type Link = String;
 
     /// SQS takes 1 MiB, but servers that imitate it may take only 256 KiB. Each batch needs an HTTP connection.
-    const LIMITS: Limits = Limits { messages: BATCH, bytes: 256 << 10, batches: 100, first_capacity: 1_000 };
+    const LIMITS: Limits = Limits { messages: BATCH, bytes: 256 << 10, batches: 100, first_capacity: 50 };
 
     async fn connect(&self) -> Result<String> {
         self.connection.url("publish", &self.queue).await

@@ -207,8 +207,10 @@ impl<I: Item, C> Backlog<I, C> {
         self.unconfirmed -= items.len();
         if took > self.time_limit / 4 {
             self.capacity = self.capacity.saturating_sub(items.len()).max(self.limits.first_capacity);
-        } else if took < self.time_limit / 32 && is_needed && is_confirmed {
-            self.capacity = (self.capacity + 3 * items.len()).min(self.limits.messages * self.limits.batches);
+        } else if took < self.time_limit / 16 && is_needed && is_confirmed {
+            // In one round trip, the capacity grows fourfold or twofold. So a batch stays within an eighth of the limit.
+            let added = if took < self.time_limit / 32 { 3 * items.len() } else { items.len() };
+            self.capacity = (self.capacity + added).min(self.limits.messages * self.limits.batches);
         }
     }
 }

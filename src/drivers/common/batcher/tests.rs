@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::join_all;
 
+use super::backlog::Backlog;
 use super::{Batcher, Item, Limits, Outlet};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -115,6 +116,26 @@ async fn a_burst_fails_only_if_the_broker_is_silent() {
     let count = |kind| errors.iter().filter(|error| **error == Some(kind)).count();
     let sent = requests.concat().len();
     assert_eq!((count(ErrorKind::Unconfirmed), count(ErrorKind::Disconnected), sent), (31, 69, 31));
+}
+
+#[test]
+fn more_messages_are_in_flight_for_a_distant_broker_but_not_for_a_slow_one() {
+    for (milliseconds, expected) in [(20, [4, 16, 40]), (400, [4, 8, 16]), (1_000, [4, 4, 4])] {
+        let (mut now, took) = (SystemClock.now(), Duration::from_millis(milliseconds));
+        let mut backlog = Backlog::new(Limits { first_capacity: 4, ..Fake::LIMITS }, LIMIT, now);
+        for _ in 0..100 {
+            backlog.push("a", (), now);
+        }
+        let in_flight = [(); 3].map(|()| {
+            let batches = Vec::from_iter(std::iter::from_fn(|| backlog.take(now)));
+            now += took;
+            for batch in &batches {
+                backlog.finish(&batch.items, true, batch.sent_at, now);
+            }
+            batches.iter().map(|batch| batch.items.len()).sum::<usize>()
+        });
+        assert_eq!(in_flight, expected, "{milliseconds} ms");
+    }
 }
 
 #[test]
