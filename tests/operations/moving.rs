@@ -31,7 +31,12 @@ async fn a_move_from_redis_to_rabbitmq_that_is_killed_three_times_loses_nothing(
         assert!(child.try_wait().unwrap().is_none(), "the move ended before kill {kill}");
         child.kill().await.unwrap();
     }
-    let last = program.run("move orders orders.dlq").await;
+    let child = program.start("move orders orders.dlq");
+    // Each wait has its own bound, so a large ledger may be slow, but not stuck.
+    for tenths in 4..=10 {
+        until("the last move goes on", async || arrived().await >= total * tenths / 10).await;
+    }
+    let last = finish(child).await;
     last.expect(0, &["moved from orders to orders.dlq on another broker (rabbitmq)"]);
     assert!(!last.notes.contains("unknown variable"), "{last:?}");
     from.expect_counts("orders", 0, 0).await;
