@@ -132,7 +132,7 @@ async fn build_from_git() {
 
 /// One test for both, because they share their builds.
 #[tokio::test]
-#[ignore = "compiles for minutes; `tests/run` runs it"]
+#[ignore = "compiles for minutes; `tests/run long` runs it"]
 async fn the_program_of_the_readme_runs_from_the_package_and_from_a_git_url() {
     build_from_the_package().await;
     build_from_git().await;
