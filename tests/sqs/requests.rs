@@ -1,5 +1,6 @@
 //! The number of requests for publishing, for a backlog and for an empty queue.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 use windlass::clock::{Clock, SystemClock};
+use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 use windlass::{ErrorKind, Message, MessageSource};
 
@@ -52,6 +54,24 @@ async fn a_burst_waits_for_a_slow_server() {
     let broker = gateway.await.broker();
     broker.publish_all(&queue.name, ["{}"; 1_000]).try_collect::<()>().await.unwrap();
     assert_eq!(queue.count().await, 1_000);
+}
+
+/// The server needs 10 s for all of them, and each try of a request has 3 s.
+#[tokio::test]
+async fn a_scan_returns_its_messages_to_a_slow_server() {
+    let (queue, mut free_at) = (Plain::new("slow-scan-dlq").await, SystemClock.now());
+    let gateway = Gateway::start(move |call| {
+        if call.action != "ChangeMessageVisibilityBatch" {
+            return Rule::Pass;
+        }
+        free_at = free_at.max(SystemClock.now()) + Duration::from_millis(250);
+        Rule::PassAt(free_at)
+    });
+    let broker = gateway.await.broker();
+    broker.publish_all(&queue.name, ["{}"; 400]).try_collect::<()>().await.unwrap();
+    let letters = DeadLetters::new(&broker, "slow-scan");
+    assert_eq!(letters.scan(|_| ControlFlow::Continue(())).await.unwrap().done, 400);
+    assert_eq!(broker.stats(&queue.name).await.unwrap().ready, 400);
 }
 
 #[tokio::test]

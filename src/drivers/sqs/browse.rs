@@ -56,7 +56,7 @@ async fn receive_all(
     let (lease, mut renewed_at, mut width) = (deliveries.receiver.lease, SystemClock.now(), 1);
     while visitor.wanted() > 0 {
         if SystemClock.now() - renewed_at > lease / 3 {
-            deliveries.settle(held).await?.into_iter().collect::<Result<()>>()?;
+            deliveries.settle_all(held).await?.into_iter().collect::<Result<()>>()?;
             check_leases(SystemClock.now() - renewed_at, lease)?;
             renewed_at = SystemClock.now();
         }

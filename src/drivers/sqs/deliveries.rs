@@ -26,6 +26,7 @@ use super::publisher::{MAX_BYTES, Publisher, seconds};
 use super::queue::Queue;
 use super::receiver::Receiver;
 use crate::clock::{Clock, SystemClock};
+use crate::drivers::common::window::is_unknown;
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -36,6 +37,12 @@ pub(super) const BATCH: usize = 10;
 
 /// The number of batches that are settled at once.
 const BATCHES: usize = 64;
+
+/// The number of batches in the first round of [`Deliveries::settle_all`].
+const FIRST_BATCHES: usize = 4;
+
+/// A round that is quicker than this can be twice as large, and still fit the 3 s of a try.
+const QUICK_ROUND: Duration = Duration::from_secs(1);
 
 /// The longest time between the request for a message and its next delivery.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(43_200);
@@ -89,8 +96,29 @@ impl Deliveries {
     pub(super) async fn requeue(&self, tokens: impl IntoIterator<Item = Token>) -> Result<()> {
         let requeues: Vec<_> = tokens.into_iter().map(|token| (token, Action::Requeue)).collect();
         // A stale message has returned by itself.
-        let mut errors = self.settle(&requeues).await?.into_iter().filter_map(Result::err);
+        let mut errors = self.settle_all(&requeues).await?.into_iter().filter_map(Result::err);
         errors.find(|error| error.kind() != ErrorKind::Stale).map_or(Ok(()), Err)
+    }
+
+    /// Settles any number of messages, in rounds that are as large as the server can answer in time.
+    pub(super) async fn settle_all(&self, mut rest: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let (mut results, mut batches) = (Vec::with_capacity(rest.len()), FIRST_BATCHES);
+        while !rest.is_empty() {
+            let (round, later) = rest.split_at(rest.len().min(batches * BATCH));
+            let started_at = SystemClock.now();
+            let settled = self.settle(round).await?;
+            // In an outage, each further round would wait as long. The other messages return when their leases end.
+            if let Some(Err(error)) = settled.first()
+                && settled.iter().all(|result| result.as_ref().is_err_and(is_unknown))
+            {
+                return Err(error.clone());
+            }
+            results.extend(settled);
+            rest = later;
+            let is_quick = SystemClock.now() - started_at < QUICK_ROUND;
+            batches = if is_quick { batches * 2 } else { batches / 2 }.clamp(FIRST_BATCHES, BATCHES);
+        }
+        Ok(results)
     }
 
     pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
