@@ -84,6 +84,10 @@ pub(super) fn run(consumer: &Consumer, has_ended: impl Fn() -> bool) {
             }
         }
         let result = committer.commit(consumer, &feeds);
+        // Only a reply ends the silence of the coordinator. A commit without offsets would send nothing, and seem to succeed.
+        if result.as_ref().is_err_and(is_unanswered) {
+            renew_at = SystemClock.now();
+        }
         for waiter in waiters {
             drop(waiter.send(result.clone())); // the caller may have given up
         }
@@ -115,10 +119,7 @@ impl Committer {
         identify_before_renewal(group, feeds);
         lock(&shared.commits.pending_since).get_or_insert(SystemClock.now());
         let result = self.commit_changes(consumer, feeds);
-        if !result
-            .as_ref()
-            .is_err_and(|error| matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected))
-        {
+        if !result.as_ref().is_err_and(is_unanswered) {
             *lock(&shared.commits.pending_since) = None;
         }
         *lock(&shared.commits.failure) = result.clone().err();
@@ -194,7 +195,7 @@ fn changes(feed: &Feed) -> Vec<Change<'_>> {
     let changed = assignment.partitions.values_mut().filter(|partition| partition.needs_commit());
     let changes = changed.map(|partition| {
         partition.committed.take_if(|committed| *committed != partition.checkpoint);
-        // A renewal that fails waits for the next one.
+        // A renewal that is refused waits for the next one.
         (partition.last_sent_offset, partition.needs_renewal) = (partition.checkpoint.offset(), false);
         Change { feed, ownership: Arc::clone(&partition.ownership), checkpoint: partition.checkpoint.clone() }
     });
@@ -223,6 +224,10 @@ fn send(consumer: &Consumer, changes: &[Change<'_>], metadata: &[String]) -> Kaf
         }
     }
     Ok(())
+}
+
+fn is_unanswered(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected)
 }
 
 fn is_about_topic(error: &KafkaError) -> bool {
