@@ -190,6 +190,7 @@ impl Drill {
     /// Waits until a new message is handled, for longer than [`finish`](Self::finish) does.
     pub(crate) async fn can_be_late(&mut self) {
         let (start, first) = (SystemClock.now(), self.traffic().next);
+        self.traffic().is_paused = false;
         self.within(REPORT_LIMIT, "a new message is handled", || {
             self.traffic().handled.last() >= Some(&first)
         })

@@ -101,9 +101,13 @@ async fn freeze_all(service: &Service<'_>) -> String {
 /// The broker does not return.
 async fn lose(role: Role, load: Load, event: fn(&Server)) -> String {
     run("", async |service| {
-        let (site, (drill, second)) = (service.site, service.start("", load).await);
+        let (site, (mut drill, second)) = (service.site, service.start("", load).await);
         service.once(async { event(&site.node(role).server) }).await;
         service.once(site.until_replaced()).await;
+        // An idle publisher may still know only the old leader, and gives that 12 s to reply.
+        if matches!((role, load), (Leader, Idle)) {
+            drill.can_be_late().await;
+        }
         second.finish(drill).await
     })
     .await
