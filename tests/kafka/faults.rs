@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
-use rdkafka::mocking::{MockCluster, MockCoordinator};
+use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::source::Health;
 
 use crate::steps::bodies;
 use crate::support::kafka::Kafka;
-use crate::support::{Logs, Ports, log_to, receive, until, until_at_most, until_some};
+use crate::support::{Logs, Ports, log_to, receive, until, until_some};
 use crate::{ack_numbers, number};
 
 /// Only the mock cluster of librdkafka can refuse a commit on request.
@@ -49,36 +49,6 @@ async fn counting_follows_a_coordinator_that_has_moved() {
     ];
     cluster.request_errors(RDKafkaApiKey::OffsetFetch, &moves);
     assert_eq!(broker.stats("orders").await.unwrap().ready, 1);
-}
-
-/// librdkafka ends no session during a rebalance. So only the commits show this outage, and the source has nothing new to commit.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_dies_in_a_rebalance_is_reported_despite_a_short_session() {
-    let cluster = MockCluster::new(2).unwrap();
-    for queue in ["orders", "refunds"] {
-        for topic in ["", ".billing.retry", ".billing.dlq"].map(|suffix| format!("{queue}{suffix}")) {
-            cluster.create_topic(&topic, 1, 1).unwrap();
-            cluster.partition_leader(&topic, 0, Some(1)).unwrap();
-        }
-    }
-    cluster.coordinator(MockCoordinator::Group("billing".into()), 2).unwrap();
-    let url = format!("kafka://{}?group=billing&session.timeout.ms=6000", cluster.bootstrap_servers());
-    let broker = windlass::open(&url).await.unwrap();
-    let (orders, refunds) = tokio::try_join!(broker.source("orders"), broker.source("refunds")).unwrap();
-    broker.publish("orders", "0").await.unwrap();
-    ack_numbers(&orders, [0]).await;
-    until("the commit arrives", async || broker.stats("orders").await.unwrap().ready == 0).await;
-
-    cluster.broker_down(2).unwrap();
-    drop(refunds); // starts the rebalance
-    let outage = until_at_most(Duration::from_secs(90), async || orders.receive().await.err()).await;
-    let outage = outage.expect("the outage is reported").to_string();
-    assert!(outage.contains("the coordinator of the group does not reply"), "{outage}");
-
-    cluster.broker_up(2).unwrap();
-    broker.publish("orders", "1").await.unwrap();
-    let is_new = async || orders.receive().await.is_ok_and(|delivery| number(&delivery.message) == 1);
-    until("the source receives again", is_new).await;
 }
 
 /// The cases share a broker, because its start is slow. The runtime has one thread, so a blocking call would show.

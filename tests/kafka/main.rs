@@ -8,6 +8,7 @@ mod cli;
 mod commits;
 mod conformance;
 mod connections;
+mod coordinators;
 #[cfg(feature = "json")]
 mod copies;
 mod dead_letters;

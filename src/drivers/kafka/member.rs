@@ -35,10 +35,13 @@ use super::feed::Feed;
 use super::names::{Role, Topic};
 use super::threads::{Thread, lock, panicked};
 use crate::clock::{Clock, SystemClock, within};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The longest wait for a join. A group waits 45 s for a member that has crashed.
 const JOIN_LIMIT: Duration = Duration::from_secs(60);
+
+/// The time without a reply from the coordinator that counts as an outage. A new one is elected sooner.
+const SILENCE_LIMIT: Duration = Duration::from_secs(15);
 
 /// The members of a broker.
 #[derive(Default)]
@@ -64,6 +67,8 @@ struct Shared {
     roster: Mutex<Roster>,
     status: watch::Sender<Status>,
     commits: Requests,
+    /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
+    revoking_since: Mutex<Option<Instant>>,
     resigns: AtomicBool,
 }
 
@@ -113,6 +118,7 @@ impl Members {
             roster: Mutex::new(Roster { feeds: vec![Arc::clone(feed)], changed_at: now, attached: 1 }),
             status: watch::Sender::new(Status::Joining),
             commits: Requests::default(),
+            revoking_since: Mutex::default(),
             resigns: false.into(),
         });
         let parts = (Arc::clone(clients), Arc::clone(&shared));
@@ -139,6 +145,19 @@ impl Shared {
             Status::Failing(error) => Some(error.clone()),
             Status::Joining | Status::Joined => None,
         }
+    }
+
+    fn lost_coordinator(&self) -> Error {
+        let text = "the coordinator of the group does not reply; check that most brokers and controllers run";
+        Error::new(ErrorKind::Disconnected, "receive")
+            .with_message(text)
+            .with_context("group", &self.first.group)
+    }
+
+    /// Returns an error if the session is held up by a commit that gets no reply.
+    fn stalled_revocation(&self) -> Option<Error> {
+        let waited = SystemClock.now().saturating_duration_since((*lock(&self.revoking_since))?);
+        (waited.min(self.commits.age()) >= SILENCE_LIMIT).then(|| self.lost_coordinator())
     }
 
     fn fail(&self, error: Error) {
@@ -170,7 +189,7 @@ impl Member {
 
     /// Returns the reason why the member gets no partitions.
     pub(super) fn health(&self) -> Result<()> {
-        match (self.thread.has_ended(), self.shared.failure()) {
+        match (self.thread.has_ended(), self.shared.failure().or_else(|| self.shared.stalled_revocation())) {
             (true, failure) => Err(failure.unwrap_or_else(panicked).with_transient(false)),
             (false, failure) => failure.map_or(Ok(()), |error| Err(error.with_transient(true))),
         }

@@ -113,7 +113,7 @@ impl Committer {
         Self { limit: LONGEST_TEXT, accepted: 0, warn_at: None }
     }
 
-    /// Commits the partitions that have changed. Blocks, at most until the session of the member ends.
+    /// Commits the partitions that have changed. Blocks, and can do so until a coordinator that has died is replaced.
     pub(super) fn commit(&mut self, consumer: &Consumer, feeds: &[Arc<Feed>]) -> Result<()> {
         let group @ Group { shared, .. } = &consumer.context().inner;
         identify_before_renewal(group, feeds);

@@ -140,6 +140,7 @@ impl Group {
             true
         });
 
+        *lock(&self.shared.revoking_since) = Some(SystemClock.now());
         let mut committer = lock(&self.committer);
         let is_committed = || !each(|partition| !partition.is_committed());
         // A mere renewal gets one try.
@@ -153,6 +154,7 @@ impl Group {
             let text = "partitions move without a last commit, so some records will be handled again";
             tracing::warn!(target: LOG, partitions = ?moved, error = %Escaped(Chain(&error)), "{}", Escaped(&text));
         }
+        *lock(&self.shared.revoking_since) = None;
         for feed in &feeds {
             feed.remove(|id| moved[&feed.topic.name].contains(&id));
         }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::orphans::Orphans;
 use super::rebalance::{Consumer, Group, load};
-use super::{Shared, Status, committer};
+use super::{SILENCE_LIMIT, Shared, Status, committer};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::common::logs::with_logs;
 use crate::drivers::kafka::LOG;
@@ -38,9 +38,6 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time after which partitions whose progress cannot be read get a warning, and the time between warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The time without a reply from the coordinator that counts as an outage. A new one is elected sooner.
-const SILENCE_LIMIT: Duration = Duration::from_secs(15);
 
 /// The reason why a consumer cannot go on.
 enum End {
@@ -340,10 +337,7 @@ impl Session<'_> {
         } else if failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Refused) {
             // Only an assignment shows that a refusal has ended.
         } else if is_dropped || silence >= SILENCE_LIMIT {
-            let text =
-                "the coordinator of the group does not reply; check that most brokers and controllers run";
-            let error = Error::new(ErrorKind::Disconnected, "receive").with_message(text);
-            self.shared.fail(error.with_context("group", &self.shared.first.group));
+            self.shared.fail(self.shared.lost_coordinator());
         } else if failure.is_some() {
             self.shared.status.send_replace(Status::Joined);
         }
