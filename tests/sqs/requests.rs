@@ -1,5 +1,6 @@
 //! The number of requests for publishing, for a backlog and for an empty queue.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 use windlass::{ErrorKind, Message, MessageSource};
 
-use crate::gateway::{Gateway, Rule, error};
+use crate::gateway::{Call, Gateway, Rule, error};
 use crate::plain::Plain;
 use crate::support::{receive, until};
 use crate::{broker, shared_server, url};
@@ -72,6 +73,26 @@ async fn a_scan_returns_its_messages_to_a_slow_server() {
     let letters = DeadLetters::new(&broker, "slow-scan");
     assert_eq!(letters.scan(|_| ControlFlow::Continue(())).await.unwrap().done, 400);
     assert_eq!(broker.stats(&queue.name).await.unwrap().ready, 400);
+}
+
+/// Each further round would wait as long as the first.
+#[tokio::test]
+async fn a_scan_stops_returning_its_messages_to_a_silent_server() {
+    let queue = Plain::new("silent-scan-dlq").await;
+    let is_return = |call: &Call| call.input["Entries"][0]["VisibilityTimeout"] == 0;
+    let gateway = Gateway::start(move |call| match is_return(call) {
+        true => Rule::PassAt(SystemClock.now() + Duration::from_secs(600)),
+        false => Rule::Pass,
+    })
+    .await;
+    let broker = gateway.broker();
+    broker.publish_all(&queue.name, ["{}"; 100]).try_collect::<()>().await.unwrap();
+    let scanned = DeadLetters::new(&broker, "silent-scan").scan(|_| ControlFlow::Continue(())).await;
+    assert_eq!(scanned.unwrap_err().kind(), ErrorKind::Timeout);
+    let returns = gateway.calls("ChangeMessageVisibilityBatch").into_iter().filter(is_return);
+    let batches: HashSet<_> = returns.map(|call| call.input["Entries"].to_string()).collect();
+    assert_eq!(batches.len(), 4, "only the first round is sent");
+    assert_eq!(queue.count().await, 100);
 }
 
 #[tokio::test]
