@@ -136,7 +136,8 @@ async fn a_distant_queue_of_each_type_is_scanned_and_stays_whole() {
             assert!(!has_pages || requests < 1_000, "{requests} requests for {queue}");
         }
         let letters = DeadLetters::new(&site.broker, queue);
-        assert_eq!(letters.clone().id("2999").purge().await.unwrap().done, 1);
+        let purged = letters.clone().id("2999").purge().await.unwrap();
+        assert_eq!(purged.done, 1, "{queue}: {purged:?}");
         assert_eq!(letters.count().await.unwrap(), 2_999, "{queue}");
     }
 }
