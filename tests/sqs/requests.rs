@@ -44,17 +44,22 @@ async fn concurrent_publishes_share_requests() {
     assert_eq!(queue.count().await, 300);
 }
 
-/// The server needs 12 s for all of them, and a publish has 10 s.
+/// The server needs 12 s for all of them, and each try of a request has 3 s.
 #[tokio::test]
 async fn a_burst_waits_for_a_slow_server() {
     let (queue, mut free_at) = (Plain::new("slow-server").await, SystemClock.now());
+    let (waited, waits) = std::sync::mpsc::channel();
     let gateway = Gateway::start(move |_| {
         free_at = free_at.max(SystemClock.now()) + Duration::from_millis(120);
+        waited.send(free_at - SystemClock.now()).unwrap();
         Rule::PassAt(free_at)
     });
     let broker = gateway.await.broker();
     broker.publish_all(&queue.name, ["{}"; 1_000]).try_collect::<()>().await.unwrap();
-    assert_eq!(queue.count().await, 1_000);
+    let longest = waits.try_iter().max().unwrap();
+    assert!(longest < Duration::from_secs(3), "a request has waited for {longest:?}");
+    // Other tests can hold up the simulator for the rest of a try. The next try then stores its messages again.
+    assert!(queue.count().await >= 1_000);
 }
 
 /// The server needs 10 s for all of them, and each try of a request has 3 s.
