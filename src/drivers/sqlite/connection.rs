@@ -90,7 +90,7 @@ impl File {
         self.identities.get(1).map(|(path, _)| &**path)
     }
 
-    /// Fails if the path no longer leads to the open file. Its commits would then be lost silently.
+    /// Fails if the path no longer leads to the open file. Its commits would then be lost silently, so this rolls back.
     ///
     /// The file is not opened again, because other connections may still use the same log for the old file.
     pub(super) fn check_place(&mut self) -> Outcome<()> {
@@ -100,6 +100,7 @@ impl File {
         };
         if !self.has_moved && self.identities.iter().any(is_gone) {
             self.has_moved = true;
+            self.roll_back();
             // Makes a moved file whole, and keeps the old log from damaging a new file.
             if let Err(error) = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
                 tracing::warn!(target: LOG, error = %Escaped(error), "cannot empty the log of a moved file");
@@ -155,7 +156,9 @@ impl File {
         checked.inspect_err(|_| self.roll_back())
     }
 
-    pub(super) fn commit(&self) -> Outcome<()> {
+    pub(super) fn commit(&mut self) -> Outcome<()> {
+        // Calls that have started after the check in `begin` may have joined the transaction.
+        self.check_place()?;
         self.run("COMMIT").inspect_err(|_| self.roll_back()).map_err(|failure| match failure {
             Failure::Sqlite(error) if error.sqlite_error_code() == Some(ErrorCode::SystemIoFailure) => {
                 Failure::Uncertain(error)

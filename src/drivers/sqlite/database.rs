@@ -169,3 +169,36 @@ impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Outcome<T> + Send> Work for Repl
         let _ = reply.send((outcome.and_then(|()| output.unwrap_or(Err(Failure::Closed))), work));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{Access, Call, Database, Failure};
+    use crate::drivers::sqlite::{fuzz, queues};
+
+    /// A publish can join a transaction that has begun while the file was still in its place.
+    #[tokio::test]
+    async fn no_work_is_confirmed_if_the_file_moves_during_its_transaction() {
+        let folder = std::env::temp_dir().join(format!("windlass-{}", uuid::Uuid::new_v4()));
+        fs::create_dir(&folder).unwrap();
+        let (path, moved) = (folder.join("queue.db"), folder.join("moved.db"));
+        let database =
+            Database::start(&fuzz::options(&format!("sqlite://{}", path.display())).unwrap()).unwrap();
+        queues::create(&database, "orders").await.unwrap();
+
+        let target = moved.clone();
+        let outcome = database.try_run(Call::new("publish", Access::Durable), move |transaction| {
+            fs::rename(&path, &target).unwrap();
+            transaction.execute("INSERT INTO windlass_queues (name) VALUES ('late')", [])
+        });
+        let outcome = outcome.await;
+        assert!(matches!(outcome, Err(Failure::Moved)), "{outcome:?}");
+        database.close().await;
+
+        let count = "SELECT count(*) FROM windlass_queues";
+        let found = rusqlite::Connection::open(moved).unwrap().query_row(count, [], |row| row.get(0));
+        assert_eq!(found, Ok(2), "the moved file has `orders` and its dead letters, but not the failed work");
+        fs::remove_dir_all(folder).unwrap();
+    }
+}
