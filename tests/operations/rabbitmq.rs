@@ -1,5 +1,6 @@
 //! The commands on queues of RabbitMQ that another client has created.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use lapin::BasicProperties;
@@ -10,7 +11,7 @@ use windlass::dead_letters::DeadLetters;
 use crate::program::Program;
 use crate::sites::{Site, numbered};
 use crate::support::rabbit::{Node, QueueType, Raw, Series};
-use crate::support::{Direction, Proxy, receive, until};
+use crate::support::{Direction, Logs, Proxy, log_to, receive, until};
 
 async fn raw(site: &Site) -> Raw {
     Raw::connect(&site.url.replace("amqp10:", "amqp:")).await
@@ -140,4 +141,25 @@ async fn a_distant_queue_of_each_type_is_scanned_and_stays_whole() {
         assert_eq!(purged.done, 1, "{queue}: {purged:?}");
         assert_eq!(letters.count().await.unwrap(), 2_999, "{queue}");
     }
+}
+
+#[tokio::test]
+async fn a_scan_warns_if_its_messages_have_not_returned() {
+    let (site, node, logs) = (Site::rabbitmq().await, Node::shared().await, Logs::default());
+    let (proxy, _logging) = (Proxy::start(node.amqp_port()), log_to(logs.clone()));
+    let url = site.url.replace(&format!(":{}", node.amqp_port()), &format!(":{}", proxy.port()));
+    raw(&site).await.declare("orders.dlq", QueueType::Classic, FieldTable::default()).await;
+    site.fill("orders.dlq", numbered(3)).await;
+    let letters = DeadLetters::new(&windlass::open(&url).await.unwrap(), "orders");
+    assert_eq!(letters.list().await.unwrap().len(), 3);
+    assert_eq!(logs.count("can miss them"), 0, "{}", logs.text());
+
+    let stall = |_| {
+        proxy.stall(Direction::ToBroker, true);
+        ControlFlow::Continue(())
+    };
+    assert_eq!(letters.scan(stall).await.unwrap().done, 3);
+    assert_eq!(logs.count("can miss them"), 1, "{}", logs.text());
+    proxy.stall(Direction::ToBroker, false);
+    until("the messages return", async || letters.count().await.unwrap() == 3).await;
 }

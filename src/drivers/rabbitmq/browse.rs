@@ -87,18 +87,24 @@ pub(super) async fn scan(
     };
     if seen > 0 {
         let limit = SETTLING_TIME * 5 + REQUEUE_TIME * u32::try_from(seen).unwrap_or(u32::MAX);
-        let found = count_until(&reader.channel, queue, limit, are_back).await;
         // Only quorum queues that do not count requeues can delay them.
-        if !profile.counts_requeues
-            && found.is_some_and(|found| {
-                found.consumer_count() == 0 && found.message_count() as usize + seen <= total
-            })
-        {
-            tracing::warn!(
+        let are_delayed = |found: &lapin::Queue| {
+            !profile.counts_requeues
+                && found.consumer_count() == 0
+                && found.message_count() as usize + seen <= total
+        };
+        match count_until(&reader.channel, queue, limit, are_back).await {
+            Some(found) if are_delayed(&found) => tracing::warn!(
                 target: LOG, queue,
                 "the browsed messages are not ready again; if the queue has the setting `delayed-retry-type`, browsing has \
                  delayed them"
-            );
+            ),
+            Some(_) => {}
+            None => tracing::warn!(
+                target: LOG, queue,
+                "the browsed messages may still be on their way back, so a redrive or a purge can miss them; check the \
+                 count of the queue afterwards"
+            ),
         }
     }
     let _ = reader.answer(reader.channel.close(200, "".into())).await;
