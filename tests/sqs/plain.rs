@@ -1,5 +1,7 @@
 //! Queues that the SDK alone creates and uses, as another program would.
 
+use std::collections::HashSet;
+
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::operation::send_message::builders::SendMessageFluentBuilder;
 use aws_sdk_sqs::types::Message;
@@ -75,6 +77,19 @@ impl Plain {
     /// Receives messages until the redrive policy has moved them all.
     pub(crate) async fn exhaust(&self) {
         while self.try_peek().await.is_some() {}
+    }
+
+    /// Receives all messages, and leaves them in flight.
+    pub(crate) async fn take_bodies(&self) -> HashSet<String> {
+        let request = self.client.receive_message().queue_url(&self.url).max_number_of_messages(10);
+        let (request, mut bodies) = (request.visibility_timeout(600), HashSet::new());
+        loop {
+            let messages = request.clone().send().await.unwrap().messages.unwrap_or_default();
+            if messages.is_empty() {
+                return bodies;
+            }
+            bodies.extend(messages.into_iter().filter_map(|message| message.body));
+        }
     }
 
     /// Returns the number of messages in any state.

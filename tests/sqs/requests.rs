@@ -55,11 +55,12 @@ async fn a_burst_waits_for_a_slow_server() {
         Rule::PassAt(free_at)
     });
     let broker = gateway.await.broker();
-    broker.publish_all(&queue.name, ["{}"; 1_000]).try_collect::<()>().await.unwrap();
+    let bodies: HashSet<_> = (0..1_000).map(|number| number.to_string()).collect();
+    broker.publish_all(&queue.name, bodies.clone()).try_collect::<()>().await.unwrap();
     let longest = waits.try_iter().max().unwrap();
     assert!(longest < Duration::from_secs(3), "a request has waited for {longest:?}");
     // Other tests can hold up the simulator for the rest of a try. The next try then stores its messages again.
-    assert!(queue.count().await >= 1_000);
+    assert_eq!(queue.take_bodies().await, bodies);
 }
 
 /// The server needs 10 s for all of them, and each try of a request has 3 s.
