@@ -17,6 +17,7 @@ mod foreign;
 mod gate;
 mod hosted;
 mod java;
+mod late_broker;
 mod ledger;
 mod live_groups;
 mod mixed;

@@ -9,7 +9,7 @@ use super::admin::Settings;
 use super::browse::{Reader, scan};
 use super::checks::is_missing;
 use super::clients::Clients;
-use super::connection::Cluster;
+use super::connection::{Change, Cluster};
 use super::driver::KafkaDriver;
 use super::message::{Outgoing, caveats};
 use super::names::{Names, Role, Topics, topic_of};
@@ -123,7 +123,8 @@ impl Kafka {
     async fn create(&self, queue: &str) -> Result<()> {
         let mut missing = Vec::new();
         for (topic, role) in self.managed_topics(queue)? {
-            if !self.exists(&topic, role).await? {
+            // A broker that lags would still list a deleted topic.
+            if self.clients.cluster.is_recent(&topic, Change::Deleted) || !self.exists(&topic, role).await? {
                 missing.push((topic, role));
             }
         }
@@ -145,7 +146,7 @@ impl Kafka {
             };
             admin.create(&topic, role, &main, replicas.and_then(Replicas::for_copies)).await?;
             self.until_exists(&topic, role, true).await?;
-            self.clients.cluster.note_topic(&topic, true);
+            self.clients.cluster.note_topic(&topic, Change::Created);
         }
         Ok(())
     }
@@ -160,8 +161,8 @@ impl Kafka {
         });
         let admin = self.clients.admin().await?;
         for (topic, role) in topics {
-            self.clients.cluster.note_topic(&topic, false);
             admin.delete(&topic, role).await?;
+            self.clients.cluster.note_topic(&topic, Change::Deleted);
             self.until_exists(&topic, role, false).await?;
         }
         Ok(())

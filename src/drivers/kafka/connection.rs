@@ -44,7 +44,7 @@ const QUOTA_PATIENCE: Duration = Duration::from_secs(10);
 /// The least time between two warnings about a quota for logins.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time in which all brokers learn of a new topic, also busy ones.
+/// The time in which all brokers learn that a topic was created or deleted, also busy ones.
 const PROPAGATION: Duration = Duration::from_secs(10);
 
 /// The parts that all clients of a broker share.
@@ -58,8 +58,14 @@ pub(super) struct Cluster {
     /// True once a client has connected, which shows that the settings fit the port.
     has_connected: AtomicBool,
     quota_warned_at: Mutex<Option<Instant>>,
-    /// The topics that this broker has just created, each with the time by which all brokers know it.
-    new_topics: Mutex<HashMap<String, Instant>>,
+    /// The last change that this broker has made to each topic, and the time by which all brokers know of it.
+    changes: Mutex<HashMap<String, (Change, Instant)>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Change {
+    Created,
+    Deleted,
 }
 
 impl Cluster {
@@ -78,7 +84,7 @@ impl Cluster {
             failure: Mutex::default(),
             has_connected: AtomicBool::new(false),
             quota_warned_at: Mutex::default(),
-            new_topics: Mutex::default(),
+            changes: Mutex::default(),
         }))
     }
 
@@ -101,21 +107,25 @@ impl Cluster {
     }
 
     /// Notes that this broker has created or deleted a topic.
-    pub(super) fn note_topic(&self, topic: &str, exists: bool) {
-        let (mut topics, now) = (lock(&self.new_topics), SystemClock.now());
-        topics.retain(|name, until| name != topic && now < *until);
-        topics.extend(exists.then(|| (topic.into(), after(now, PROPAGATION))));
+    pub(super) fn note_topic(&self, topic: &str, change: Change) {
+        let (mut changes, now) = (lock(&self.changes), SystemClock.now());
+        changes.retain(|_, (_, until)| now < *until);
+        changes.insert(topic.into(), (change, after(now, PROPAGATION)));
     }
 
-    /// Returns true if some brokers may not know yet that a topic exists.
-    pub(super) fn is_new(&self, topic: &str) -> bool {
-        lock(&self.new_topics).get(topic).is_some_and(|until| SystemClock.now() < *until)
+    /// Returns true if some brokers may not know yet of this change to a topic.
+    pub(super) fn is_recent(&self, topic: &str, change: Change) -> bool {
+        lock(&self.changes)
+            .get(topic)
+            .is_some_and(|(last, until)| *last == change && SystemClock.now() < *until)
     }
 
-    /// Returns the error for a failed request. A [new](Self::is_new) topic is not missing, so the request can be repeated.
+    /// Returns the error for a failed request. A [new](Self::is_recent) topic is not missing, so the request can be repeated.
     pub(super) fn failed(&self, request: Request<'_>, cause: KafkaError) -> Error {
         match request.failed(cause) {
-            error if error.kind() == ErrorKind::NotFound && self.is_new(request.topic) => {
+            error
+                if error.kind() == ErrorKind::NotFound && self.is_recent(request.topic, Change::Created) =>
+            {
                 request.failed(KafkaError::MetadataFetch(Code::LeaderNotAvailable))
             }
             error => error,

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::{Checkpoint, LONGEST_TEXT};
 use super::clients::Clients;
-use super::connection::{Context, partitions, persist};
+use super::connection::{Change, Context, partitions, persist};
 use super::errors::Request;
 use super::feed::Feed;
 use super::names::{Role, Topic};
@@ -104,7 +104,7 @@ impl<'a> Inspector<'a> {
                 // A commit could reach the next topic with this name.
                 Some(Err(error))
                     if error.kind() == ErrorKind::NotFound
-                        && !self.clients.cluster.is_new(&feed.topic.name) =>
+                        && !self.clients.cluster.is_recent(&feed.topic.name, Change::Created) =>
                 {
                     feed.fail(error)
                 }
