@@ -9,7 +9,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use windlass::clock::{Clock, SystemClock};
 
+const SASL_HANDSHAKE: i16 = 17;
 const SASL_AUTHENTICATE: i16 = 36;
+const ILLEGAL_SASL_STATE: i16 = 34;
 const SASL_AUTHENTICATION_FAILED: i16 = 58;
 
 /// The response to a login above the quota.
@@ -38,6 +40,7 @@ struct State {
     quota: Option<(usize, Refusal)>,
     admitted: Vec<Instant>,
     logins: Vec<Login>,
+    refuses_handshakes_until: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -67,6 +70,15 @@ impl Gate {
         (state.quota, state.admitted) = (Some((logins, refusal)), vec![SystemClock.now(); logins]);
     }
 
+    /// Replies to handshakes as a broker does to a renewal that comes too soon.
+    pub(crate) fn refuse_handshakes_until(&self, end: Instant) {
+        self.state.lock().unwrap().refuses_handshakes_until = Some(end);
+    }
+
+    fn refuses_handshake(&self) -> bool {
+        self.state.lock().unwrap().refuses_handshakes_until.is_some_and(|end| SystemClock.now() < end)
+    }
+
     pub(crate) fn logins(&self) -> Vec<Login> {
         self.state.lock().unwrap().logins.clone()
     }
@@ -91,8 +103,15 @@ impl Gate {
             loop {
                 let mut request = vec![0; requests.read_u32().await? as usize];
                 requests.read_exact(&mut request).await?;
+                let key = (&request[..]).get_i16();
+                if key == SASL_HANDSHAKE && self.refuses_handshake() {
+                    // The correlation id, the error, and no mechanisms.
+                    return Ok(framed(
+                        &[&request[4..8], &ILLEGAL_SASL_STATE.to_be_bytes(), &[0; 4]].concat(),
+                    ));
+                }
                 // The client acknowledges a failed login with OAUTHBEARER in a request without a token.
-                if (&request[..]).get_i16() == SASL_AUTHENTICATE && !request.ends_with(&[0, 0, 0, 1, 1]) {
+                if key == SASL_AUTHENTICATE && !request.ends_with(&[0, 0, 0, 1, 1]) {
                     match self.judge(&request, is_renewal) {
                         Some(Refusal::Text(text)) => return io::Result::Ok(failure(&request, text)),
                         Some(Refusal::Close) => return Ok(Vec::new()),

@@ -5,6 +5,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use windlass::ErrorKind::{Disconnected, Invalid, Unauthorized};
+use windlass::clock::{Clock, SystemClock};
 use windlass::connection::Settings;
 use windlass::source::Nack;
 use windlass::{Broker, Connector};
@@ -81,6 +82,20 @@ async fn a_change_of_topics_that_outlasts_its_token_gets_a_new_one() {
     };
     tokio::try_join!(broker.create_queue("outlast"), admit).unwrap();
     assert_eq!(broker.stats("outlast.dlq").await.unwrap().ready, 0);
+}
+
+/// A broker refuses two renewals of a login within 1 s, which a token near its end causes.
+#[tokio::test]
+async fn a_refused_handshake_is_repeated_on_a_port_that_has_accepted_the_login() {
+    let secured = Secured::shared().await;
+    secured.kafka.queue("soon", 1).await;
+    let (gate, broker) = (secured.gate("soon"), open_with_tokens("soon", "", 600.0).await);
+    broker.publish("soon", "lamp").await.unwrap();
+    // This outlasts the first try of a request.
+    let end = SystemClock.now() + Duration::from_secs(3);
+    gate.refuse_handshakes_until(end);
+    assert_eq!(broker.stats("soon").await.unwrap().ready, 1);
+    assert!(end <= SystemClock.now(), "`stats` has needed no new login");
 }
 
 /// Begins each step with an exhausted quota, and returns the log. The listener, queue and group have one name.

@@ -37,7 +37,7 @@ const LISTENERS: [(&str, &str); 15] = [
 ];
 
 /// Further listeners with logins, which have a [`Gate`] behind their proxy.
-const GATED: [&str; 5] = ["extensions", "outlast", "quota", "quotacloses", "blame"];
+const GATED: [&str; 6] = ["extensions", "outlast", "soon", "quota", "quotacloses", "blame"];
 
 fn all_listeners() -> impl Iterator<Item = (&'static str, &'static str)> {
     LISTENERS.into_iter().chain(GATED.map(|name| (name, "SASL_PLAINTEXT")))

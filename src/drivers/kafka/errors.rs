@@ -140,8 +140,9 @@ fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     ))
 }
 
-/// Returns the error for a failed connection, or `None` if the code is about something else.
-pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
+/// Returns the error for a failed connection, or `None` if the code is about something else. A client that
+/// `has_connected` before shows that the settings fit the port.
+pub(super) fn of_connection(code: Code, reason: &str, has_connected: bool) -> Option<Error> {
     let error = |kind, fix: &str| Error::new(kind, "connect").with_message(format!("{reason}{fix}"));
     let permanent = |fix| error(ErrorKind::Disconnected, fix).with_transient(false);
     Some(match code {
@@ -152,9 +153,11 @@ pub(super) fn of_connection(code: Code, reason: &str) -> Option<Error> {
         Code::Authentication if reason.contains("Local: Authentication failure") => return None,
         // librdkafka also uses this code if the connection ends during the handshake.
         Code::Authentication if reason.contains("handshake failed: Local:") => disconnected(reason),
-        Code::Authentication if reason.contains("not valid in current SASL state") => {
-            error(ErrorKind::Unauthorized, "; remove the login, or choose a port with SASL")
-        }
+        Code::Authentication if reason.contains("not valid in current SASL state") => match has_connected {
+            // A broker refuses two renewals of a login within 1 s, which a token near its end causes.
+            true => disconnected(reason),
+            false => error(ErrorKind::Unauthorized, "; remove the login, or choose a port with SASL"),
+        },
         Code::Authentication if reason.starts_with("Failed to acquire") => error(ErrorKind::Unauthorized, ""),
         Code::Authentication if reason.contains("supported mechanisms") => {
             error(ErrorKind::Unauthorized, "; set `sasl.mechanism`")
@@ -237,7 +240,7 @@ mod tests {
 
     #[test]
     fn only_the_response_to_a_login_can_name_a_quota() {
-        let kind = |reason| of_connection(Code::Authentication, reason).map(|error| error.kind());
+        let kind = |reason| of_connection(Code::Authentication, reason, false).map(|error| error.kind());
         let over = "sasl_ssl://kafka:9098/1: SASL authentication error: [446c81dc]: Too many connects";
         assert_eq!(kind(over), Some(ErrorKind::Disconnected));
         let wrong = "sasl_ssl://quota:9098/1: SASL authentication error: [446c81dc]: Access denied";
