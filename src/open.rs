@@ -216,3 +216,38 @@ impl fmt::Debug for Connector {
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, "open").with_message(text)
 }
+
+#[cfg(all(test, feature = "sqlite"))]
+mod tests {
+    use std::time::Duration;
+
+    use crate::clock::{SystemClock, within};
+
+    /// Unit tests have the fallbacks of macOS and Windows, so no inotify wakes this source.
+    #[tokio::test]
+    async fn polling_wakes_a_sqlite_source_for_the_commit_of_another_connection() {
+        let folder = std::env::temp_dir().join(format!("windlass-{}", uuid::Uuid::new_v4()));
+        std::fs::create_dir(&folder).unwrap();
+        let url = format!("sqlite://{}", folder.join("queue.db").display());
+        let consuming = super::open(&url).await.unwrap();
+        consuming.create_queue("orders").await.unwrap();
+        let publishing = super::open(&url).await.unwrap();
+        let source = consuming.source("orders").await.unwrap();
+
+        for item in ["lamp", "desk", "sofa"] {
+            let publish = async {
+                // These writes wait behind the fetch that finds the queue empty.
+                consuming.create_queues(["first", "second"]).await.unwrap();
+                publishing.publish("orders", item).await.unwrap();
+            };
+            let receive = within(&SystemClock, Duration::from_secs(180), source.receive());
+            let delivery = tokio::join!(receive, publish).0.expect("a poll finds the message").unwrap();
+            assert_eq!(delivery.message.body(), item);
+            source.ack(delivery.receipt).await.unwrap();
+        }
+
+        consuming.close().await.unwrap();
+        publishing.close().await.unwrap();
+        std::fs::remove_dir_all(folder).unwrap();
+    }
+}

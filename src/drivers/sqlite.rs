@@ -1,7 +1,8 @@
 #![doc = include_str!("../guide/brokers/sqlite.md")]
 
 mod backend;
-#[cfg_attr(not(target_os = "linux"), path = "sqlite/no_bell.rs")]
+// The unit tests poll, as macOS and Windows do. Those in `tests/sqlite` use inotify.
+#[cfg_attr(any(test, not(target_os = "linux")), path = "sqlite/no_bell.rs")]
 mod bell;
 mod browse;
 mod changes;
@@ -24,6 +25,7 @@ mod queues;
 mod retention;
 mod schema;
 mod space;
+mod thread;
 mod transaction;
 mod turns;
 mod waiters;

@@ -8,6 +8,7 @@ mod conformance;
 mod copies;
 mod dead_letters;
 mod disk;
+mod exit;
 mod files;
 mod guide;
 mod inbox;

@@ -204,6 +204,9 @@ impl File {
     /// Closes one file at a time. SQLite 3.51.0 and 3.51.1 can deadlock if two threads close the same one.
     pub(super) fn close(self) {
         static CLOSING: Mutex<()> = Mutex::new(());
+        if let Some(wal) = self.wal.as_ref().filter(|_| !self.has_moved) {
+            wal.copy_before_close(&self.connection);
+        }
         let _alone = CLOSING.lock().unwrap_or_else(PoisonError::into_inner);
         drop(self);
     }

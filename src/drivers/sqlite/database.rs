@@ -5,17 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
 
-use super::LOG;
 use super::errors::{Failure, Outcome};
 use super::jobs::{Access, Jobs, Ticket, Work};
 use super::options::{LOCK_LIMIT, Options};
+use super::thread::WorkerThread;
 use super::transaction::Transaction;
-use super::worker::Worker;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::common::logs::with_logs;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
 const SOURCE_LIMIT: Duration = Duration::from_secs(8);
@@ -43,22 +40,14 @@ impl Call {
 pub(super) struct Database {
     jobs: Arc<Jobs>,
     path: PathBuf,
-    ended: CancellationToken,
+    worker: Arc<WorkerThread>,
 }
 
 impl Database {
     pub(super) fn start(options: &Options) -> Result<Self> {
-        let (jobs, ended) = (Arc::<Jobs>::default(), CancellationToken::new());
-        let (worker, guard) = (Worker::new(options.clone(), Arc::clone(&jobs)), ended.clone().drop_guard());
-        let thread = std::thread::Builder::new().name("windlass-sqlite".into()).spawn(with_logs(move || {
-            worker.run();
-            drop(guard);
-        }));
-        thread.map_err(|error| {
-            let text = "cannot start a thread; raise the limit for processes";
-            Error::new(ErrorKind::Other, "open").with_message(text).with_source(error)
-        })?;
-        Ok(Self { jobs, path: options.path.clone(), ended })
+        let jobs = Arc::<Jobs>::default();
+        let worker = WorkerThread::start(options, Arc::clone(&jobs))?;
+        Ok(Self { jobs, path: options.path.clone(), worker })
     }
 
     /// Runs `work` in a transaction, which other work may share. The first poll decides its place in the order. Dropping
@@ -120,16 +109,7 @@ impl Database {
 
     /// Waits until the worker has done its jobs, and has closed the file.
     pub(super) async fn close(&self) {
-        self.jobs.close();
-        if within(&SystemClock, SOURCE_LIMIT, self.ended.cancelled()).await.is_none() {
-            tracing::warn!(target: LOG, "the file is still busy; it is closed in the background");
-        }
-    }
-}
-
-impl Drop for Database {
-    fn drop(&mut self) {
-        self.jobs.close();
+        self.worker.stop().await;
     }
 }
 
@@ -179,6 +159,7 @@ mod tests {
 
     /// A publish can join a transaction that has begun while the file was still in its place.
     #[tokio::test]
+    #[cfg_attr(windows, ignore = "an open file cannot be moved")]
     async fn no_work_is_confirmed_if_the_file_moves_during_its_transaction() {
         let folder = std::env::temp_dir().join(format!("windlass-{}", uuid::Uuid::new_v4()));
         fs::create_dir(&folder).unwrap();

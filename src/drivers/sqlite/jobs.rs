@@ -132,7 +132,7 @@ impl Jobs {
     }
 
     /// Ends the current or the next [`wait`](Self::wait).
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
+    #[cfg_attr(any(test, not(target_os = "linux")), allow(dead_code))]
     pub(super) fn interrupt(&self) {
         self.lock().is_interrupted = true;
         self.arrived.notify_one();

@@ -31,13 +31,14 @@ fn room_within(free: u64, log: u64) -> u64 {
 }
 
 /// Returns the free bytes of the disk, if its file system reports them.
-#[cfg(unix)]
+#[cfg(all(unix, not(test)))]
 fn available(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok().filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-#[cfg(not(unix))]
+/// The unit tests use this fallback on every system.
+#[cfg(any(test, not(unix)))]
 fn available(_: &Path) -> Option<u64> {
     None
 }

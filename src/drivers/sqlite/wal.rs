@@ -88,6 +88,25 @@ impl Wal {
         }
     }
 
+    /// Copies the log into the file before its connections close.
+    ///
+    /// SQLite does that only for the last connection, and only if it may write. Of two processes that exit together, each
+    /// can take the other for the last.
+    pub(super) fn copy_before_close(&self, writer: &Connection) {
+        let lock = Transaction::new_unchecked(writer, TransactionBehavior::Immediate);
+        match lock.map_err(Failure::from).and_then(|_lock| self.copy()) {
+            // A connection that is still in a transaction closes later.
+            Ok(_) | Err(Failure::Busy) => {}
+            Err(failure) => {
+                let error = failure.explain("checkpoint", &self.path);
+                tracing::warn!(
+                    target: LOG, error = %Escaped(Chain(&error)),
+                    "cannot move the write-ahead log into the file; keep both together",
+                );
+            }
+        }
+    }
+
     fn restart(&mut self, writer: &Connection, size: u64) -> Outcome<()> {
         let lock = Transaction::new_unchecked(writer, TransactionBehavior::Immediate)?;
         let is_copied = self.checkpoint(size)?;
