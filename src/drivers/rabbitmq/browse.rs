@@ -93,7 +93,7 @@ pub(super) async fn scan(
                 && found.consumer_count() == 0
                 && found.message_count() as usize + seen <= total
         };
-        match count_until(&reader.channel, queue, limit, are_back).await {
+        match reader.wait_for_requeues(total, limit, are_back).await {
             Some(found) if are_delayed(&found) => tracing::warn!(
                 target: LOG, queue,
                 "the browsed messages are not ready again; if the queue has the setting `delayed-retry-type`, browsing has \
@@ -120,6 +120,27 @@ struct Reader<'a> {
 impl Reader<'_> {
     async fn answer<T>(&self, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
         self.channel.answer("browse", command).await
+    }
+
+    /// Waits until `are_back`. The `limit` starts again whenever the queue grows towards `total`, because a classic queue
+    /// requeues each message separately, and a busy one is slow at that.
+    async fn wait_for_requeues(
+        &self,
+        total: usize,
+        limit: Duration,
+        are_back: impl Fn(&lapin::Queue) -> bool,
+    ) -> Option<lapin::Queue> {
+        let mut length = 0;
+        loop {
+            let has_grown = |found: &lapin::Queue| total.min(found.message_count() as usize) > length;
+            let found =
+                count_until(&self.channel, self.queue, limit, |found| are_back(found) || has_grown(found))
+                    .await?;
+            if are_back(&found) {
+                return Some(found);
+            }
+            length = found.message_count() as usize;
+        }
     }
 
     /// Takes up to `count` messages. Returns none only if the queue is empty.
