@@ -20,6 +20,7 @@ mod peer;
 mod probes;
 mod profile;
 mod publisher;
+mod requeues;
 mod returns;
 mod subscription;
 

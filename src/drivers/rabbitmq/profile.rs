@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use lapin::types::{AMQPValue, ShortString};
 
 use super::peer::Version;
+use super::requeues::Round;
 use crate::drivers::common::amqp::DELIVERY_LIMIT;
 use crate::message::Message;
 
@@ -138,6 +139,14 @@ impl Profile {
             Kind::Classic => i32::MAX,
             // In a quorum queue, a consumer with a higher priority takes over. That must stay possible.
             _ => 1,
+        }
+    }
+
+    pub(super) fn requeue_round(&self) -> Round {
+        match self.kind {
+            Kind::Classic => Round::Unlimited,
+            _ if self.version >= Some([4, 3, 0]) => Round::PerConsumer,
+            _ => Round::Small,
         }
     }
 

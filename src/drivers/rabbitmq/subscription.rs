@@ -40,6 +40,8 @@ const SHARED_BLAME: u32 = Message::SUSPICIOUS;
 pub(super) struct Token {
     pub(super) generation: u64,
     pub(super) tag: u64,
+    /// The number of the consumer that has received the message, or 0 after `basic.get`.
+    pub(super) consumer: u64,
     /// The message, if a plain requeue would do harm.
     pub(super) kept: Option<Message>,
     /// True for a copy, which has reached the queue with another routing key than the original.
@@ -76,6 +78,7 @@ impl Ceiling {
 
 struct Deliveries {
     consumer: Consumer,
+    number: u64,
     /// True if the consumer ends after the messages that are on their way.
     is_cancelled: bool,
     has_delivered: bool,
@@ -109,6 +112,8 @@ pub(super) struct Subscription {
     pub(super) is_starting: bool,
     /// True if the source keeps the order of its messages.
     pub(super) is_ordered: bool,
+    /// The shortest time in which a consumer has started. Like a round of requeues, that takes two requests and a commit.
+    pub(super) round_time: Option<Duration>,
     /// False if the last message was a first delivery. The queue delivers returned messages before those.
     pub(super) may_have_returns: bool,
     /// True after a fixed consumer has tried to get all returned messages.
@@ -168,6 +173,7 @@ impl Subscription {
             before: 0,
             is_starting: false,
             is_ordered: false,
+            round_time: None,
             may_have_returns: true,
             has_sought_returns: false,
             grows_at: None,
@@ -186,7 +192,12 @@ impl Subscription {
             self.before = self.acks.unsettled.keys().next_back().copied().unwrap_or(0);
         }
         self.events += 1;
-        self.consumers.push(Deliveries { consumer, is_cancelled: false, has_delivered: false });
+        self.consumers.push(Deliveries {
+            consumer,
+            number: self.events,
+            is_cancelled: false,
+            has_delivered: false,
+        });
         self.is_starting = false;
         self.signals.wake_by_ref();
     }
@@ -264,22 +275,22 @@ impl Subscription {
             let mut arrived = Vec::new();
             // With several consumers, only a round that finds nothing shows that no earlier tag is missing.
             while self.poll_consumers(&mut arrived) && self.consumers.len() > 1 {}
-            arrived.sort_by_key(|delivery| delivery.delivery_tag);
-            arrived.into_iter().for_each(|delivery| self.accept(delivery));
+            arrived.sort_by_key(|(delivery, _)| delivery.delivery_tag);
+            arrived.into_iter().for_each(|(delivery, consumer)| self.accept(delivery, consumer));
         }
         self.ended.as_ref()
     }
 
     /// Forgets consumers that have ended. Returns true if messages have arrived.
-    fn poll_consumers(&mut self, arrived: &mut Vec<Delivery>) -> bool {
+    fn poll_consumers(&mut self, arrived: &mut Vec<(Delivery, u64)>) -> bool {
         let (waker, before) = (Waker::from(Arc::clone(&self.signals)), arrived.len());
-        self.consumers.retain_mut(|Deliveries { consumer, is_cancelled, has_delivered }| {
+        self.consumers.retain_mut(|Deliveries { consumer, number, is_cancelled, has_delivered }| {
             self.ended = Some(loop {
                 match consumer.poll_next_unpin(&mut Context::from_waker(&waker)) {
                     Poll::Pending => return true,
                     Poll::Ready(Some(Ok(delivery))) => {
                         *has_delivered = true;
-                        arrived.push(delivery);
+                        arrived.push((delivery, *number));
                     }
                     Poll::Ready(Some(Err(error))) => break classify("receive", &error),
                     Poll::Ready(None) if *is_cancelled => return false,
@@ -303,7 +314,7 @@ impl Subscription {
         self.pushed.first().map(Message::unsettled_deliveries).max(self.last_failures)
     }
 
-    pub(super) fn accept(&mut self, delivery: Delivery) {
+    pub(super) fn accept(&mut self, delivery: Delivery, consumer: u64) {
         let Reading { tenure, safe_requeues, has_dead_letters, .. } = self.reading;
         self.events += 1;
         if !delivery.redelivered {
@@ -321,7 +332,7 @@ impl Subscription {
             || is_requeued_as_copy(&message, safe_requeues);
         let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
         self.acks.deliver(tag);
-        self.pushed.push(message, Token { generation: self.generation, tag, kept, is_rerouted });
+        self.pushed.push(message, Token { generation: self.generation, tag, consumer, kept, is_rerouted });
     }
 
     pub(super) fn has_ended(&mut self) -> bool {

@@ -102,6 +102,7 @@ impl RabbitDriver {
             open.channel.clone()
         })?;
         let operation = if self.is_claiming.load(Ordering::Relaxed) { "claim" } else { "receive" };
+        let start = SystemClock.now();
         let consumer = channel.answer(operation, self.consume(&channel, limit, priority)).await;
         let consumer = consumer.map_err(|error| {
             if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {
@@ -116,7 +117,11 @@ impl RabbitDriver {
         self.is_claiming.store(false, Ordering::Relaxed);
         self.is_outdated.store(true, Ordering::Relaxed);
         let tag = consumer.tag();
-        self.on_open(|open| open.add(consumer, priority))?;
+        self.on_open(|open| {
+            let took = SystemClock.now() - start;
+            open.round_time = Some(took.min(open.round_time.unwrap_or(took)));
+            open.add(consumer, priority);
+        })?;
         Ok(tag)
     }
 

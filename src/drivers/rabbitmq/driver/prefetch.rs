@@ -17,6 +17,7 @@ use crate::engine::Action;
 use crate::error::{ErrorKind, Result};
 use crate::rabbitmq::client::count;
 use crate::rabbitmq::profile::Tenure;
+use crate::rabbitmq::requeues::SMALL_ROUND;
 use crate::rabbitmq::subscription::Subscription;
 use crate::source::Prefetch;
 
@@ -29,7 +30,7 @@ pub(super) const QUIET: Duration = Duration::from_millis(250);
 impl RabbitDriver {
     pub(super) async fn adapt(&self, mut wanted: usize, mut limits: Prefetch) -> Result<()> {
         let held = self.lock().as_ref().map_or(0, |open| open.acks.held());
-        if let Some(ceiling) = self.ceiling.get() {
+        if let Some(ceiling) = self.ceiling.get().into_iter().chain(self.returnable(limits)).min() {
             wanted = wanted.min(ceiling + held);
             limits.messages = limits.messages.min(ceiling).max(wanted);
         }
@@ -57,6 +58,14 @@ impl RabbitDriver {
         }
     }
 
+    /// Returns the number of messages that an ordered source can requeue in time, if there is a limit.
+    fn returnable(&self, limits: Prefetch) -> Option<usize> {
+        let subscription = self.lock();
+        let open =
+            subscription.as_ref().filter(|open| limits.ordered && open.reading.tenure == Tenure::Free)?;
+        self.setup().profile.requeue_round().highest_prefetch(open.round_time?)
+    }
+
     async fn start(&self, tenure: Tenure, fixed: usize) -> Result<()> {
         self.open(tenure).await?;
         match tenure {
@@ -75,7 +84,7 @@ impl RabbitDriver {
         match channel.answer("receive", got).await {
             Ok(got) => self.on_open(|open| {
                 open.reading.tenure = Tenure::Free;
-                got.into_iter().for_each(|got| open.accept(got.delivery));
+                got.into_iter().for_each(|got| open.accept(got.delivery, 0));
             }),
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {
                 self.open(Tenure::Fixed).await?;
@@ -131,7 +140,11 @@ impl RabbitDriver {
         self.unsubscribe().await?;
         self.requeue_pushed(if shrinks && !limits.ordered && !is_frugal { 0 } else { usize::MAX }).await?;
         let grows = (1..wanted).contains(&limit) && !is_frugal;
-        let total = if grows { wanted * 2 - limit } else { wanted };
+        let mut total = if grows { wanted * 2 - limit } else { wanted };
+        if grows && limits.ordered && limit >= SMALL_ROUND {
+            // Each consumer can add a round of requeues. Doubling keeps them few.
+            total = total.max(limits.messages.min(limit * 2));
+        }
         let (earlier, soon_settles) = self.lock().as_mut().map_or((0, false), |open| {
             let earlier = open.acks.unsettled.len();
             (earlier, open.turnover.soon_settles(earlier, SystemClock.now()))

@@ -14,14 +14,9 @@ use crate::message::Message;
 use crate::rabbitmq::LOG;
 use crate::rabbitmq::client::count_until;
 use crate::rabbitmq::profile::{Tenure, is_requeued_as_copy};
+use crate::rabbitmq::requeues::{LONGEST_REQUEUE, Round};
 use crate::rabbitmq::subscription::{Subscription, Token};
 use crate::source::{Cause, DeadLetter};
-
-/// The number of requeues that a quorum queue takes at once and in order. From 32 on, its channel regroups them.
-const ORDERED_REQUEUES: usize = 24;
-
-/// The time after which the remaining requeues of a batch are sent at once.
-const LONGEST_REQUEUE: Duration = Duration::from_secs(4);
 
 impl RabbitDriver {
     pub(super) async fn settle_batch(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
@@ -57,29 +52,39 @@ impl RabbitDriver {
         join_all(batch.iter().map(|(token, action)| self.settle_one(token, action))).await
     }
 
-    /// Settles a batch in parts. Requeues have no reply, so each part waits until the queue has grown by the last one.
-    ///
-    /// If the queue does not grow, other consumers take the messages, and there is no order to keep.
+    /// Settles a batch in [rounds](crate::rabbitmq::requeues). Requeues have no reply, so each round waits until the
+    /// queue has grown by the last one.
     async fn settle_in_order(&self, mut batch: &[(Token, Action)]) -> Vec<Result<()>> {
-        let (mut results, end) = (Vec::new(), after(SystemClock.now(), LONGEST_REQUEUE));
-        let mut length = self.grown_to(0).await;
+        let round = self.setup().profile.requeue_round();
+        let end = after(SystemClock.now(), LONGEST_REQUEUE);
+        let mut results = Vec::new();
+        let mut length = self.grown_by(0, 0).await;
         while let Some(before) = length.filter(|_| !batch.is_empty() && SystemClock.now() < end) {
             let part;
-            (part, batch) = batch.split_at(batch.len().min(ORDERED_REQUEUES));
+            (part, batch) = batch.split_at(round.length(batch.iter().map(|(token, _)| token.consumer)));
             results.extend(self.settle_all(part).await);
             let requeued = part.iter().filter(|(_, action)| matches!(action, Action::Requeue)).count();
-            length = self.grown_to(before + requeued).await;
+            length = self.grown_by(before, requeued).await;
+        }
+        if !batch.is_empty() && round != Round::Unlimited {
+            tracing::warn!(
+                target: LOG, queue = self.queue, messages = batch.len(),
+                "requeued messages may lose their order, because the broker is slow or another consumer takes them; \
+                 lower `max_prefetch`, or give the queue a single active consumer"
+            );
         }
         results.extend(self.settle_all(batch).await);
         results
     }
 
-    /// Waits until the queue has at least `length` messages, and returns their number. Gives up after 1 s, and on a
-    /// closed channel, which the settlements report.
-    async fn grown_to(&self, length: usize) -> Option<usize> {
-        let (channel, queue) = (self.lock().as_ref()?.channel.clone(), self.queue());
-        let has_grown = |found: &lapin::Queue| found.message_count() as usize >= length;
-        Some(count_until(&channel, &queue, Duration::from_secs(1), has_grown).await?.message_count() as usize)
+    /// Waits until the queue has `added` more messages than `before`, and returns its length.
+    ///
+    /// Gives up soon, because other consumers may take the messages, and on a closed channel, which the settlements report.
+    async fn grown_by(&self, before: usize, added: usize) -> Option<usize> {
+        let channel = self.lock().as_ref()?.channel.clone();
+        let limit = LONGEST_REQUEUE.min(Duration::from_millis(1_000 + added as u64));
+        let has_grown = |found: &lapin::Queue| found.message_count() as usize >= before + added;
+        Some(count_until(&channel, &self.queue(), limit, has_grown).await?.message_count() as usize)
     }
 
     async fn settle_one(&self, token: &Token, action: &Action) -> Result<()> {
