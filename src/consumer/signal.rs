@@ -1,18 +1,24 @@
 //! Stops consumers when the process is asked to end.
 
+use std::io;
 use std::pin::Pin;
 
 use futures::future::select_all;
 
 use super::consumers::Consumers;
+use super::control::LOG;
 use super::handle::ConsumerHandle;
 use super::status::ShutdownReport;
+use crate::error::Escaped;
 use crate::precompiled::Precompiled;
 
 /// Waits until the process is asked to stop, by Ctrl-C or SIGTERM.
 ///
-/// Once this future has been polled, these signals no longer end the process by themselves. So a second Ctrl-C has no
-/// effect.
+/// On Unix, once this future has been polled, these signals no longer end the process by themselves. So a second Ctrl-C has
+/// no effect.
+///
+/// On Windows, it waits for Ctrl-C, Ctrl-Break, and the console's close and shutdown events. After these two events,
+/// Windows ends the process within about 5 s. Messages whose handlers are still running are then delivered again.
 pub async fn shutdown_signal() {
     shutdown_signal_boxed().await;
 }
@@ -23,24 +29,36 @@ fn shutdown_signal_boxed() -> Pin<Box<dyn Future<Output = ()> + Send + Sync>> {
     Box::pin(wait_for_signal())
 }
 
+#[cfg(unix)]
 async fn wait_for_signal() {
-    let interrupted = async {
-        if tokio::signal::ctrl_c().await.is_err() {
-            std::future::pending().await
-        }
-    };
-    #[cfg(unix)]
-    let terminated = async {
-        match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
-            Ok(mut signal) => drop(signal.recv().await),
-            Err(_) => std::future::pending().await,
-        }
-    };
-    #[cfg(not(unix))]
-    let terminated = std::future::pending::<()>();
+    use tokio::signal::unix::{SignalKind, signal};
+
     tokio::select! {
-        () = interrupted => {}
-        () = terminated => {}
+        () = listen("Ctrl-C", tokio::signal::ctrl_c()) => {}
+        () = listen("SIGTERM", async { Ok(signal(SignalKind::terminate())?.recv().await) }) => {}
+    }
+}
+
+/// Leaves out the logoff event, which a service gets when any user logs off.
+#[cfg(windows)]
+async fn wait_for_signal() {
+    use tokio::signal::windows::{ctrl_break, ctrl_close, ctrl_shutdown};
+
+    tokio::select! {
+        () = listen("Ctrl-C", tokio::signal::ctrl_c()) => {}
+        () = listen("Ctrl-Break", async { Ok(ctrl_break()?.recv().await) }) => {}
+        () = listen("close", async { Ok(ctrl_close()?.recv().await) }) => {}
+        () = listen("shutdown", async { Ok(ctrl_shutdown()?.recv().await) }) => {}
+    }
+}
+
+/// Waits for one signal. Never returns if its handler cannot be installed, so that the others still work.
+async fn listen<T>(signal: &'static str, received: impl Future<Output = io::Result<T>>) {
+    if let Err(error) = received.await {
+        tracing::warn!(
+            target: LOG, signal, error = %Escaped(error), "cannot listen for a signal, so it ends the process without a drain"
+        );
+        std::future::pending().await
     }
 }
 
