@@ -5,8 +5,10 @@
 #![cfg(all(feature = "json", feature = "gzip", feature = "lz4", feature = "zstd"))]
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+#[allow(unreachable_pub)]
 #[path = "../tests/support/compressed.rs"]
 mod compressed;
+#[allow(unreachable_pub)]
 #[path = "../tests/support/memory.rs"]
 mod memory;
 

@@ -7,7 +7,7 @@
 //! orders desk attempt 2: done -> ack
 //! ```
 //!
-//! Its queue is the file `queue.db`, or without that feature in memory. It runs unchanged on every broker:
+//! Its queue is the file `queue.db`. It runs unchanged on every broker:
 //!
 //! ```sh
 //! BROKER_URL=redis://localhost cargo run --example quickstart --features redis

@@ -12,7 +12,6 @@ pub(crate) mod postgres;
 mod rabbitmq;
 #[cfg(any(feature = "bullmq", feature = "redis"))]
 mod redis;
-#[cfg(feature = "sqlite")]
 mod sqlite;
 #[cfg(feature = "sqs")]
 mod sqs;
@@ -69,7 +68,6 @@ impl Driver {
 /// RabbitMQ comes last, because its drivers share a node that runs until the end.
 pub(crate) const DRIVERS: &[Driver] = &[
     Driver { name: "memory", start: None, connect: None, peers: &[], max_rate: 300_000 },
-    #[cfg(feature = "sqlite")]
     sqlite::DRIVER,
     #[cfg(feature = "postgres")]
     postgres::DRIVER,

@@ -35,7 +35,6 @@ pub(crate) enum Task {
     /// Counts all queues.
     #[cfg(feature = "kafka")]
     Status,
-    #[cfg(feature = "json")]
     Overhead(crate::workloads::overhead::Case),
     #[cfg(feature = "postgres")]
     Insert {
@@ -108,7 +107,6 @@ impl Job {
             Task::Start => crate::workloads::clients::run_start(self).boxed_local(),
             #[cfg(feature = "kafka")]
             Task::Status => crate::workloads::clients::run_status(self).boxed_local(),
-            #[cfg(feature = "json")]
             Task::Overhead(case) => crate::workloads::overhead::run(self.is_plain, case).boxed_local(),
             #[cfg(feature = "postgres")]
             Task::Insert { traffic, is_batched } => {

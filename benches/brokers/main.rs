@@ -2,8 +2,8 @@
 //!
 //! ```sh
 //! export POSTGRES_SERVER=$(tests/servers/postgres)
-//! cargo bench --features postgres --bench brokers -- postgres drain far
-//! cargo bench --all-features --bench brokers -- --help
+//! cargo bench --workspace --features postgres --bench brokers -- postgres drain far
+//! cargo bench --workspace --all-features --bench brokers -- --help
 //! ```
 //!
 //! This process starts the servers, fills the queues and simulates the distance. Each turn runs in a client process, so
@@ -11,7 +11,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, clippy::print_stderr, missing_docs)]
 // Some parts serve only one broker.
-#![cfg_attr(not(all(feature = "cli", feature = "kafka")), allow(dead_code))]
+#![cfg_attr(not(feature = "all"), allow(dead_code))]
 
 mod consumer;
 mod delay_line;
@@ -23,8 +23,6 @@ mod options;
 mod report;
 mod side;
 mod stage;
-#[path = "../../tests/support/mod.rs"]
-mod support;
 mod tally;
 mod traffic;
 mod workloads;
@@ -33,6 +31,7 @@ use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 
 use futures::{FutureExt, StreamExt, stream};
+use windlass_integration as support;
 
 use drivers::Driver;
 use job::Job;

@@ -116,7 +116,7 @@ pub(crate) fn usage() -> String {
     let brokers = Vec::from_iter(DRIVERS.iter().map(|driver| driver.name)).join(", ");
     let workloads = WORKLOADS.iter().map(|workload| format!("  {:<15} {}", workload.name, workload.summary));
     format!(
-        "usage: cargo bench --all-features --bench brokers -- [filters] [flags]
+        "usage: cargo bench --workspace --all-features --bench brokers -- [filters] [flags]
 
 brokers, each with its feature (default: all except the classic queues of RabbitMQ):
   {brokers}

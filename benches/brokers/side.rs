@@ -15,7 +15,7 @@ use crate::meter::Measurement;
 use crate::workloads::latency::Pace;
 use crate::workloads::publish::Publishing;
 
-const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/peers/run");
+const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../benches/peers/run");
 const TURN_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, PartialEq)]

@@ -7,18 +7,16 @@ mod backlog;
 pub(crate) mod batches;
 #[cfg(feature = "kafka")]
 pub(crate) mod clients;
-#[cfg(feature = "cli")]
+#[cfg(feature = "all")]
 mod dead_letters;
 mod drain;
 pub(crate) mod idle;
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod inbox;
 pub(crate) mod latency;
 mod limits;
 mod mixed;
 #[cfg(feature = "bullmq")]
 pub(crate) mod outages;
-#[cfg(feature = "json")]
 pub(crate) mod overhead;
 pub(crate) mod publish;
 #[cfg(feature = "postgres")]
@@ -55,7 +53,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         runs_on: |broker| broker != "sqs",
         measure: |stage| Box::pin(drain::measure_keys(stage)),
     },
-    #[cfg(feature = "json")]
     Workload {
         name: "overhead",
         summary: "CPU time, instructions and allocations on a driver that costs nothing; 16 workers",
@@ -162,7 +159,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         runs_on: |broker| broker == "postgres",
         measure: |stage| Box::pin(aging::measure(stage)),
     },
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
     Workload {
         name: "inbox",
         summary: "PostgreSQL and SQLite: a small transaction with and without the inbox, at 0 and 10 million ids",
@@ -176,7 +172,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         runs_on: |broker| !matches!(broker, "memory" | "postgres" | "sqlite"),
         measure: |stage| Box::pin(relay::measure(stage)),
     },
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "all")]
     Workload {
         name: "dead-letters",
         summary: "time and peak memory of `windlass dlq` on 100,000 and 1 million dead letters",

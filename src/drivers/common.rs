@@ -7,7 +7,7 @@
 //! Their methods take request values, and the facts about a broker are fields of one value. One adapter for each trait has
 //! the forwarders, and refuses the options that a broker lacks.
 //!
-//! A driver has these files, if it has their jobs. `tests/project/layers.rs` refuses other names for them.
+//! A driver has these files, if it has their jobs.
 //!
 //! | file | job |
 //! |---|---|

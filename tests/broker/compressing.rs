@@ -26,7 +26,7 @@ async fn an_algorithm_works_or_names_its_feature() {
     }
 }
 
-#[cfg(all(feature = "json", feature = "zstd"))]
+#[cfg(feature = "zstd")]
 mod with_zstd {
     use std::time::Duration;
 

@@ -10,7 +10,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::error::BoxError;
 use windlass::memory::MemoryBroker;
 
-use crate::support::compressed::{all_forms, gzip, lz4_block, lz4_frame, zlib, zstd, zstd_stream};
+use crate::compressed::{all_forms, gzip, lz4_block, lz4_frame, zlib, zstd, zstd_stream};
 
 const LAMP: &[u8] = br#""lamp""#;
 
@@ -247,6 +247,8 @@ async fn the_inner_codec_may_wait() {
 }
 
 proptest! {
+    #![proptest_config(crate::support::seeded())]
+
     #[test]
     fn a_damaged_body_never_panics_or_exceeds_the_limit(form in 0..9_usize, at: prop::sample::Index, byte: u8) {
         let (_, label, mut body) = all_forms(&b"a lamp, a desk, ".repeat(40)).swap_remove(form);

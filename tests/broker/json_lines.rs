@@ -46,7 +46,7 @@ fn describe(message: &Message) -> String {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::support::seeded())]
 
     #[test]
     fn each_message_is_read_back_exactly(

@@ -134,7 +134,7 @@ async fn an_edited_dead_letter_keeps_its_id_and_loses_its_record() {
     assert_eq!(Vec::from_iter(copy.headers().names()), ["fixed", "tenant"]);
 }
 
-#[cfg(all(feature = "json", feature = "gzip"))]
+#[cfg(feature = "gzip")]
 #[tokio::test]
 async fn an_edit_of_compressed_json_must_be_json_and_loses_the_label() {
     let (broker, orders, _) = shop();

@@ -4,17 +4,18 @@
 
 mod broker;
 mod bulk;
+#[cfg(all(feature = "gzip", feature = "zstd"))]
+#[allow(dead_code, unreachable_pub)]
+#[path = "../support/compressed.rs"]
+mod compressed;
 mod compressing;
-#[cfg(feature = "json")]
-#[cfg(feature = "json")]
 mod conversions;
 mod copies;
 mod dead_letters;
-#[cfg(all(feature = "json", feature = "gzip", feature = "lz4", feature = "zstd"))]
+#[cfg(all(feature = "gzip", feature = "zstd"))]
 mod decompressing;
 mod history;
 mod imitation;
-#[cfg(feature = "json")]
 mod json_lines;
 mod live;
 mod once;
@@ -23,7 +24,6 @@ mod overview;
 mod routing;
 mod schemes;
 mod selecting;
-#[cfg(feature = "json")]
 mod stored;
 #[path = "../support/mod.rs"]
 mod support;

@@ -38,7 +38,6 @@ async fn a_dead_letter_queue_that_cannot_work_is_refused_when_the_source_opens()
     }
 }
 
-#[cfg(feature = "serde")]
 #[test]
 fn options_are_read_from_a_document() {
     let options: SourceOptions = toml::from_str("group = 'billing'\nbody.field = 'payload'").unwrap();

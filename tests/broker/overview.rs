@@ -121,7 +121,6 @@ async fn scrapes_share_one_count_and_leave_out_the_numbers_that_are_unknown() {
     assert_eq!(of_missing, [r#"windlass_queue_up{system="memory",queue="missing"} 0"#]);
 }
 
-#[cfg(feature = "metrics")]
 #[tokio::test]
 async fn the_gauges_of_a_deleted_queue_become_unknown_in_the_facade() {
     let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();

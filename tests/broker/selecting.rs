@@ -82,7 +82,6 @@ async fn a_list_reaches_all_dead_letters() {
     assert_eq!(letters.cause("terminal").list().await.unwrap().len(), 1_000);
 }
 
-#[cfg(feature = "lz4")]
 #[tokio::test]
 async fn a_compressed_body_is_searched_in_its_plain_form() {
     use windlass::codec::{Codec, Lz4, Raw};

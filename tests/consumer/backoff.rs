@@ -20,6 +20,8 @@ fn the_longest_delays_keep_their_jitter() {
 }
 
 proptest! {
+    #![proptest_config(crate::support::seeded())]
+
     #[test]
     fn a_backoff_never_leaves_its_limits(
         first in any::<Duration>(),

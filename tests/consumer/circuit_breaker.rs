@@ -197,6 +197,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(crate::support::seeded())]
+
     #[test]
     fn a_circuit_behaves_like_a_simple_model(
         in_a_row in any::<bool>(),

@@ -57,7 +57,6 @@ async fn retries_count_toward_the_rate_limit() {
     assert_eq!(bench.journal.calls().len(), 15);
 }
 
-#[cfg(feature = "json")]
 #[tokio::test]
 async fn invalid_payloads_do_not_use_up_the_rate_limit() {
     let bench = bench(50);

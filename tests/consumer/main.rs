@@ -3,22 +3,17 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod backoff;
-#[cfg(feature = "json")]
 mod batches;
 mod bench;
 mod circuit_breaker;
 mod consumer;
-#[cfg(feature = "json")]
 mod crash_test;
 mod decisions;
-#[cfg(feature = "json")]
 mod decoding;
 mod errors;
 mod events;
-#[cfg(feature = "metrics")]
 mod exporters;
 mod forward;
-#[cfg(feature = "json")]
 mod http;
 mod inbox;
 mod keys;
@@ -26,29 +21,23 @@ mod limits;
 mod logs;
 mod losses;
 mod outages;
-#[cfg(feature = "json")]
 mod outbox;
 mod overtaking;
 mod panics;
 mod payloads;
 mod policies;
 mod quick_calls;
-#[cfg(feature = "json")]
 mod route_outages;
-#[cfg(feature = "json")]
 mod router;
-#[cfg(feature = "tower")]
 mod service;
 mod settling;
 mod sharing;
 mod stalls;
 mod stored;
-#[cfg(feature = "lz4")]
 mod stored_lz4;
 mod stream;
 #[path = "../support/mod.rs"]
 mod support;
-#[cfg(all(feature = "metrics", feature = "otel"))]
 mod telemetry;
 mod trace;
 

@@ -294,7 +294,6 @@ async fn retries_in_place_go_on_within_2_s_of_the_end_of_an_outage() {
     assert_eq!(service.after(2).await, (100 - dead as u64, dead));
 }
 
-#[cfg(feature = "metrics")]
 #[tokio::test]
 async fn the_log_and_a_metric_say_when_and_why_a_consumer_holds_back() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();

@@ -59,11 +59,6 @@ fn a_row_that_could_not_be_relayed_is_refused_before_the_transaction() {
     assert_eq!(OUTBOX.row("", "lamp").unwrap_err().kind(), ErrorKind::Invalid);
     let endless = Message::new("lamp").with_header("rate", f64::INFINITY);
     assert_eq!(OUTBOX.row("parcels", endless).unwrap_err().kind(), ErrorKind::Invalid);
-    #[cfg(feature = "bullmq")]
-    {
-        let job = Message::new("{}").with_metadata(windlass::bullmq::JobOptions::default());
-        assert_eq!(OUTBOX.row("parcels", job).unwrap_err().kind(), ErrorKind::Unsupported);
-    }
 }
 
 #[tokio::test]

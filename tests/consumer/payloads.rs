@@ -4,7 +4,6 @@ use windlass::error::ErrorKind;
 use windlass::memory::MemoryBroker;
 use windlass::{Message, Queue};
 
-#[cfg(feature = "json")]
 mod json {
     use serde::{Deserialize, Serialize};
     use windlass::source::DeadLetter;
@@ -73,7 +72,6 @@ mod json {
     }
 }
 
-#[cfg(feature = "lz4")]
 mod lz4 {
     use proptest::prelude::*;
     use windlass::codec::Lz4;
@@ -175,6 +173,8 @@ mod lz4 {
     }
 
     proptest! {
+        #![proptest_config(crate::support::seeded())]
+
         #[test]
         fn random_bytes_never_make_lz4_panic(body in prop::collection::vec(any::<u8>(), 0..200), length in 0..2_000_u32) {
             let body = [&length.to_le_bytes()[..], &body].concat();
@@ -220,7 +220,6 @@ async fn a_numbered_queue_keeps_the_size_limit_in_both_directions() {
     assert!(error.to_string().contains("max_body_bytes"), "{error}");
 }
 
-#[cfg(feature = "json")]
 #[test]
 fn json_with_a_byte_order_mark_is_decoded() {
     assert_eq!(Queue::<Vec<u32>>::new("work").decode(&Message::new("\u{feff}[7]")).unwrap(), [7]);

@@ -85,14 +85,14 @@ async fn each_call_has_its_own_token_even_if_it_asks_late() {
 }
 
 /// Returns true if all other messages are acked while the handler of one blocks its thread.
-async fn others_pass(workers: usize, blocker: usize) -> bool {
+async fn others_pass(workers: usize, blocker: usize, block: fn(&dyn Fn())) -> bool {
     let queue = MemoryBroker::new().queue("work");
     (0..300).for_each(|number| queue.publish(Message::new("").with_id(format!("m-{number}"))));
     let (unblock, blocked) = mpsc::channel::<()>();
     let blocked = Mutex::new(blocked);
     let handle = move |_: Bytes, context: Context| {
         if number(&context) == blocker {
-            blocked.lock().unwrap().recv().unwrap_err();
+            block(&|| assert!(blocked.lock().unwrap().recv().is_err()));
         }
         std::future::ready(Ok::<_, HandlerError>(()))
     };
@@ -110,11 +110,21 @@ async fn others_pass(workers: usize, blocker: usize) -> bool {
     have_passed
 }
 
+/// With `block_in_place`, tokio leaves no other task on the thread. So only the worker could hold up a message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_worker_that_is_blocked_among_quick_calls_holds_up_no_other_message() {
+    for (workers, blocker) in (0..20).flat_map(|round| [(2, round * 15), (16, round * 15)]) {
+        let have_passed = others_pass(workers, blocker, |wait| tokio::task::block_in_place(wait)).await;
+        assert!(have_passed, "{workers} workers, blocked at message {blocker}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "measures a rate, and needs a quiet machine; part of `tests/run long`"]
 async fn a_handler_that_blocks_its_thread_among_quick_ones_rarely_holds_up_another_message() {
     let mut held_up = Vec::new();
     for (workers, blocker) in (0..20).flat_map(|round| [(2, round * 15), (16, round * 15)]) {
-        if !others_pass(workers, blocker).await {
+        if !others_pass(workers, blocker, |wait| wait()).await {
             held_up.push((workers, blocker));
         }
         // Tokio can leave a task of the source on the blocked thread, in less than one round of a hundred.

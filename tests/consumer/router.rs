@@ -348,7 +348,6 @@ async fn a_function_gets_its_state_also_in_batches() {
     assert_eq!(shop.after(1).await, ["5"]);
 }
 
-#[cfg(feature = "metrics")]
 #[tokio::test]
 async fn metrics_have_the_kinds_that_have_a_route() {
     let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();

@@ -130,7 +130,6 @@ async fn a_consumer_that_has_ended_with_an_error_is_not_alive() {
     assert_eq!(consumers.liveness(None).unwrap_err().kind(), ErrorKind::Unauthorized);
 }
 
-#[cfg(feature = "metrics")]
 #[tokio::test]
 async fn a_gauge_and_the_log_show_the_beginning_and_the_end_of_a_stall() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();

@@ -61,7 +61,6 @@ async fn a_pending_dead_letter_of_format_2_is_moved_without_being_handled() {
     assert!(ids(&memory, "letters").is_empty());
 }
 
-#[cfg(any(feature = "postgres", feature = "redis", feature = "sqs"))]
 #[test]
 fn each_type_of_header_has_the_json_of_format_2() {
     use windlass::engine::json;

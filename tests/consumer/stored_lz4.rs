@@ -89,6 +89,8 @@ fn a_damaged_frame_or_a_wrong_label_is_refused() {
 }
 
 proptest! {
+    #![proptest_config(crate::support::seeded())]
+
     #[test]
     fn a_changed_frame_never_panics_or_exceeds_the_limit(at in 0..node_frame().len(), byte: u8) {
         let mut frame = node_frame();

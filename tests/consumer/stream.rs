@@ -39,7 +39,6 @@ async fn a_dropped_delivery_is_requeued_and_not_renewed() {
     assert_eq!((bench.queue.stats().ready, bench.clock.sleepers()), (1, 0));
 }
 
-#[cfg(feature = "json")]
 #[tokio::test]
 async fn invalid_payloads_are_dead_lettered_and_the_stream_goes_on() {
     const NUMBERS: windlass::Queue<u32> = windlass::Queue::new("work");

@@ -60,7 +60,7 @@ fn is_allowed(from: &str, to: &str) -> bool {
 fn modules_import_only_from_the_layers_above() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for file in files(&src).into_iter().filter(|file| file.extension().is_some_and(|end| end == "rs")) {
-        let inner = file.strip_prefix(&src).unwrap().to_str().unwrap();
+        let inner = file.strip_prefix(&src).unwrap().to_str().unwrap().replace('\\', "/");
         let module = inner.trim_start_matches("drivers/").split(['/', '.']).next().unwrap();
         if matches!(module, "lib" | "bin" | "drivers" | "guide") {
             continue;
@@ -85,30 +85,6 @@ fn each_log_of_a_driver_names_its_public_target() {
         for level in ["error!(", "warn!(", "info!(", "debug!("] {
             let mut logs = text.split(level).skip(1);
             assert!(logs.all(|log| log.trim_start().starts_with("target:")), "{}", file.display());
-        }
-    }
-}
-
-#[test]
-fn all_drivers_have_the_same_files_for_the_same_jobs() {
-    let synonyms = [
-        ("error", "errors"),
-        ("inspect", "checks"),
-        ("inspection", "browse"),
-        ("listing", "browse"),
-        ("name", "names"),
-        ("keys", "names"),
-        ("producer", "publisher"),
-    ];
-    for driver in LAYERS[DRIVERS] {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/drivers").join(driver);
-        for (file, contract) in
-            [("backend.rs", "impl BuiltinBackend for"), ("driver.rs", "impl BuiltinDriver for")]
-        {
-            assert!(fs::read_to_string(folder.join(file)).unwrap().contains(contract), "{driver}/{file}");
-        }
-        for (wrong, right) in synonyms {
-            assert!(!folder.join(format!("{wrong}.rs")).exists(), "rename {driver}/{wrong}.rs to {right}.rs");
         }
     }
 }

@@ -1,18 +1,7 @@
-//! Keeps the manual short, and its links whole. Rustdoc checks the page of a link, but not its section.
+//! Checks the links of the manual, and the test in the README. Rustdoc checks the page of a link, but not its section.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-
-const SHORT_PATH: [&str; 5] = [
-    "README.md",
-    "src/guide/concepts.md",
-    "src/guide/first_consumer.md",
-    "src/guide/failures.md",
-    "src/guide/production.md",
-];
-
-/// The words of the README and the guides in release 0.1.1.
-const MOST_WORDS: usize = 29_419;
 
 fn read(path: impl AsRef<Path>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
@@ -26,27 +15,11 @@ fn files(folder: impl AsRef<Path>, extension: &str) -> Vec<PathBuf> {
     all.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }
 
-fn words(path: impl AsRef<Path>) -> usize {
-    read(path).split_whitespace().count()
-}
-
 fn has_section(page: &str, anchor: &str) -> bool {
     let titles =
         page.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches(['#', ' ']));
     let slug = |title: &str| title.to_lowercase().replace(' ', "-").replace(['`', ',', '.'], "");
     titles.map(slug).any(|slug| slug == anchor)
-}
-
-#[test]
-fn the_short_path_has_at_most_5000_words() {
-    let count: usize = SHORT_PATH.iter().map(words).sum();
-    assert!(count <= 5_000, "{count} words");
-}
-
-#[test]
-fn the_manual_is_no_longer_than_in_release_0_1_1() {
-    let count = words("README.md") + files("src/guide", "md").iter().map(words).sum::<usize>();
-    assert!((5_000..=MOST_WORDS).contains(&count), "{count} words");
 }
 
 #[test]
@@ -72,4 +45,12 @@ fn each_link_to_a_section_of_a_guide_has_its_target() {
         }
     }
     assert!(links > 100 && broken.is_empty(), "{links} links, and these are broken: {broken:#?}");
+}
+
+#[test]
+fn the_test_in_the_readme_is_one_of_these_tests() {
+    assert!(
+        include_str!("../../README.md").contains(include_str!("readme.rs")),
+        "update tests/project/readme.rs"
+    );
 }

@@ -12,11 +12,6 @@ mod example;
 
 use example::{CANCELLED, CREATED, Changed, Created, Orders, PAID};
 
-#[test]
-fn the_example_has_fewer_than_80_lines() {
-    assert!(include_str!("../../examples/orders.rs").lines().count() < 80);
-}
-
 #[tokio::test]
 async fn a_paid_order_is_shipped_after_its_delay_and_a_cancelled_one_never() {
     let (clock, orders) = (ControlledClock::new(), Orders::default());

@@ -50,7 +50,7 @@ async fn outputs(url: String, closed_port: u16) -> String {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::support::seeded())]
 
     #[test]
     fn no_output_has_a_part_of_a_password(

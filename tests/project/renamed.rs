@@ -109,7 +109,6 @@ async fn a_fault_point_selects_the_operation_that_fails() {
     assert_eq!(memory.broker().publish("orders", "lamp").await.unwrap_err().kind(), ErrorKind::Refused);
 }
 
-#[cfg(feature = "lz4")]
 #[test]
 fn max_unpacked_bytes_limits_the_body() {
     use windlass::codec::{Codec, Lz4};

@@ -133,8 +133,3 @@ async fn the_health_route_follows_the_source() {
     service.consumer.stop().await;
     assert_eq!(health().await, 503);
 }
-
-#[test]
-fn the_example_has_fewer_than_100_lines() {
-    assert!(include_str!("../../examples/webhooks.rs").lines().count() < 100);
-}

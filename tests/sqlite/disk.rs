@@ -44,6 +44,7 @@ async fn child_that_publishes() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs `LD_PRELOAD`")]
 async fn a_power_cut_loses_no_confirmed_message() {
     // The last cut follows a checkpoint.
     for count in [1, 25, 170] {
@@ -83,6 +84,7 @@ async fn child_that_fills_the_disk() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs `LD_PRELOAD`")]
 async fn a_full_disk_refuses_messages_until_it_has_space() {
     let file = File::new();
     let mut child = start("disk::child_that_fills_the_disk", "tests/servers/disk.c", &file);

@@ -1,6 +1,7 @@
 //! Files that are missing, foreign, newer, read-only or replaced.
 
 use std::fs;
+#[cfg(unix)]
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use windlass::ErrorKind::{Invalid, NotFound, Other, Refused, Unroutable, Unsupported};
@@ -89,6 +90,7 @@ async fn child_that_may_not_write() {
     assert!(!assert_fails(create.await, Refused, "to its folder").is_transient());
 }
 
+#[cfg(unix)]
 #[tokio::test]
 async fn a_read_only_folder_is_named() {
     let (file, broker) = set_up().await;
@@ -111,6 +113,7 @@ async fn a_read_only_folder_is_named() {
 }
 
 #[tokio::test]
+#[cfg_attr(windows, ignore = "an open file cannot be moved or deleted")]
 async fn no_message_is_confirmed_for_a_file_that_has_moved() {
     let ((file, broker), moved) = (set_up().await, File::new());
     broker.publish("orders", Message::new("").with_id("a")).await.unwrap();
@@ -121,6 +124,7 @@ async fn no_message_is_confirmed_for_a_file_that_has_moved() {
 }
 
 #[tokio::test]
+#[cfg_attr(windows, ignore = "an open file cannot be moved or deleted")]
 async fn a_waiting_source_reports_a_deleted_log_and_saves_its_messages() {
     let (file, broker) = set_up().await;
     broker.publish("orders.dlq", Message::new("").with_id("a")).await.unwrap();

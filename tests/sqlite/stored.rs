@@ -1,11 +1,16 @@
-//! The tables and rows of schema version 1.
+//! The tables and rows of [format 4](crate::support::stored), whose schema has version 1.
 
 use std::time::Duration;
 
+use windlass::broker::{Once, Published};
+use windlass::inbox::Inbox;
 use windlass::source::Nack;
 
 use crate::support::receive;
-use crate::support::stored::{BODY, PROPERTIES, assert_order, nack_next, order};
+use crate::support::stored::{
+    AT, BODY, INBOX_KEY, OUTBOX_ROWS, PROPERTIES, assert_dead_letter, assert_order, assert_relayed,
+    dead_letter_properties, nack_next, order,
+};
 use crate::{File, set_up};
 
 const VERSION_1: &str = "
@@ -39,4 +44,61 @@ async fn a_retry_is_stored_as_in_version_1() {
     let row = "SELECT queue || ' ' || typeof(body) || ' ' || attempt || ' ' || delay || ' ' ||
         (due_at / 1000 - strftime('%s') BETWEEN 0 AND 61) FROM windlass_messages";
     assert_eq!(file.select::<String>(row), "orders blob 2 60001 1");
+}
+
+/// Returns a file that 0.1.2 has created, with an inbox and the queue `orders`.
+fn released_file() -> File {
+    let file = File::new();
+    file.execute(include_str!("format-4.sql"));
+    file.execute("INSERT INTO windlass_queues (name) VALUES ('orders'), ('orders.dlq')");
+    file
+}
+
+/// Describes each column of each table and view.
+fn columns(file: &File) -> String {
+    file.select(
+        "SELECT group_concat(concat_ws(' ', owner.name, field.name, field.type, field.pk), char(10))
+        FROM sqlite_schema AS owner, pragma_table_info(owner.name) AS field",
+    )
+}
+
+#[tokio::test]
+async fn a_new_file_has_the_columns_and_the_version_of_format_4() {
+    let (file, _broker) = set_up().await;
+    file.execute(Inbox::SQLITE_SCHEMA);
+    let current = columns(&file);
+    for column in columns(&released_file()).lines() {
+        assert!(current.lines().any(|line| line == column), "`{column}` is missing from:\n{current}");
+    }
+    assert_eq!(
+        file.select::<i64>("SELECT max(version) FROM windlass_schema"),
+        1,
+        "0.1.2 refuses a later one"
+    );
+}
+
+#[tokio::test]
+async fn keys_of_format_4_still_stop_duplicates() {
+    let file = released_file();
+    file.execute("INSERT INTO windlass_keys VALUES ('orders', 'order-7', 4102444800000)");
+    file.execute(&format!("INSERT INTO windlass_inbox VALUES ('{INBOX_KEY}', 4102444800000)"));
+    let broker = file.open("").await;
+    let published =
+        broker.publish_once("orders", order(), Once::new("order-7", Duration::from_secs(60))).await;
+    assert_eq!(published.unwrap(), Published::Duplicate);
+    let key = Inbox::new("billing").message_key("orders", &order()).unwrap();
+    assert_eq!(file.connect().execute(Inbox::SQLITE, [key]), Ok(0));
+}
+
+#[tokio::test]
+async fn outbox_rows_and_dead_letters_of_format_4_are_read() {
+    let file = released_file();
+    let insert = "INSERT INTO windlass_publish (queue, body, properties) VALUES (?1, ?2, ?3)";
+    for properties in OUTBOX_ROWS {
+        file.connect().execute(insert, ("orders", BODY, properties)).unwrap();
+    }
+    file.connect().execute(insert, ("orders.dlq", BODY, dead_letter_properties("orders", 3, AT))).unwrap();
+    let broker = file.open("").await;
+    assert_relayed(&broker).await;
+    assert_dead_letter(&broker.browse("orders.dlq", 1).await.unwrap()[0], "orders");
 }

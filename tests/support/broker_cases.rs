@@ -13,6 +13,7 @@ use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer,
 use super::wait::{receive, until, until_some};
 
 /// Creates a test for each of these [`cases`](super::cases::cases). The expression is a future that returns a broker.
+#[macro_export]
 macro_rules! broker_tests {
     ($broker:expr; $($exceptions:tt)*) => {
         $crate::support::cases::cases! {
@@ -37,13 +38,13 @@ macro_rules! broker_tests {
         }
     };
 }
-pub(crate) use broker_tests;
+pub use broker_tests;
 
 fn kind<T>(result: Result<T>) -> ErrorKind {
     result.err().expect("an error").kind()
 }
 
-pub(crate) async fn a_missing_queue_is_named_with_the_fix(broker: &Broker) {
+pub async fn a_missing_queue_is_named_with_the_fix(broker: &Broker) {
     broker.create_queue("deleted").await.unwrap();
     broker.publish("deleted", "{}").await.unwrap();
     broker.delete_queue("deleted").await.unwrap();
@@ -62,7 +63,7 @@ pub(crate) async fn a_missing_queue_is_named_with_the_fix(broker: &Broker) {
     }
 }
 
-pub(crate) async fn many_messages_are_published_with_one_call_in_their_order(broker: &Broker) {
+pub async fn many_messages_are_published_with_one_call_in_their_order(broker: &Broker) {
     let (queue, ids) = ("bulk", Vec::from_iter((0..1_500).map(|number| number.to_string())));
     broker.create_queue(queue).await.unwrap();
     let messages = ids.iter().map(|id| Message::new("{}").with_id(id));
@@ -74,7 +75,7 @@ pub(crate) async fn many_messages_are_published_with_one_call_in_their_order(bro
     broker.delete_queue(queue).await.unwrap();
 }
 
-pub(crate) async fn creating_a_queue_again_keeps_its_messages(broker: &Broker) {
+pub async fn creating_a_queue_again_keeps_its_messages(broker: &Broker) {
     let queue = "existing";
     broker.create_queue(queue).await.unwrap();
     broker.publish(queue, "{}").await.unwrap();
@@ -83,7 +84,7 @@ pub(crate) async fn creating_a_queue_again_keeps_its_messages(broker: &Broker) {
     assert_eq!(broker.stats(&format!("{queue}.dlq")).await.unwrap().ready, 0);
 }
 
-pub(crate) async fn several_queues_are_created_after_all_names_are_checked(broker: &Broker) {
+pub async fn several_queues_are_created_after_all_names_are_checked(broker: &Broker) {
     refused_names_leave_no_queue(broker, &["", "new\nline"]).await;
     broker.create_queues(["stage-1", "stage-2"]).await.unwrap();
     broker.publish("stage-2", "{}").await.unwrap();
@@ -95,7 +96,7 @@ pub(crate) async fn several_queues_are_created_after_all_names_are_checked(broke
 }
 
 /// Checks that `create_queues` names each of `names` in its error, and does not create the queue before it.
-pub(crate) async fn refused_names_leave_no_queue(broker: &Broker, names: &[&str]) {
+pub async fn refused_names_leave_no_queue(broker: &Broker, names: &[&str]) {
     for name in names {
         let error = broker.create_queues(["never-created", name]).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
@@ -104,7 +105,7 @@ pub(crate) async fn refused_names_leave_no_queue(broker: &Broker, names: &[&str]
     }
 }
 
-pub(crate) async fn a_source_reports_a_deleted_queue_until_it_is_back(broker: &Broker) {
+pub async fn a_source_reports_a_deleted_queue_until_it_is_back(broker: &Broker) {
     let queue = "recreated";
     broker.create_queue(queue).await.unwrap();
     let source = broker.source(queue).await.unwrap();
@@ -121,7 +122,7 @@ pub(crate) async fn a_source_reports_a_deleted_queue_until_it_is_back(broker: &B
     until("a message arrives", async || source.receive().await.is_ok()).await;
 }
 
-pub(crate) async fn messages_are_counted_and_browsed(broker: &Broker) {
+pub async fn messages_are_counted_and_browsed(broker: &Broker) {
     let queue = "counted";
     broker.create_queue(queue).await.unwrap();
     for id in ["a", "b", "c"] {
@@ -152,7 +153,7 @@ pub(crate) async fn messages_are_counted_and_browsed(broker: &Broker) {
 }
 
 /// Each command takes dead letters and returns some, and the next one must find them.
-pub(crate) async fn commands_for_dead_letters_can_follow_each_other_at_once(broker: &Broker) {
+pub async fn commands_for_dead_letters_can_follow_each_other_at_once(broker: &Broker) {
     const COUNT: u64 = 6;
     let queue = "hurried";
     broker.create_queue(queue).await.unwrap();
@@ -175,7 +176,7 @@ pub(crate) async fn commands_for_dead_letters_can_follow_each_other_at_once(brok
     }
 }
 
-pub(crate) async fn a_retry_can_have_any_delay(broker: &Broker) {
+pub async fn a_retry_can_have_any_delay(broker: &Broker) {
     let queue = "patient";
     broker.create_queue(queue).await.unwrap();
     broker.publish(queue, "{}").await.unwrap();
@@ -193,7 +194,7 @@ pub(crate) async fn a_retry_can_have_any_delay(broker: &Broker) {
     assert_eq!(broker.stats(&format!("{queue}.dlq")).await.unwrap().ready, 0);
 }
 
-pub(crate) async fn a_slow_consumer_leaves_messages_to_others(broker: &Broker) {
+pub async fn a_slow_consumer_leaves_messages_to_others(broker: &Broker) {
     let queue = "slow";
     broker.create_queue(queue).await.unwrap();
     for _ in 0..200 {
@@ -210,7 +211,7 @@ pub(crate) async fn a_slow_consumer_leaves_messages_to_others(broker: &Broker) {
     consumer.stop().await;
 }
 
-pub(crate) async fn a_message_is_published_after_its_delay(broker: &Broker) {
+pub async fn a_message_is_published_after_its_delay(broker: &Broker) {
     let (queue, delay) = ("delayed", Duration::from_secs(2));
     broker.create_queue(queue).await.unwrap();
     let start = SystemClock.now();
@@ -230,19 +231,19 @@ pub(crate) async fn a_message_is_published_after_its_delay(broker: &Broker) {
 }
 
 /// For the brokers that do not run [`topic_tests`](super::topic_cases::topic_tests).
-pub(crate) async fn claims_and_broadcasts_are_unsupported(broker: &Broker) {
+pub async fn claims_and_broadcasts_are_unsupported(broker: &Broker) {
     assert_eq!(kind(broker.claim("orders").await), ErrorKind::Unsupported);
     assert_eq!(kind(broker.subscribe("orders").await), ErrorKind::Unsupported);
     assert_eq!(kind(broker.broadcast("orders", "{}").await), ErrorKind::Unsupported);
 }
 
-pub(crate) async fn a_closed_broker_publishes_nothing(broker: &Broker) {
+pub async fn a_closed_broker_publishes_nothing(broker: &Broker) {
     broker.create_queue("closed").await.unwrap();
     broker.close().await.unwrap();
     assert_eq!(kind(broker.publish("closed", "{}").await), ErrorKind::Closed);
 }
 
-pub(crate) async fn a_delayed_requeue_keeps_the_attempt(broker: &Broker) {
+pub async fn a_delayed_requeue_keeps_the_attempt(broker: &Broker) {
     let (queue, delay) = ("postponed", Duration::from_secs(1));
     broker.create_queue(queue).await.unwrap();
     broker.publish(queue, "{}").await.unwrap();
@@ -258,7 +259,7 @@ pub(crate) async fn a_delayed_requeue_keeps_the_attempt(broker: &Broker) {
     assert!(SystemClock.now() - start > delay);
 }
 
-pub(crate) async fn a_fetch_stops_at_the_limit_in_bytes(broker: &Broker) {
+pub async fn a_fetch_stops_at_the_limit_in_bytes(broker: &Broker) {
     let queue = "large";
     broker.create_queue(queue).await.unwrap();
     for size in [1; 500].into_iter().chain([100_000; 100]) {

@@ -4,6 +4,7 @@
 ///
 /// `skip case: "reason";` leaves a case out, and `slow case: "reason";` leaves it to `tests/run long`. The output of the
 /// tests shows the reason.
+#[macro_export]
 macro_rules! cases {
     ($module:ident, $runtime:meta, [$($case:ident: $broker:expr),+ $(,)?] $($kind:ident $named:ident: $reason:literal;)*) => {
         macro_rules! $module {
@@ -13,14 +14,19 @@ macro_rules! cases {
         $($module!($case, $broker);)+
     };
 }
-pub(crate) use cases;
+pub use cases;
 
+/// Creates the test of one case. A skipped case never passes: it is ignored, and fails if it is forced to run.
+#[macro_export]
 macro_rules! case {
     (skip $reason:literal, $module:ident, $runtime:meta, $case:ident, $broker:expr) => {
-        /// Has no body, because `tests/run long` also runs ignored tests.
-        #[test]
-        #[ignore = $reason]
-        fn $case() {}
+        mod $case {
+            #[test]
+            #[ignore = $reason]
+            fn is_unsupported() {
+                panic!("{}; with `--ignored`, also pass `--skip ::is_unsupported`", $reason);
+            }
+        }
     };
     ($kind:ident $($reason:literal)?, $module:ident, $runtime:meta, $case:ident, $broker:expr) => {
         #[$runtime]
@@ -30,4 +36,4 @@ macro_rules! case {
         }
     };
 }
-pub(crate) use case;
+pub use case;

@@ -8,22 +8,20 @@ use tokio::process::{ChildStdout, Command};
 use super::wait::bounded;
 
 /// A process that runs one ignored test. It is killed when it is dropped.
-pub(crate) struct Child {
+pub struct Child {
     process: tokio::process::Child,
     output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Child {
     /// Starts the test with this path, such as `processes::child_that_consumes`.
-    pub(crate) fn start(test: &str, arguments: &[&str]) -> Self {
+    pub fn start(test: &str, arguments: &[&str]) -> Self {
         Self::start_with(test, arguments, |_| {})
     }
 
     /// Like `start`, with changes to the command, such as its environment.
-    pub(crate) fn start_with(test: &str, arguments: &[&str], change: impl FnOnce(&mut Command)) -> Self {
-        // A child that aborts must not leave a core file.
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", r#"ulimit -c 0 && exec "$0" "$@""#]).arg(std::env::current_exe().unwrap());
+    pub fn start_with(test: &str, arguments: &[&str], change: impl FnOnce(&mut Command)) -> Self {
+        let mut command = this_binary();
         command.args(["--exact", "--ignored", "--nocapture", test]);
         change(&mut command);
         command.env("WINDLASS_CHILD", arguments.join(" "));
@@ -34,7 +32,7 @@ impl Child {
     }
 
     /// Returns the next text that the test has sent, or `None` if the process has ended.
-    pub(crate) async fn receive(&mut self) -> Option<String> {
+    pub async fn receive(&mut self) -> Option<String> {
         while let Some(line) = bounded("the child sends a line", self.output.next_line()).await.unwrap() {
             if let Some(text) = line.strip_prefix('#') {
                 return Some(text.to_owned());
@@ -44,25 +42,49 @@ impl Child {
     }
 
     /// Ends the [`stop_signal`] of the process, and waits until the process has ended.
-    pub(crate) async fn stop(&mut self) -> ExitStatus {
+    pub async fn stop(&mut self) -> ExitStatus {
         drop(self.process.stdin.take());
         bounded("the child ends", self.process.wait()).await.unwrap()
     }
 
     /// Kills the process, as `kill -9` does. What it has sent can still be received.
-    pub(crate) async fn kill(&mut self) {
+    pub async fn kill(&mut self) {
         self.process.kill().await.unwrap();
     }
 }
 
+fn this_binary() -> Command {
+    let binary = std::env::current_exe().unwrap();
+    if cfg!(windows) {
+        return Command::new(binary);
+    }
+    // A child that aborts must not leave a core file.
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"ulimit -c 0 && exec "$0" "$@""#]).arg(binary);
+    shell
+}
+
+/// Returns true if a process has ended with `std::process::abort`.
+#[cfg(unix)]
+pub fn has_aborted(status: ExitStatus) -> bool {
+    const SIGABRT: i32 = 6;
+    std::os::unix::process::ExitStatusExt::signal(&status) == Some(SIGABRT)
+}
+
+#[cfg(windows)]
+pub fn has_aborted(status: ExitStatus) -> bool {
+    const STATUS_STACK_BUFFER_OVERRUN: u32 = 0xC000_0409;
+    status.code() == Some(STATUS_STACK_BUFFER_OVERRUN.cast_signed())
+}
+
 /// Returns the arguments of [`Child::start`], in the test that it started.
-pub(crate) fn arguments() -> Vec<String> {
+pub fn arguments() -> Vec<String> {
     let arguments = std::env::var("WINDLASS_CHILD").expect("another test starts this one");
     arguments.split(' ').map(str::to_owned).collect()
 }
 
 /// Waits until the test that started this process calls [`Child::stop`], or ends.
-pub(crate) async fn stop_signal() {
+pub async fn stop_signal() {
     let (stop, stopped) = tokio::sync::oneshot::channel();
     // A blocking task would keep the runtime of a failed test from ending.
     std::thread::spawn(move || stop.send(std::io::stdin().lines().next()));
@@ -70,7 +92,7 @@ pub(crate) async fn stop_signal() {
 }
 
 /// Sends a line of text to the test that started this process.
-pub(crate) fn send(text: &str) {
+pub fn send(text: &str) {
     // The test runner may have printed a part of a line.
     println!("\n#{text}");
 }

@@ -14,24 +14,24 @@ macro_rules! finished {
     }};
 }
 
-pub(crate) fn gzip(plain: &[u8]) -> Vec<u8> {
+pub fn gzip(plain: &[u8]) -> Vec<u8> {
     finished!(GzEncoder::new(Vec::new(), Compression::default()), plain)
 }
 
-pub(crate) fn zlib(plain: &[u8]) -> Vec<u8> {
+pub fn zlib(plain: &[u8]) -> Vec<u8> {
     finished!(ZlibEncoder::new(Vec::new(), Compression::default()), plain)
 }
 
-pub(crate) fn raw_deflate(plain: &[u8]) -> Vec<u8> {
+pub fn raw_deflate(plain: &[u8]) -> Vec<u8> {
     finished!(DeflateEncoder::new(Vec::new(), Compression::default()), plain)
 }
 
-pub(crate) fn zstd(plain: &[u8]) -> Vec<u8> {
+pub fn zstd(plain: &[u8]) -> Vec<u8> {
     zstd::bulk::compress(plain, 3).unwrap()
 }
 
 /// Returns a frame that states no size, and asks for a window of 2 GiB.
-pub(crate) fn zstd_stream(plain: &[u8]) -> Vec<u8> {
+pub fn zstd_stream(plain: &[u8]) -> Vec<u8> {
     let mut encoder = zstd::Encoder::new(Vec::new(), 3).unwrap();
     encoder.flush().unwrap();
     let mut frame = finished!(encoder, plain);
@@ -40,16 +40,16 @@ pub(crate) fn zstd_stream(plain: &[u8]) -> Vec<u8> {
     frame
 }
 
-pub(crate) fn lz4_block(plain: &[u8]) -> Vec<u8> {
+pub fn lz4_block(plain: &[u8]) -> Vec<u8> {
     lz4_flex::compress_prepend_size(plain)
 }
 
-pub(crate) fn lz4_frame(plain: &[u8]) -> Vec<u8> {
+pub fn lz4_frame(plain: &[u8]) -> Vec<u8> {
     finished!(FrameEncoder::new(Vec::new()), plain)
 }
 
 /// Returns the name, the content encoding and the body of `plain` in each form.
-pub(crate) fn all_forms(plain: &[u8]) -> Vec<(&'static str, &'static str, Vec<u8>)> {
+pub fn all_forms(plain: &[u8]) -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let (most, rest) = plain.split_at(plain.len() - 1);
     vec![
         ("gzip", "gzip", gzip(plain)),

@@ -17,6 +17,7 @@ use windlass::transfer::Transfer;
 use super::wait::{bounded, receive, until, until_some};
 
 /// Creates a test for each of these [`cases`](super::cases::cases). The expression is a future that returns a [`Peer`].
+#[macro_export]
 macro_rules! copy_tests {
     ($peer:expr; $($exceptions:tt)*) => {
         $crate::support::cases::cases! {
@@ -34,11 +35,11 @@ macro_rules! copy_tests {
         }
     };
 }
-pub(crate) use copy_tests;
+pub use copy_tests;
 
 /// The way that a message has taken when the plain consumer reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub enum Way {
     Direct,
     Retry,
     DeadLetter,
@@ -49,36 +50,36 @@ pub(crate) enum Way {
 
 /// A message, as the plain consumer sees it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen {
+pub struct Seen {
     /// The body, each property and each header. The part `body` differs between the messages of a queue.
-    pub(crate) parts: BTreeMap<String, String>,
+    pub parts: BTreeMap<String, String>,
     /// Messages with the same value have a promised order, such as those with one key.
-    pub(crate) order: Option<String>,
+    pub order: Option<String>,
 }
 
 impl Seen {
-    pub(crate) fn new(body: impl std::fmt::Debug) -> Self {
+    pub fn new(body: impl std::fmt::Debug) -> Self {
         Self::default().with("body", body)
     }
 
     /// Adds a part. The values of a repeated name keep their order.
-    pub(crate) fn with(mut self, name: impl Into<String>, value: impl std::fmt::Debug) -> Self {
+    pub fn with(mut self, name: impl Into<String>, value: impl std::fmt::Debug) -> Self {
         *self.parts.entry(name.into()).or_default() += &format!("{value:?};");
         self
     }
 
     /// Adds a part if the message has it.
-    pub(crate) fn with_some(self, name: &str, value: Option<impl std::fmt::Debug>) -> Self {
+    pub fn with_some(self, name: &str, value: Option<impl std::fmt::Debug>) -> Self {
         value.into_iter().fold(self, |seen, value| seen.with(name, value))
     }
 
-    pub(crate) fn ordered_by(self, order: impl Into<String>) -> Self {
+    pub fn ordered_by(self, order: impl Into<String>) -> Self {
         Self { order: Some(order.into()), ..self }
     }
 }
 
 /// Another program, which uses the plain client of a broker.
-pub(crate) trait Peer {
+pub trait Peer {
     fn broker(&self) -> &Broker;
 
     /// Sends the same messages with each call, with all that the broker lets a producer set. Returns their number.
@@ -221,19 +222,19 @@ impl<'a, P: Peer> Trial<'a, P> {
     }
 }
 
-pub(crate) async fn a_retry_is_the_message_that_was_sent(peer: &impl Peer) {
+pub async fn a_retry_is_the_message_that_was_sent(peer: &impl Peer) {
     let trial = Trial::new(peer, "copy-retry").await;
     trial.settle_all(Nack::retry_after(Duration::from_secs(2), "test")).await;
     trial.check(&trial.queue, Way::Retry).await;
 }
 
-pub(crate) async fn a_dead_letter_is_the_message_that_was_sent(peer: &impl Peer) {
+pub async fn a_dead_letter_is_the_message_that_was_sent(peer: &impl Peer) {
     let trial = Trial::new(peer, "copy-dead").await;
     trial.dead_letter_all().await;
     trial.check(&trial.queue, Way::DeadLetter).await;
 }
 
-pub(crate) async fn a_message_that_is_redriven_twice_is_the_one_that_was_sent(peer: &impl Peer) {
+pub async fn a_message_that_is_redriven_twice_is_the_one_that_was_sent(peer: &impl Peer) {
     let trial = Trial::new(peer, "copy-redrive").await;
     trial.check_caveats(Way::Redrive, &[Copying::Redrive]);
     for _ in 0..2 {
@@ -243,7 +244,7 @@ pub(crate) async fn a_message_that_is_redriven_twice_is_the_one_that_was_sent(pe
     trial.check(&trial.queue, Way::Redrive).await;
 }
 
-pub(crate) async fn a_published_export_has_the_messages_that_were_sent(peer: &impl Peer) {
+pub async fn a_published_export_has_the_messages_that_were_sent(peer: &impl Peer) {
     let trial = Trial::new(peer, "copy-export").await;
     trial.check_caveats(Way::Export, &[Copying::Export, Copying::Import]);
     trial.dead_letter_all().await;
@@ -251,7 +252,7 @@ pub(crate) async fn a_published_export_has_the_messages_that_were_sent(peer: &im
     trial.check(&trial.queue, Way::Export).await;
 }
 
-pub(crate) async fn a_message_that_is_moved_and_moved_back_is_the_one_that_was_sent(peer: &impl Peer) {
+pub async fn a_message_that_is_moved_and_moved_back_is_the_one_that_was_sent(peer: &impl Peer) {
     let trial = Trial::new(peer, "copy-move").await;
     trial.check_caveats(Way::Move, &[Copying::Move]);
     trial.move_and_move_back("copy-moved").await;
@@ -259,7 +260,7 @@ pub(crate) async fn a_message_that_is_moved_and_moved_back_is_the_one_that_was_s
 }
 
 /// A message without a usable id must not get one through a copy, and any other one must keep its key.
-pub(crate) async fn an_inbox_recognizes_each_copy(peer: &impl Peer) {
+pub async fn an_inbox_recognizes_each_copy(peer: &impl Peer) {
     let trial = Trial::new(peer, "copy-inbox").await;
     let keys = trial.settle_all(Nack::retry_after(Duration::from_secs(2), "test")).await;
     assert!(keys.iter().any(Option::is_some), "no message has a key");

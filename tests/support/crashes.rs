@@ -2,7 +2,6 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,15 +14,14 @@ use super::child::{self, Child};
 use super::wait::{LIMIT, is_empty, receive, until};
 
 /// Positions of the three killers in the queue.
-pub(crate) const FIRST: [usize; 3] = [0, 1, 2];
-pub(crate) const SPREAD: [usize; 3] = [3, 11, 19];
+pub const FIRST: [usize; 3] = [0, 1, 2];
+pub const SPREAD: [usize; 3] = [3, 11, 19];
 
 const HEALTHY: usize = 20;
 const MAX_CRASHES: usize = 200;
-const SIGABRT: i32 = 6;
 
 /// Runs the consumer for [`check`]. Each binary calls this in its test `mixed::child_that_aborts`.
-pub(crate) async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
+pub async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
     async fn handle(_: Bytes, context: Context) -> Result<(), HandlerError> {
         if context.message().id().starts_with("killer") {
             std::process::abort();
@@ -47,13 +45,13 @@ pub(crate) async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) 
 }
 
 /// Returns the ids of the healthy messages, with killers at these positions.
-pub(crate) fn ids(killers: &[usize]) -> Vec<String> {
+pub fn ids(killers: &[usize]) -> Vec<String> {
     let kind = |position| if killers.contains(&position) { "killer" } else { "healthy" };
     (0..HEALTHY + killers.len()).map(|position| format!("{}-{position:02}", kind(position))).collect()
 }
 
 /// Checks that each killer is dead-lettered once, and each healthy message is handled. The consumers connect to `url`.
-pub(crate) async fn check(broker: &Broker, url: &str, queue: &str, killers: [usize; 3]) {
+pub async fn check(broker: &Broker, url: &str, queue: &str, killers: [usize; 3]) {
     broker.create_queue(queue).await.unwrap();
     let ids = ids(&killers);
     for id in &ids {
@@ -63,13 +61,7 @@ pub(crate) async fn check(broker: &Broker, url: &str, queue: &str, killers: [usi
 }
 
 /// Like [`check`], for a queue that has messages with these ids. `key` names the header that sets the order.
-pub(crate) async fn check_published(
-    broker: &Broker,
-    url: &str,
-    queue: &str,
-    ids: &[String],
-    key: Option<&str>,
-) {
+pub async fn check_published(broker: &Broker, url: &str, queue: &str, ids: &[String], key: Option<&str>) {
     let killers: Vec<_> = ids.iter().filter(|id| id.starts_with("killer")).collect();
     let healthy = ids.len() - killers.len();
     let dlq = format!("{queue}.dlq");
@@ -97,7 +89,7 @@ pub(crate) async fn check_published(
         if status.success() {
             break;
         }
-        assert_eq!(status.signal(), Some(SIGABRT), "the child ended with {status}");
+        assert!(child::has_aborted(status), "the child ended with {status}");
         crashes += 1;
         if crashes == MAX_CRASHES {
             break;

@@ -24,6 +24,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Creates a test for each of these [`cases`](super::cases::cases). Both expressions are futures that return a broker.
 /// The second one has a short lease, if the broker has leases.
+#[macro_export]
 macro_rules! handler_tests {
     ($broker:expr, $short:expr; $($exceptions:tt)*) => {
         $crate::support::cases::cases! {
@@ -41,7 +42,7 @@ macro_rules! handler_tests {
         }
     };
 }
-pub(crate) use handler_tests;
+pub use handler_tests;
 
 /// Creates a queue whose messages have numbers as their ids and bodies. Returns a source.
 async fn filled(broker: &Broker, queue: &str, count: usize) -> Arc<dyn MessageSource> {
@@ -67,7 +68,7 @@ async fn finish(broker: &Broker, queue: &str, consumer: ConsumerHandle, count: u
     until("the queue is empty", || is_empty(broker, queue)).await;
 }
 
-pub(crate) async fn batches_fill_up_and_settle_each_message(broker: &Broker) {
+pub async fn batches_fill_up_and_settle_each_message(broker: &Broker) {
     let (queue, journal, largest) = ("handlers-batches", Journal::new(), watch::Sender::new(0));
     let (source, sizes) = (filled(broker, queue, 200).await, largest.clone());
     let result = |context: &Context| match (number(context.message()), context.attempt()) {
@@ -94,7 +95,7 @@ pub(crate) async fn batches_fill_up_and_settle_each_message(broker: &Broker) {
     .await;
 }
 
-pub(crate) async fn a_message_for_later_returns_as_the_same_attempt(broker: &Broker) {
+pub async fn a_message_for_later_returns_as_the_same_attempt(broker: &Broker) {
     let (queue, calls) = ("handlers-later", watch::Sender::new(Vec::new()));
     let (source, seen) = (filled(broker, queue, 1).await, calls.clone());
     let handler = move |_: Bytes, context: Context| {
@@ -110,7 +111,7 @@ pub(crate) async fn a_message_for_later_returns_as_the_same_attempt(broker: &Bro
     assert!(calls.windows(2).all(|pair| pair[1].1 - pair[0].1 > SECOND.mul_f64(0.95)), "{calls:?}");
 }
 
-pub(crate) async fn a_busy_tenant_does_not_hold_up_the_others(broker: &Broker) {
+pub async fn a_busy_tenant_does_not_hold_up_the_others(broker: &Broker) {
     let (queue, journal, unblock) = ("handlers-tenants", Journal::new(), CancellationToken::new());
     let tenant = |message: &Message| number(message).saturating_sub(59);
     let (source, blocked, token) = (filled(broker, queue, 80).await, watch::Sender::new(0), unblock.clone());
@@ -136,8 +137,7 @@ pub(crate) async fn a_busy_tenant_does_not_hold_up_the_others(broker: &Broker) {
 }
 
 /// The kind is in a header of the producer, so only the record can name it.
-#[cfg(feature = "json")]
-pub(crate) async fn a_dead_letter_keeps_its_kind_until_a_redrive(broker: &Broker) {
+pub async fn a_dead_letter_keeps_its_kind_until_a_redrive(broker: &Broker) {
     let (queue, kinds) = ("handlers-kinds", ["order.created", "order.paid €"]);
     broker.create_queue(queue).await.unwrap();
     for kind in kinds {
@@ -180,8 +180,7 @@ pub(crate) async fn a_dead_letter_keeps_its_kind_until_a_redrive(broker: &Broker
 }
 
 /// More messages wait than a consumer of NATS may have pending by default.
-#[cfg(feature = "json")]
-pub(crate) async fn a_failing_route_and_an_unknown_kind_hold_up_no_other(broker: &Broker) {
+pub async fn a_failing_route_and_an_unknown_kind_hold_up_no_other(broker: &Broker) {
     let queue = "handlers-routes";
     broker.create_queue(queue).await.unwrap();
     for (kind, count) in [("mail", 1_200), ("refund", 100), ("bill", 20)] {
@@ -205,7 +204,7 @@ pub(crate) async fn a_failing_route_and_an_unknown_kind_hold_up_no_other(broker:
     assert!(events.iter().any(is_uncalled), "no message was postponed without a call");
 }
 
-pub(crate) async fn a_loop_keeps_the_leases_of_its_deliveries(broker: &Broker) {
+pub async fn a_loop_keeps_the_leases_of_its_deliveries(broker: &Broker) {
     let source = filled(broker, "handlers-loop", 40).await;
     let (lease, mut deliveries) = (source.capabilities().lease.unwrap(), source.deliveries());
     let held: Vec<_> = bounded("40 deliveries", deliveries.by_ref().take(40).try_collect()).await.unwrap();

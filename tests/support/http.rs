@@ -6,7 +6,7 @@ use axum::Router;
 use tokio::net::TcpListener;
 
 /// Serves an API on this machine, and returns its URL.
-pub(crate) async fn serve(api: Router) -> String {
+pub async fn serve(api: Router) -> String {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async { axum::serve(listener, api).await });

@@ -11,6 +11,7 @@ use windlass::{Broker, Result};
 use super::wait::receive;
 
 /// Creates the test. Takes the name for `MemoryBroker::like`, and a future that returns the real broker.
+#[macro_export]
 macro_rules! imitation_tests {
     ($name:literal, $broker:expr) => {
         #[tokio::test]
@@ -19,11 +20,11 @@ macro_rules! imitation_tests {
         }
     };
 }
-pub(crate) use imitation_tests;
+pub use imitation_tests;
 
 const QUEUE: &str = "imitated";
 
-pub(crate) async fn compare(name: &str, real: &Broker) {
+pub async fn compare(name: &str, real: &Broker) {
     let imitation = MemoryBroker::new().like(name).unwrap().broker();
     let (expected, found) = (observe(name, real).await, observe(name, &imitation).await);
     let differences: Vec<_> = expected.lines().zip(found.lines()).filter(|(a, b)| a != b).collect();

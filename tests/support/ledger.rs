@@ -17,12 +17,12 @@ use super::child::{self, Child};
 use super::wait::{LIMIT, bounded, is_empty, until};
 
 /// Returns the number of messages: `WINDLASS_LEDGER`, or `default`.
-pub(crate) fn size(default: u64) -> u64 {
+pub fn size(default: u64) -> u64 {
     std::env::var("WINDLASS_LEDGER").map_or(default, |size| size.parse().expect("a number"))
 }
 
 /// Publishes as many messages as there are numbers, each until it is confirmed. Returns the numbers of the confirmed ones.
-pub(crate) async fn publish(broker: Broker, queue: String, numbers: Range<u64>) -> BTreeSet<u64> {
+pub async fn publish(broker: Broker, queue: String, numbers: Range<u64>) -> BTreeSet<u64> {
     let until_confirmed = async |mut number: u64| loop {
         match broker.publish(&queue, number.to_string()).await {
             Ok(()) => break number,
@@ -38,7 +38,7 @@ pub(crate) async fn publish(broker: Broker, queue: String, numbers: Range<u64>) 
 }
 
 /// Handles `count` messages for [`Ledger::kill_consumer`]. All further messages stay in flight.
-pub(crate) async fn handle_as_child(broker: Broker, queue: &str, count: u64) {
+pub async fn handle_as_child(broker: Broker, queue: &str, count: u64) {
     let started = Arc::new(AtomicU64::new(0));
     let handle = move |body: Bytes, _: Context| {
         let is_enough = started.fetch_add(1, Ordering::Relaxed) >= count;
@@ -57,7 +57,7 @@ pub(crate) async fn handle_as_child(broker: Broker, queue: &str, count: u64) {
 
 /// The numbers of the handled messages.
 #[derive(Clone, Default)]
-pub(crate) struct Ledger(watch::Sender<Handled>);
+pub struct Ledger(watch::Sender<Handled>);
 
 #[derive(Default)]
 struct Handled {
@@ -67,7 +67,7 @@ struct Handled {
 
 impl Ledger {
     /// Starts a consumer that handles each message with success.
-    pub(crate) async fn consume(&self, broker: &Broker, queue: &str) -> ConsumerHandle {
+    pub async fn consume(&self, broker: &Broker, queue: &str) -> ConsumerHandle {
         let ledger = self.clone();
         let handle = move |body: Bytes, _: Context| {
             ledger.add(std::str::from_utf8(&body).unwrap().trim().parse().unwrap());
@@ -78,7 +78,7 @@ impl Ledger {
     }
 
     /// Adds the messages of a test that sends them, as [`handle_as_child`] does. Kills its process after `count` of them.
-    pub(crate) async fn kill_consumer(&self, test: &str, url: &str, queue: &str, count: u64) {
+    pub async fn kill_consumer(&self, test: &str, url: &str, queue: &str, count: u64) {
         let mut child = Child::start(test, &[url, queue, &count.to_string()]);
         for _ in 0..count {
             self.add(child.receive().await.expect("the child runs").parse().unwrap());
@@ -89,7 +89,7 @@ impl Ledger {
         }
     }
 
-    pub(crate) fn add(&self, number: u64) {
+    pub fn add(&self, number: u64) {
         self.0.send_modify(|handled| {
             handled.numbers.insert(number);
             handled.calls.push(number);
@@ -97,17 +97,17 @@ impl Ledger {
     }
 
     /// Returns the number of different messages that are handled.
-    pub(crate) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.0.borrow().numbers.len() as u64
     }
 
     /// Returns the numbers in the order in which they were added, with repetitions.
-    pub(crate) fn calls(&self) -> Vec<u64> {
+    pub fn calls(&self) -> Vec<u64> {
         self.0.borrow().calls.clone()
     }
 
     /// Waits until `count` different messages are handled.
-    pub(crate) async fn until(&self, count: u64) {
+    pub async fn until(&self, count: u64) {
         let mut handled = self.0.subscribe();
         while (handled.borrow_and_update().numbers.len() as u64) < count {
             bounded("another message is handled", handled.changed()).await.unwrap();
@@ -115,7 +115,7 @@ impl Ledger {
     }
 
     /// Waits until each confirmed message is handled and the queue is empty. Prints a summary.
-    pub(crate) async fn check(&self, faults: &str, broker: &Broker, queue: &str, confirmed: &BTreeSet<u64>) {
+    pub async fn check(&self, faults: &str, broker: &Broker, queue: &str, confirmed: &BTreeSet<u64>) {
         assert!(!confirmed.is_empty(), "{faults}: no message was confirmed");
         let mut handled = self.0.subscribe();
         while !handled.borrow_and_update().numbers.is_superset(confirmed) {

@@ -11,7 +11,7 @@ use tracing_subscriber::{Layer, Registry, registry};
 
 /// Sends the logs and spans of this thread to `layer`, until the result is dropped.
 #[must_use]
-pub(crate) fn log_to(layer: impl Layer<Registry> + Send + Sync) -> (DefaultGuard, Dispatch) {
+pub fn log_to(layer: impl Layer<Registry> + Send + Sync) -> (DefaultGuard, Dispatch) {
     // With a single dispatcher, `tracing` turns off whatever another thread logs first, for all threads.
     let second = Dispatch::new(registry());
     (tracing::subscriber::set_default(registry().with(layer)), second)
@@ -19,15 +19,15 @@ pub(crate) fn log_to(layer: impl Layer<Registry> + Send + Sync) -> (DefaultGuard
 
 /// The logs of windlass: one line for each event, which starts with its level.
 #[derive(Clone, Default)]
-pub(crate) struct Logs(Arc<Mutex<String>>);
+pub struct Logs(Arc<Mutex<String>>);
 
 impl Logs {
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         self.0.lock().unwrap().clone()
     }
 
     /// Returns the number of lines that contain `text`.
-    pub(crate) fn count(&self, text: &str) -> usize {
+    pub fn count(&self, text: &str) -> usize {
         self.text().lines().filter(|line| line.contains(text)).count()
     }
 }

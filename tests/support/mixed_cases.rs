@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, within};
@@ -17,6 +17,7 @@ use super::wait::{LIMIT, bounded, is_empty, until};
 
 /// Creates a test for each of these [`cases`](super::cases::cases). Both expressions are futures that return a broker.
 /// The second one has a short lease, if the broker has leases.
+#[macro_export]
 macro_rules! mixed_tests {
     ($broker:expr, $short:expr; $($exceptions:tt)*) => {
         $crate::support::cases::cases! {
@@ -36,10 +37,10 @@ macro_rules! mixed_tests {
         }
     };
 }
-pub(crate) use mixed_tests;
+pub use mixed_tests;
 
 /// The lease for [`a_busy_key_keeps_its_order_behind_a_slow_handler`], whose handler outlasts it four times.
-pub(crate) const SHORT_LEASE: Duration = Duration::from_secs(6);
+pub const SHORT_LEASE: Duration = Duration::from_secs(6);
 
 /// The body of a message that always fails.
 const BAD: Bytes = Bytes::from_static(b"bad");
@@ -78,11 +79,10 @@ impl<'a> Traffic<'a> {
 
     /// Publishes `burst` messages for each key, in the order of their numbers.
     async fn publish_bursts(&self, keys: usize, burst: usize) {
-        for number in 0..keys * burst {
-            let message = Message::new(SMALL).with_id(number.to_string());
-            let message = message.with_header("key", (number / burst).to_string());
-            self.broker.publish(self.queue, message).await.unwrap();
-        }
+        let messages = (0..keys * burst).map(|number| {
+            Message::new(SMALL).with_id(number.to_string()).with_header("key", (number / burst).to_string())
+        });
+        self.broker.publish_all(self.queue, messages).try_collect::<()>().await.unwrap();
     }
 
     /// Starts a consumer whose handler awaits `work` for each healthy message. `key` names the header that sets the order.
@@ -175,6 +175,26 @@ impl<'a> Traffic<'a> {
         bounded("message 100 runs", blocked.cancelled()).await;
         (consumer, unblock)
     }
+
+    /// Waits until the queue has kept its length for two seconds. A consumer does not report the end of its prefetching.
+    async fn until_nothing_is_fetched(&self) {
+        until("the consumer stops fetching", async || {
+            let before = self.broker.stats(self.queue).await.unwrap().ready;
+            SystemClock.sleep(Duration::from_secs(2)).await;
+            self.broker.stats(self.queue).await.unwrap().ready == before
+        })
+        .await;
+    }
+
+    /// Replaces a blocked consumer with a new one, and checks the order of all 3,000 messages.
+    async fn restart(&self, first: ConsumerHandle, unblock: CancellationToken) {
+        tokio::join!(bounded("the consumer stops", first.stop()), async {
+            until("the consumer drains", async || first.status() != Status::Running).await;
+            unblock.cancel();
+        });
+        let second = self.consume(4, Some("key"), async |_| {}).await;
+        self.finish_in_order(second, 3_000).await;
+    }
 }
 
 fn assert_in_order(numbers: &[usize]) {
@@ -183,7 +203,7 @@ fn assert_in_order(numbers: &[usize]) {
     }
 }
 
-pub(crate) async fn a_few_failing_messages_do_not_hold_up_later_ones(broker: &Broker) {
+pub async fn a_few_failing_messages_do_not_hold_up_later_ones(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-bad-10").await;
     traffic.publish(0..10, BAD).await;
     let consumer = traffic.consume(4, None, async |_| {}).await;
@@ -195,7 +215,7 @@ pub(crate) async fn a_few_failing_messages_do_not_hold_up_later_ones(broker: &Br
     consumer.stop().await;
 }
 
-pub(crate) async fn a_hundred_failing_messages_do_not_hold_up_a_backlog(broker: &Broker) {
+pub async fn a_hundred_failing_messages_do_not_hold_up_a_backlog(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-bad-100").await;
     traffic.publish(0..100, BAD).await;
     traffic.publish(100..1_100, SMALL).await;
@@ -205,7 +225,7 @@ pub(crate) async fn a_hundred_failing_messages_do_not_hold_up_a_backlog(broker: 
     consumer.stop().await;
 }
 
-pub(crate) async fn a_thousand_failing_messages_do_not_hold_up_a_healthy_one(broker: &Broker) {
+pub async fn a_thousand_failing_messages_do_not_hold_up_a_healthy_one(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-bad-1000").await;
     traffic.publish(0..1_000, BAD).await;
     traffic.publish(1_000..1_001, SMALL).await;
@@ -218,7 +238,7 @@ pub(crate) async fn a_thousand_failing_messages_do_not_hold_up_a_healthy_one(bro
     consumer.stop().await;
 }
 
-pub(crate) async fn bursts_of_keys_stay_in_order_and_use_all_workers(broker: &Broker) {
+pub async fn bursts_of_keys_stay_in_order_and_use_all_workers(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-bursts").await;
     traffic.publish_bursts(32, 50).await;
     // The first handlers wait for each other, so that the speed of the machine does not decide the peak.
@@ -240,7 +260,7 @@ pub(crate) async fn bursts_of_keys_stay_in_order_and_use_all_workers(broker: &Br
     assert_eq!(traffic.calls.borrow().peak, 16);
 }
 
-pub(crate) async fn a_busy_key_keeps_its_order_behind_a_slow_handler(broker: &Broker) {
+pub async fn a_busy_key_keeps_its_order_behind_a_slow_handler(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-slow").await;
     traffic.publish_bursts(1, 3_000).await;
     let work = async |number| {
@@ -252,7 +272,7 @@ pub(crate) async fn a_busy_key_keeps_its_order_behind_a_slow_handler(broker: &Br
     traffic.finish_in_order(consumer, 3_000).await;
 }
 
-pub(crate) async fn a_busy_key_keeps_its_order_across_a_pause(broker: &Broker) {
+pub async fn a_busy_key_keeps_its_order_across_a_pause(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-pause").await;
     traffic.publish_bursts(1, 3_000).await;
     let (consumer, unblock) = traffic.consume_until_blocked().await;
@@ -262,19 +282,24 @@ pub(crate) async fn a_busy_key_keeps_its_order_across_a_pause(broker: &Broker) {
     traffic.finish_in_order(consumer, 3_000).await;
 }
 
-pub(crate) async fn a_busy_key_keeps_its_order_across_a_restart(broker: &Broker) {
+pub async fn a_busy_key_keeps_its_order_across_a_restart(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-restart").await;
     traffic.publish_bursts(1, 3_000).await;
     let (first, unblock) = traffic.consume_until_blocked().await;
-    tokio::join!(bounded("the consumer stops", first.stop()), async {
-        until("the consumer drains", async || first.status() != Status::Running).await;
-        unblock.cancel();
-    });
-    let second = traffic.consume(4, Some("key"), async |_| {}).await;
-    traffic.finish_in_order(second, 3_000).await;
+    traffic.restart(first, unblock).await;
 }
 
-pub(crate) async fn large_messages_after_small_ones_are_handled_once(broker: &Broker) {
+/// Stops a consumer on `distant` when it has read ahead as far as it will. `near` connects to the same broker.
+pub async fn a_busy_key_keeps_its_order_across_a_distant_restart(near: &Broker, distant: &Broker) {
+    let traffic = Traffic::new(near, "mixed-distant").await;
+    traffic.publish_bursts(1, 3_000).await;
+    let remote = Traffic { broker: distant, queue: traffic.queue, calls: traffic.calls.clone() };
+    let (first, unblock) = remote.consume_until_blocked().await;
+    traffic.until_nothing_is_fetched().await;
+    traffic.restart(first, unblock).await;
+}
+
+pub async fn large_messages_after_small_ones_are_handled_once(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-large").await;
     traffic.publish(0..3_000, SMALL).await;
     traffic.publish(3_000..3_150, vec![b'x'; 1_000_000].into()).await;

@@ -18,9 +18,10 @@ use windlass::{Broker, Context, ErrorKind, HandlerError, Message, QueueConsumer}
 
 use super::wait::{receive, until, until_some};
 
-pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
+pub const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Creates a test for each of these [`cases`](super::cases::cases). The expression is a future that returns a broker.
+#[macro_export]
 macro_rules! once_tests {
     ($broker:expr; $($exceptions:tt)*) => {
         $crate::support::cases::cases! {
@@ -43,7 +44,7 @@ macro_rules! once_tests {
         }
     };
 }
-pub(crate) use once_tests;
+pub use once_tests;
 
 /// A queue that can have keys.
 struct Trial<'a> {
@@ -104,7 +105,7 @@ impl<'a> Trial<'a> {
     }
 }
 
-pub(crate) async fn a_key_stays_after_its_message_is_acked(broker: &Broker) {
+pub async fn a_key_stays_after_its_message_is_acked(broker: &Broker) {
     let trial = Trial::new(broker, "acked").await;
     let message = Message::new("[7]").with_id("first").with_header("tenant", "acme");
     let published = broker.publish_once(&trial.queue, message, trial.key("order-7")).await.unwrap();
@@ -123,7 +124,7 @@ pub(crate) async fn a_key_stays_after_its_message_is_acked(broker: &Broker) {
     trial.has_ready(1).await;
 }
 
-pub(crate) async fn each_queue_has_its_own_keys(broker: &Broker) {
+pub async fn each_queue_has_its_own_keys(broker: &Broker) {
     let trials = [Trial::new(broker, "left").await, Trial::new(broker, "right").await];
     for expected in [Published::New, Published::Duplicate] {
         for trial in &trials {
@@ -133,12 +134,12 @@ pub(crate) async fn each_queue_has_its_own_keys(broker: &Broker) {
     }
 }
 
-pub(crate) async fn one_of_many_concurrent_publishes_is_new(broker: &Broker) {
+pub async fn one_of_many_concurrent_publishes_is_new(broker: &Broker) {
     replicas_publish_one_message("concurrent", std::slice::from_ref(broker)).await;
 }
 
 /// Publishes each of some keys several times through each connection, all at once.
-pub(crate) async fn replicas_publish_one_message(name: &str, replicas: &[Broker]) {
+pub async fn replicas_publish_one_message(name: &str, replicas: &[Broker]) {
     let trial = Trial::new(&replicas[0], name).await;
     for key in ["a", "b", "c", "d", "e"] {
         let calls = replicas.iter().cycle().take(12);
@@ -151,14 +152,14 @@ pub(crate) async fn replicas_publish_one_message(name: &str, replicas: &[Broker]
     trial.has_ready(5).await;
 }
 
-pub(crate) async fn a_key_ends_with_its_window_despite_duplicates(broker: &Broker) {
+pub async fn a_key_ends_with_its_window_despite_duplicates(broker: &Broker) {
     let trial = Trial::new(broker, "ending").await;
     assert_key_ends(broker, &trial.queue, Duration::from_millis(400)).await;
     trial.has_ready(2).await;
 }
 
 /// Repeats a key far more often than once in its window. If duplicates extended the window, it would never end.
-pub(crate) async fn assert_key_ends(broker: &Broker, queue: &str, window: Duration) {
+pub async fn assert_key_ends(broker: &Broker, queue: &str, window: Duration) {
     let publish = async || broker.publish_once(queue, "{}", Once::new("ending", window)).await.unwrap();
     let start = SystemClock.now();
     assert_eq!(publish().await, Published::New);
@@ -167,7 +168,7 @@ pub(crate) async fn assert_key_ends(broker: &Broker, queue: &str, window: Durati
     assert!(SystemClock.now() - start >= window - Duration::from_millis(2));
 }
 
-pub(crate) async fn the_first_window_of_a_key_counts(broker: &Broker) {
+pub async fn the_first_window_of_a_key_counts(broker: &Broker) {
     let (trial, shortest) = (Trial::new(broker, "windows").await, Duration::from_millis(1));
     assert_eq!(trial.publish(Once::new("long", LONGEST_WAIT)).await, Published::New);
     assert_eq!(trial.publish(Once::new("long", shortest)).await, Published::Duplicate);
@@ -178,7 +179,7 @@ pub(crate) async fn the_first_window_of_a_key_counts(broker: &Broker) {
     }
 }
 
-pub(crate) async fn a_publish_to_a_missing_queue_leaves_the_key_free(broker: &Broker) {
+pub async fn a_publish_to_a_missing_queue_leaves_the_key_free(broker: &Broker) {
     let trial = Trial::missing(broker, "missing");
     for _ in 0..2 {
         let error = broker.publish_once(&trial.queue, "{}", trial.key("early")).await.unwrap_err();
@@ -192,7 +193,7 @@ pub(crate) async fn a_publish_to_a_missing_queue_leaves_the_key_free(broker: &Br
     trial.has_ready(1).await;
 }
 
-pub(crate) async fn deleting_a_queue_frees_its_keys(broker: &Broker) {
+pub async fn deleting_a_queue_frees_its_keys(broker: &Broker) {
     let trial = Trial::new(broker, "deleted").await;
     trial.expect("again", Published::New).await;
     broker.create_queue(&trial.queue).await.unwrap();
@@ -205,7 +206,7 @@ pub(crate) async fn deleting_a_queue_frees_its_keys(broker: &Broker) {
     trial.has_ready(1).await;
 }
 
-pub(crate) async fn unusual_keys_are_distinct(broker: &Broker) {
+pub async fn unusual_keys_are_distinct(broker: &Broker) {
     let trial = Trial::new(broker, "unusual").await;
     // Random digits, so that no database can compress them.
     let long = String::from_iter((0..32).map(|_| uuid::Uuid::new_v4().simple().to_string()));
@@ -221,7 +222,7 @@ pub(crate) async fn unusual_keys_are_distinct(broker: &Broker) {
     trial.has_ready(keys.len() as u64).await;
 }
 
-pub(crate) async fn invalid_keys_and_windows_are_refused_with_the_fix(broker: &Broker) {
+pub async fn invalid_keys_and_windows_are_refused_with_the_fix(broker: &Broker) {
     let trial = Trial::new(broker, "invalid").await;
     for (once, fix) in [
         (trial.key(""), "use 1 to 1024 bytes"),
@@ -237,7 +238,7 @@ pub(crate) async fn invalid_keys_and_windows_are_refused_with_the_fix(broker: &B
     trial.has_ready(0).await;
 }
 
-pub(crate) async fn a_key_and_a_delay_give_one_job(broker: &Broker) {
+pub async fn a_key_and_a_delay_give_one_job(broker: &Broker) {
     let (trial, delay) = (Trial::new(broker, "delayed").await, Duration::from_millis(300));
     for expected in [Published::New, Published::Duplicate] {
         assert_eq!(trial.publish(trial.key("tomorrow").with_delay(Duration::MAX)).await, expected);
@@ -254,7 +255,7 @@ pub(crate) async fn a_key_and_a_delay_give_one_job(broker: &Broker) {
     assert_eq!((stats.ready, stats.delayed), (0, Some(1)));
 }
 
-pub(crate) async fn no_copy_is_a_duplicate_of_its_original(broker: &Broker) {
+pub async fn no_copy_is_a_duplicate_of_its_original(broker: &Broker) {
     let (trial, other) = (Trial::new(broker, "copied").await, Trial::new(broker, "moved").await);
     let (queue, letters) = (&*trial.queue, DeadLetters::new(broker, &trial.queue));
     // A broker could also mistake the id for a key.
@@ -269,7 +270,6 @@ pub(crate) async fn no_copy_is_a_duplicate_of_its_original(broker: &Broker) {
         until("the dead letter arrives", async || letters.count().await.unwrap() == 1).await;
         assert_eq!(letters.redrive().await.unwrap().done, 1);
     }
-    #[cfg(feature = "json")]
     {
         trial.settle(Some(Nack::dead_letter("test"))).await;
         let letter =
@@ -303,7 +303,7 @@ pub(crate) async fn no_copy_is_a_duplicate_of_its_original(broker: &Broker) {
 }
 
 /// For brokers that have no keys.
-pub(crate) async fn publishing_once_is_unsupported_and_points_to_the_inbox(broker: &Broker) {
+pub async fn publishing_once_is_unsupported_and_points_to_the_inbox(broker: &Broker) {
     let error = broker.publish_once("once-unsupported", "{}", Once::new("a", HOUR)).await.unwrap_err();
     assert!(
         error.kind() == ErrorKind::Unsupported && error.to_string().contains("`windlass::inbox`"),

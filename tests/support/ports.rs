@@ -14,18 +14,19 @@ const BLOCK: u16 = 6;
 /// The test process keeps the first one bound, so no other process takes the block. It is free again when this process
 /// ends.
 #[derive(Debug)]
-pub(crate) struct Ports {
-    _claim: TcpListener,
-    pub(crate) plain: u16,
-    pub(crate) tls: u16,
-    pub(crate) management: u16,
-    pub(crate) management_tls: u16,
-    pub(crate) distribution: u16,
+pub struct Ports {
+    /// `None` if another process has reserved the block.
+    _claim: Option<TcpListener>,
+    pub plain: u16,
+    pub tls: u16,
+    pub management: u16,
+    pub management_tls: u16,
+    pub distribution: u16,
 }
 
 impl Ports {
     /// Reserves a block in which all ports are free.
-    pub(crate) fn claim() -> Result<Self, String> {
+    pub fn claim() -> Result<Self, String> {
         let blocks = (LAST - FIRST) / BLOCK;
         let start = RandomState::new().hash_one(std::process::id()) % u64::from(blocks);
         let start = u16::try_from(start).expect("less than the count of blocks");
@@ -41,13 +42,18 @@ impl Ports {
         for port in first + 1..first + BLOCK {
             bind(port)?;
         }
-        Some(Self {
-            _claim: claim,
-            plain: first + 1,
-            tls: first + 2,
-            management: first + 3,
-            management_tls: first + 4,
-            distribution: first + 5,
-        })
+        Some(Self { _claim: Some(claim), ..Self::of_server(first + 1) })
+    }
+
+    /// Returns the block of the server on the port `plain`, without reserving it.
+    pub fn of_server(plain: u16) -> Self {
+        Self {
+            _claim: None,
+            plain,
+            tls: plain + 1,
+            management: plain + 2,
+            management_tls: plain + 3,
+            distribution: plain + 4,
+        }
     }
 }

@@ -8,57 +8,58 @@ use rusqlite::Connection;
 use rusqlite::types::FromSql;
 use windlass::Broker;
 
+use super::folders::scratch_folder;
 use super::wait::LIMIT;
 
 /// The path of a database in a new folder, which is deleted with this value.
-pub(crate) struct File(PathBuf);
+pub struct File(PathBuf);
 
 impl File {
-    pub(crate) fn new() -> Self {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("sqlite-{}", uuid::Uuid::new_v4()));
+    pub fn new() -> Self {
+        let folder = scratch_folder().join(format!("sqlite-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir_all(&folder).unwrap();
         Self(folder.join("queue.db"))
     }
 
     /// Returns a file that is deleted when this thread ends, and thus with the current test.
-    pub(crate) fn of_thread() -> Rc<Self> {
+    pub fn of_thread() -> Rc<Self> {
         thread_local!(static FILE: Rc<File> = Rc::new(File::new()));
         FILE.with(Rc::clone)
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 
-    pub(crate) fn folder(&self) -> &Path {
+    pub fn folder(&self) -> &Path {
         self.0.parent().unwrap()
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("sqlite://{}", utf8_percent_encode(self.0.to_str().unwrap(), NON_ALPHANUMERIC))
     }
 
-    pub(crate) async fn open(&self, parameters: &str) -> Broker {
+    pub async fn open(&self, parameters: &str) -> Broker {
         windlass::open(&format!("{}?{parameters}", self.url())).await.unwrap()
     }
 
     /// Connects without windlass.
-    pub(crate) fn connect(&self) -> Connection {
+    pub fn connect(&self) -> Connection {
         let connection = Connection::open(&self.0).unwrap();
         connection.busy_timeout(LIMIT).unwrap();
         connection
     }
 
-    pub(crate) fn execute(&self, statements: &str) {
+    pub fn execute(&self, statements: &str) {
         self.connect().execute_batch(statements).unwrap();
     }
 
-    pub(crate) fn select<T: FromSql>(&self, statement: &str) -> T {
+    pub fn select<T: FromSql>(&self, statement: &str) -> T {
         self.connect().query_row(statement, [], |row| row.get(0)).unwrap()
     }
 
     /// Returns the size of the file whose name has this further ending, such as `-wal`.
-    pub(crate) fn size(&self, ending: &str) -> u64 {
+    pub fn size(&self, ending: &str) -> u64 {
         self.folder().join(format!("queue.db{ending}")).metadata().map_or(0, |found| found.len())
     }
 }

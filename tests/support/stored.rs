@@ -1,32 +1,44 @@
 //! The message that the modules `stored` write and read.
 //!
-//! These modules have the literal data of three formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
+//! These modules have the literal data of four formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
 //! is that of 0.1.0, commit 64a41b3. Format 3 is that of 0.1.1, commit c85670a, and adds Kafka, NATS, BullMQ and JSON
-//! Lines. Queues outlive upgrades, and old and new processes share them. So never change a literal to make a test pass.
+//! Lines. Format 4 is that of 0.1.2, commit ee5cb53, and adds SQLite, the inbox, the outbox and PostgreSQL's schema 3.
+//!
+//! Queues outlive upgrades, and old and new processes share them. So never change a literal to make a test pass.
 
 use std::time::{Duration, SystemTime};
 
 use windlass::clock::{Clock, SystemClock};
+use windlass::memory::MemoryBroker;
 use windlass::source::{Cause, DeadLetter, Nack};
 use windlass::{Broker, Message};
 
 use super::wait::receive;
 
-pub(crate) const BODY: &[u8] = b"\x00\xff";
+pub const BODY: &[u8] = b"\x00\xff";
 
 /// The properties of [`order`] on PostgreSQL, Redis and SQS.
-pub(crate) const PROPERTIES: &str = concat!(
+pub const PROPERTIES: &str = concat!(
     r#"{"content_encoding":"lz4","content_type":"image/png","correlation_id":"request-3","#,
     r#""headers":{"tenant":"acme"}}"#,
 );
 
 /// The header that a retry has since then, in addition to its format. Earlier versions take it for one of the publisher.
-pub(crate) const LAST_ERROR: &str = "windlass-last-error";
+pub const LAST_ERROR: &str = "windlass-last-error";
 
 /// The time of the literal dead letters, in seconds since the Unix epoch.
-pub(crate) const AT: u64 = 1_700_000_000;
+pub const AT: u64 = 1_700_000_000;
 
-pub(crate) fn order() -> Message {
+/// The key of [`order`] from the queue `orders` in the inbox `billing`.
+pub const INBOX_KEY: &str = "7165800ce5ac5c8d96027294e9b0e90d";
+
+/// The properties of outbox rows for the queue `parcels` and for the topic `news`.
+pub const OUTBOX_ROWS: [&str; 2] = [
+    r#"{"headers":{"windlass-order-key":"7","windlass-to-queue":"parcels"}}"#,
+    r#"{"headers":{"windlass-to-topic":"news"}}"#,
+];
+
+pub fn order() -> Message {
     Message::new(BODY)
         .with_id("order-7")
         .with_content_type("image/png")
@@ -35,17 +47,17 @@ pub(crate) fn order() -> Message {
         .with_header("tenant", "acme")
 }
 
-pub(crate) fn cause() -> Cause {
+pub fn cause() -> Cause {
     Cause::new("terminal").with_detail("declined")
 }
 
 /// Returns [`PROPERTIES`] with the one addition of a retry that has the cause `test`.
-pub(crate) fn retry_properties() -> String {
+pub fn retry_properties() -> String {
     PROPERTIES.replace("}}", &format!(r#","{LAST_ERROR}":"test"}}}}"#))
 }
 
 /// Returns the properties of the dead-lettered [`order`] on PostgreSQL, Redis and SQS.
-pub(crate) fn dead_letter_properties(queue: &str, attempts: u32, at: u64) -> String {
+pub fn dead_letter_properties(queue: &str, attempts: u32, at: u64) -> String {
     let properties = concat!(
         r#"{"content_encoding":"lz4","content_type":"image/png","correlation_id":"request-3","#,
         r#""headers":{"tenant":"acme","windlass-attempts":ATTEMPTS,"windlass-cause":"terminal","#,
@@ -60,7 +72,7 @@ pub(crate) fn dead_letter_properties(queue: &str, attempts: u32, at: u64) -> Str
 
 /// Checks that `message` is [`order`], with this attempt and this number of unsettled deliveries.
 #[track_caller]
-pub(crate) fn assert_order(message: &Message, counts: (u32, u32)) {
+pub fn assert_order(message: &Message, counts: (u32, u32)) {
     assert_eq!((message.id(), &message.body()[..], message.correlation_id()), ("order-7", BODY, "request-3"));
     assert_eq!((message.content_type(), message.content_encoding()), (Some("image/png"), Some("lz4")));
     assert_eq!(message.headers().get("tenant"), Some(&"acme".into()));
@@ -69,7 +81,7 @@ pub(crate) fn assert_order(message: &Message, counts: (u32, u32)) {
 
 /// Checks that `message` was dead-lettered at [`AT`], after 3 attempts.
 #[track_caller]
-pub(crate) fn assert_dead_letter(message: &Message, queue: &str) {
+pub fn assert_dead_letter(message: &Message, queue: &str) {
     let letter = DeadLetter::of(message).unwrap();
     let at = SystemTime::UNIX_EPOCH + Duration::from_secs(AT);
     assert_eq!((letter.cause, letter.attempts, &*letter.queue, letter.at), (cause(), 3, queue, at));
@@ -77,7 +89,7 @@ pub(crate) fn assert_dead_letter(message: &Message, queue: &str) {
 
 /// Checks that a stored time is recent and in seconds, and returns it.
 #[track_caller]
-pub(crate) fn recent(seconds: u64) -> u64 {
+pub fn recent(seconds: u64) -> u64 {
     let now = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     assert!(now.abs_diff(seconds) < 600, "{seconds} is far from {now}");
     seconds
@@ -85,13 +97,13 @@ pub(crate) fn recent(seconds: u64) -> u64 {
 
 /// Returns the time in the properties of a new dead letter.
 #[track_caller]
-pub(crate) fn dead_lettered_at(properties: &str) -> u64 {
+pub fn dead_lettered_at(properties: &str) -> u64 {
     let properties: serde_json::Value = serde_json::from_str(properties).unwrap();
     recent(properties["headers"]["windlass-dead-lettered-at"]["$timestamp"].as_u64().unwrap())
 }
 
 /// Receives a message, nacks it, and closes the source. Returns the message.
-pub(crate) async fn nack_next(broker: &Broker, queue: &str, nack: Nack) -> Message {
+pub async fn nack_next(broker: &Broker, queue: &str, nack: Nack) -> Message {
     let source = broker.source(queue).await.unwrap();
     let delivery = receive(&source).await;
     // Otherwise the source could prefetch the next attempt.
@@ -99,4 +111,17 @@ pub(crate) async fn nack_next(broker: &Broker, queue: &str, nack: Nack) -> Messa
     source.nack(delivery.receipt, nack).await.unwrap();
     source.close().await.unwrap();
     delivery.message
+}
+
+/// Checks that the [`OUTBOX_ROWS`] in the queue `orders` reach their destinations, with [`BODY`].
+pub async fn assert_relayed(database: &Broker) {
+    let remote = MemoryBroker::new();
+    let broker = remote.broker();
+    let destinations = [remote.queue("parcels").source(), broker.subscribe("news").await.unwrap()];
+    let relay =
+        windlass::outbox::relay(database.source("orders").await.unwrap(), broker.clone()).start().unwrap();
+    for destination in &destinations {
+        assert_eq!(receive(destination).await.message.body(), BODY);
+    }
+    assert_eq!(relay.stop().await.stats.acked, 2);
 }

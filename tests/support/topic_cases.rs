@@ -14,6 +14,7 @@ use super::wait::{bounded, receive, until, until_some};
 
 /// Creates a test for each of these [`cases`](super::cases::cases). The expression is a future that returns a [`Site`]:
 /// the URL of a server as a `String`, or a `MemoryBroker`.
+#[macro_export]
 macro_rules! topic_tests {
     ($site:expr; $($exceptions:tt)*) => {
         async fn topic_site() -> $crate::support::topic_cases::Site {
@@ -55,16 +56,16 @@ macro_rules! topic_tests {
         }
     };
 }
-pub(crate) use topic_tests;
+pub use topic_tests;
 
 /// A broker to which a test can connect several times.
-pub(crate) struct Site {
+pub struct Site {
     place: Place,
     /// The path of the test that runs as a child process.
     child: String,
 }
 
-pub(crate) enum Place {
+pub enum Place {
     Url(String),
     Memory(MemoryBroker),
 }
@@ -82,7 +83,7 @@ impl From<MemoryBroker> for Place {
 }
 
 impl Site {
-    pub(crate) fn new(place: impl Into<Place>, module: &str) -> Self {
+    pub fn new(place: impl Into<Place>, module: &str) -> Self {
         let path = module.split("::").skip(1).chain(["child_that_owns_queues"]);
         Self { place: place.into(), child: Vec::from_iter(path).join("::") }
     }
@@ -99,7 +100,7 @@ impl Site {
     }
 
     /// Starts a process that claims `queue` and subscribes to `topic`, with a short lease. Waits until it has both.
-    pub(crate) async fn start_owner(&self, queue: &str, topic: &str) -> Child {
+    pub async fn start_owner(&self, queue: &str, topic: &str) -> Child {
         let Place::Url(url) = &self.place else { panic!("another process needs a URL") };
         let url = format!("{url}{}lease_ms=2000", if url.contains('?') { '&' } else { '?' });
         let mut child = Child::start(&self.child, &[&url, queue, topic]);
@@ -108,7 +109,7 @@ impl Site {
     }
 }
 
-pub(crate) async fn own_queues_as_child() {
+pub async fn own_queues_as_child() {
     let [url, queue, topic] = arguments().try_into().unwrap();
     let broker = windlass::open(&url).await.unwrap();
     let _sources = (broker.claim(&queue).await.unwrap(), broker.subscribe(&topic).await.unwrap());
@@ -125,7 +126,7 @@ fn message(id: &str) -> Message {
 }
 
 /// Receives and acks a message, after any errors. Returns its id.
-pub(crate) async fn receive_id(source: &dyn MessageSource) -> String {
+pub async fn receive_id(source: &dyn MessageSource) -> String {
     let delivery = until_some("a message comes", async || source.receive().await.ok()).await;
     source.ack(delivery.receipt).await.unwrap();
     delivery.message.id().to_owned()
@@ -136,7 +137,7 @@ async fn dead_letters(broker: &Broker, queue: &str, count: usize) -> Vec<Message
     until_some("the dead letters arrive", browse).await
 }
 
-pub(crate) async fn a_claimed_queue_has_one_owner_and_ends_with_it(site: &Site) {
+pub async fn a_claimed_queue_has_one_owner_and_ends_with_it(site: &Site) {
     let ((broker, other), queue) = (site.connect_twice().await, "claimed");
     let owner = broker.claim(queue).await.unwrap();
     assert_eq!(owner.queue_name(), queue);
@@ -154,7 +155,7 @@ pub(crate) async fn a_claimed_queue_has_one_owner_and_ends_with_it(site: &Site) 
     assert_eq!(message.body(), "new");
 }
 
-pub(crate) async fn one_of_many_claims_at_once_succeeds(site: &Site) {
+pub async fn one_of_many_claims_at_once_succeeds(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     let claims = (0..10).map(|index| if index % 2 == 0 { &broker } else { &other }.claim("popular"));
     let claims = join_all(claims).await;
@@ -162,7 +163,7 @@ pub(crate) async fn one_of_many_claims_at_once_succeeds(site: &Site) {
     assert_eq!(kinds, [ErrorKind::AlreadyClaimed; 9]);
 }
 
-pub(crate) async fn a_claim_leaves_an_ordinary_queue_alone(site: &Site) {
+pub async fn a_claim_leaves_an_ordinary_queue_alone(site: &Site) {
     let (broker, queue) = (site.connect().await, "ordinary");
     broker.create_queue(queue).await.unwrap();
     broker.publish(queue, "{}").await.unwrap();
@@ -173,14 +174,14 @@ pub(crate) async fn a_claim_leaves_an_ordinary_queue_alone(site: &Site) {
     until("the message is ready", async || other.stats(queue).await.unwrap().ready == 1).await;
 }
 
-pub(crate) async fn a_claimed_queue_has_no_other_source(site: &Site) {
+pub async fn a_claimed_queue_has_no_other_source(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     let _owner = broker.claim("private").await.unwrap();
     assert_eq!(kind(other.source("private").await), ErrorKind::AlreadyClaimed);
 }
 
 /// Otherwise, a queue that seems durable would end with its owner.
-pub(crate) async fn a_claimed_queue_cannot_be_created(site: &Site) {
+pub async fn a_claimed_queue_cannot_be_created(site: &Site) {
     let ((broker, other), queue) = (site.connect_twice().await, "uncreated");
     let owner = broker.claim(queue).await.unwrap();
     assert_eq!(kind(other.create_queue(queue).await), ErrorKind::AlreadyClaimed);
@@ -189,7 +190,7 @@ pub(crate) async fn a_claimed_queue_cannot_be_created(site: &Site) {
     other.source(queue).await.unwrap();
 }
 
-pub(crate) async fn a_released_claim_still_belongs_to_its_owner(site: &Site) {
+pub async fn a_released_claim_still_belongs_to_its_owner(site: &Site) {
     let ((broker, other), queue) = (site.connect_twice().await, "released");
     let owner = broker.claim(queue).await.unwrap();
     owner.release().await.unwrap();
@@ -201,21 +202,21 @@ pub(crate) async fn a_released_claim_still_belongs_to_its_owner(site: &Site) {
     assert_eq!(receive_id(&*owner).await, "a");
 }
 
-pub(crate) async fn a_claim_that_is_dropped_unused_is_free_again(site: &Site) {
+pub async fn a_claim_that_is_dropped_unused_is_free_again(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     drop(broker.claim("dropped").await.unwrap());
     let freed = super::until_at_most(Duration::from_secs(20), async || other.claim("dropped").await.ok());
     assert!(freed.await.is_some(), "only the lease has freed the queue");
 }
 
-pub(crate) async fn closing_a_broker_frees_its_claims(site: &Site) {
+pub async fn closing_a_broker_frees_its_claims(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     let _owner = broker.claim("left").await.unwrap();
     broker.close().await.unwrap();
     other.claim("left").await.unwrap();
 }
 
-pub(crate) async fn a_claimed_queue_receives_delayed_messages_of_other_connections(site: &Site) {
+pub async fn a_claimed_queue_receives_delayed_messages_of_other_connections(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     let owner = broker.claim("claimed-later").await.unwrap();
     let delay = Duration::from_millis(10);
@@ -227,7 +228,7 @@ pub(crate) async fn a_claimed_queue_receives_delayed_messages_of_other_connectio
     }
 }
 
-pub(crate) async fn the_dead_letters_of_a_claimed_queue_outlive_it(site: &Site) {
+pub async fn the_dead_letters_of_a_claimed_queue_outlive_it(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     let owner = broker.claim("mortal").await.unwrap();
     broker.publish("mortal", message("a")).await.unwrap();
@@ -238,7 +239,7 @@ pub(crate) async fn the_dead_letters_of_a_claimed_queue_outlive_it(site: &Site) 
     assert_eq!((letter.id(), &*DeadLetter::of(&letter).unwrap().queue), ("a", "mortal"));
 }
 
-pub(crate) async fn closing_a_claim_keeps_a_queue_that_has_replaced_it(site: &Site) {
+pub async fn closing_a_claim_keeps_a_queue_that_has_replaced_it(site: &Site) {
     let (broker, queue) = (site.connect().await, "claim-replaced");
     let owner = broker.claim(queue).await.unwrap();
     broker.delete_queue(queue).await.unwrap();
@@ -248,7 +249,7 @@ pub(crate) async fn closing_a_claim_keeps_a_queue_that_has_replaced_it(site: &Si
     assert_eq!(broker.browse(queue, 1).await.unwrap().len(), 1);
 }
 
-pub(crate) async fn a_deleted_claim_takes_nothing_from_a_rival_and_is_regained(site: &Site) {
+pub async fn a_deleted_claim_takes_nothing_from_a_rival_and_is_regained(site: &Site) {
     let ((broker, other), queue) = (site.connect_twice().await, "usurped");
     let owner = broker.claim(queue).await.unwrap();
     owner.release().await.unwrap();
@@ -267,7 +268,7 @@ pub(crate) async fn a_deleted_claim_takes_nothing_from_a_rival_and_is_regained(s
     until("the source is ready", async || owner.health() == Health::Ready).await;
 }
 
-pub(crate) async fn a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_that_name(site: &Site) {
+pub async fn a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_that_name(site: &Site) {
     let ((broker, other), queue) = (site.connect_twice().await, "deleted-then-claimed");
     broker.create_queue(queue).await.unwrap();
     let earlier = broker.source(queue).await.unwrap();
@@ -290,7 +291,7 @@ pub(crate) async fn a_source_of_a_deleted_queue_takes_nothing_from_a_claim_of_th
 }
 
 /// Claims a queue while `publisher` tries it without a pause. The first message that is confirmed must arrive.
-pub(crate) async fn claim_while_publishing(claimant: &Broker, publisher: &Broker, queue: &str) {
+pub async fn claim_while_publishing(claimant: &Broker, publisher: &Broker, queue: &str) {
     let publish = async {
         while let Err(error) = publisher.publish(queue, message("first")).await {
             assert_eq!(error.kind(), ErrorKind::Unroutable, "{error}");
@@ -304,14 +305,14 @@ pub(crate) async fn claim_while_publishing(claimant: &Broker, publisher: &Broker
     owner.close().await.unwrap();
 }
 
-pub(crate) async fn a_message_that_is_confirmed_during_a_claim_arrives(site: &Site) {
+pub async fn a_message_that_is_confirmed_during_a_claim_arrives(site: &Site) {
     let (broker, other) = site.connect_twice().await;
     for _ in 0..10 {
         claim_while_publishing(&broker, &other, "awaited").await;
     }
 }
 
-pub(crate) async fn each_subscriber_gets_a_broadcast(site: &Site) {
+pub async fn each_subscriber_gets_a_broadcast(site: &Site) {
     let ((broker, other), topic) = (site.connect_twice().await, "news");
     broker.broadcast(topic, "without subscribers").await.unwrap();
     let (one, two) = (broker.subscribe(topic).await.unwrap(), broker.subscribe(topic).await.unwrap());
@@ -333,7 +334,7 @@ pub(crate) async fn each_subscriber_gets_a_broadcast(site: &Site) {
     }
 }
 
-pub(crate) async fn broadcasts_keep_their_order_and_their_topic(site: &Site) {
+pub async fn broadcasts_keep_their_order_and_their_topic(site: &Site) {
     let ((broker, other), topics) = (site.connect_twice().await, ["prices", "prices-eu"]);
     // A queue with the name of a topic has nothing to do with it.
     broker.create_queue(topics[0]).await.unwrap();
@@ -347,7 +348,7 @@ pub(crate) async fn broadcasts_keep_their_order_and_their_topic(site: &Site) {
     assert_eq!(broker.stats(topics[0]).await.unwrap().ready, 0);
 }
 
-pub(crate) async fn a_retry_reaches_only_its_subscriber(site: &Site) {
+pub async fn a_retry_reaches_only_its_subscriber(site: &Site) {
     let (broker, topic) = (site.connect().await, "alerts");
     let (failing, other) = (broker.subscribe(topic).await.unwrap(), broker.subscribe(topic).await.unwrap());
     broker.broadcast(topic, message("a")).await.unwrap();
@@ -360,7 +361,7 @@ pub(crate) async fn a_retry_reaches_only_its_subscriber(site: &Site) {
     assert_eq!(receive_id(&*other).await, "b");
 }
 
-pub(crate) async fn subscribers_share_the_dead_letter_queue_of_their_topic(site: &Site) {
+pub async fn subscribers_share_the_dead_letter_queue_of_their_topic(site: &Site) {
     let (broker, topic) = (site.connect().await, "rumors");
     let sources = [broker.subscribe(topic).await.unwrap(), broker.subscribe(topic).await.unwrap()];
     broker.broadcast(topic, message("a")).await.unwrap();
@@ -378,7 +379,7 @@ pub(crate) async fn subscribers_share_the_dead_letter_queue_of_their_topic(site:
     dead_letters(&broker, "rumors.dlq", 2).await;
 }
 
-pub(crate) async fn broadcasts_succeed_while_subscribers_come_and_go(site: &Site) {
+pub async fn broadcasts_succeed_while_subscribers_come_and_go(site: &Site) {
     let ((broker, other), topic) = (site.connect_twice().await, "busy");
     let steady: Arc<dyn MessageSource> = broker.subscribe(topic).await.unwrap();
     let visits = tokio::spawn(async move {
@@ -400,7 +401,7 @@ pub(crate) async fn broadcasts_succeed_while_subscribers_come_and_go(site: &Site
 }
 
 /// Returns the queues of the subscribers of a topic, or `None` if the broker cannot list queues.
-pub(crate) async fn subscribers(broker: &Broker, topic: &str) -> Option<Vec<String>> {
+pub async fn subscribers(broker: &Broker, topic: &str) -> Option<Vec<String>> {
     let listed = match broker.list_queues().await {
         Err(error) if error.kind() == ErrorKind::Unsupported => return None,
         listed => listed.unwrap(),
@@ -409,7 +410,7 @@ pub(crate) async fn subscribers(broker: &Broker, topic: &str) -> Option<Vec<Stri
     Some(names.filter(|name| name.starts_with(&format!("{topic}.")) && !name.ends_with(".dlq")).collect())
 }
 
-pub(crate) async fn the_queues_of_a_killed_process_go_away(site: &Site) {
+pub async fn the_queues_of_a_killed_process_go_away(site: &Site) {
     let (broker, queue, topic) = (site.connect().await, "orphaned", "obituaries");
     let mut child = site.start_owner(queue, topic).await;
     assert_eq!(kind(broker.claim(queue).await), ErrorKind::AlreadyClaimed);

@@ -12,7 +12,7 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use windlass::Broker;
 
 use super::{Driver, Plain, Server};
-use crate::support::rabbit::{Node, QueueType, Raw};
+use crate::support::rabbit::{Node, Options, QueueType, Raw};
 use crate::tally::Tally;
 use crate::traffic::{Traffic, body};
 
@@ -28,13 +28,13 @@ pub(super) const CLASSIC: Driver =
     Driver { name: "classic", start: Some(|_| Box::pin(start("amqp", QueueType::Classic))), ..QUORUM };
 
 struct RabbitMq {
-    node: &'static Node,
+    node: Node,
     scheme: &'static str,
     queue_type: QueueType,
 }
 
 pub(super) async fn start(scheme: &'static str, queue_type: QueueType) -> Box<dyn Server> {
-    Box::new(RabbitMq { node: Node::shared().await, scheme, queue_type })
+    Box::new(RabbitMq { node: Node::start(Options::new()).await, scheme, queue_type })
 }
 
 impl Server for RabbitMq {

@@ -50,7 +50,7 @@ pub(super) async fn measure(stage: &Stage<'_>) {
 
 /// Returns the seconds and the peak memory of a command.
 async fn run(url: &str, queue: &str, command: &str) -> (f64, f64) {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_windlass"));
+    let mut program = Command::new(crate::support::built::cli());
     program.arg("dlq").args(command.split(' ')).arg(queue).env("WINDLASS_URL", url);
     let (start, mut peak) = (SystemClock.now(), 0.0);
     let mut child = program.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();

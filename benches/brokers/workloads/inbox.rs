@@ -2,7 +2,6 @@
 
 #[cfg(feature = "postgres")]
 mod postgres;
-#[cfg(feature = "sqlite")]
 mod sqlite;
 
 use uuid::Uuid;
@@ -34,7 +33,6 @@ pub(super) async fn measure(stage: &Stage<'_>) {
     match stage.driver.name {
         #[cfg(feature = "postgres")]
         "postgres" => compare(stage, postgres::Database::create(stage).await).await,
-        #[cfg(feature = "sqlite")]
         "sqlite" => compare(stage, sqlite::Database::create(stage)).await,
         other => panic!("{other} has no inbox"),
     }

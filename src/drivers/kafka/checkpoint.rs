@@ -218,7 +218,9 @@ mod tests {
     use std::ops::Range;
 
     use proptest::collection::vec;
+    use proptest::prelude::ProptestConfig;
     use proptest::proptest;
+    use proptest::test_runner::RngSeed;
 
     use super::{Checkpoint, LONGEST_TEXT};
 
@@ -253,6 +255,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(0), failure_persistence: None, ..ProptestConfig::default() })]
+
         #[test]
         fn no_order_and_no_cut_finishes_another_offset(ranges in vec((0..300_i64, 1..40_i64), 0..30), limit in 0..40_usize) {
             let (mut checkpoint, mut finished) = (Checkpoint::at(0), BTreeSet::new());

@@ -150,6 +150,7 @@ pub(super) fn unsubscribe(output: &mut BytesMut, subscription: u64) {
 mod tests {
     use bytes::{BufMut, BytesMut};
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::{Frame, Operation, read};
 
@@ -189,7 +190,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(0), failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
         fn a_message_is_never_larger_than_its_input(text in "H?MSG( +(a|0|3|9|18446744073709551615)){0,6}\r?\n.{0,12}") {

@@ -1,0 +1,111 @@
+//! Credentials, TLS and invalid settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use windlass::ErrorKind;
+use windlass::codec::{ConfluentAvro, ConfluentJson, ConfluentProtobuf, SchemaRegistry};
+use windlass::error::BoxError;
+
+use crate::server::{Server, failure};
+use crate::support::Authority;
+use crate::{Item, assert_fails, assert_invalid, decode, lamp, record};
+
+async fn read(registry: &SchemaRegistry) -> Result<Item, BoxError> {
+    decode(&ConfluentAvro::new(registry)?, &record("avro")).await
+}
+
+#[tokio::test]
+async fn credentials_are_sent() {
+    let server = Server::start().await;
+    let in_url = SchemaRegistry::new(server.url.replace("//", "//key:a%2Fb@") + "/prefix/");
+    for (login, registry) in [
+        ("Basic a2V5OmEvYg==", server.registry().basic_auth("key", "a/b")),
+        ("Bearer token", server.registry().bearer_token("token\n")),
+        ("Basic a2V5OmEvYg==", in_url),
+    ] {
+        server.state().login = Some(login);
+        assert_fails(read(&server.registry()).await, ErrorKind::Unauthorized, "401");
+        assert_eq!(read(&registry).await.unwrap(), lamp());
+    }
+    assert_eq!(server.state().requests.last().unwrap(), "GET /prefix/schemas/ids/1");
+}
+
+#[tokio::test]
+async fn no_output_has_a_secret() {
+    let server = Server::start().await;
+    let host = server.url.trim_start_matches("http://");
+    let mut registries =
+        vec![server.registry().basic_auth("us3r", "s3cr3t"), server.registry().bearer_token("s3cr3t")];
+    for password in
+        ["s3cr3t", "a@s3cr3t", "s3cr3t%ff", "s3cr3t/", "1/s3cr3t", "1?s3cr3t", "1#s3cr3t", "1\\s3cr3t"]
+    {
+        // Even a parser that takes the user for the host stays on this machine.
+        registries.push(SchemaRegistry::new(format!("http://127.0.0.1:{password}@{host}")));
+    }
+    registries.push(SchemaRegistry::new(format!("us3r:s3cr3t@{host}")));
+    for login in [Some("Bearer other"), Some("Bearer s3cr3t")] {
+        // The server repeats a wrong header, and then the right token.
+        server.state().login = login;
+        server.state().reply = Some(failure(500, "s3cr3t"));
+        for registry in &registries {
+            let codecs = (
+                ConfluentAvro::new(registry),
+                ConfluentJson::new(registry),
+                ConfluentProtobuf::new(registry, "A"),
+            );
+            let text = format!("{registry:?} {codecs:?} {:?}", read(registry).await.unwrap_err());
+            assert!(!["s3cr3t", "us3r", "Basic "].iter().any(|secret| text.contains(secret)), "{text}");
+        }
+    }
+}
+
+#[test]
+fn invalid_settings_are_refused_with_the_fix() {
+    let valid = || SchemaRegistry::new("http://127.0.0.1:1");
+    for (registry, text) in [
+        (SchemaRegistry::new("localhost:8081"), "the URL is invalid; write `https://"),
+        (SchemaRegistry::new("http://127.0.0.1:1/x@localhost"), "percent-encode"),
+        (valid().timeout(Duration::ZERO), "`timeout` is 0 s"),
+        (valid().ca("ca.pem"), "in PEM format"),
+        (valid().bearer_token("a\nb"), "control characters"),
+    ] {
+        assert_invalid(ConfluentAvro::new(&registry), text);
+    }
+}
+
+/// Serves the API of `server` over TLS, and returns the URL.
+async fn secure(server: &Server, authority: &Authority) -> String {
+    let identity = authority.server(&["127.0.0.1"]);
+    let certificate = CertificateDer::from_pem_slice(identity.certificate.as_bytes()).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(vec![certificate], key).unwrap()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (url, target) =
+        (format!("https://{}", listener.local_addr().unwrap()), server.url.replace("http://", ""));
+    tokio::spawn(async move {
+        loop {
+            let Ok(mut client) = acceptor.accept(listener.accept().await.unwrap().0).await else { continue };
+            let mut server = TcpStream::connect(&target).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    url
+}
+
+#[tokio::test]
+async fn https_needs_the_private_authority() {
+    let (server, authority) = (Server::start().await, Authority::new("shop"));
+    let registry = SchemaRegistry::new(secure(&server, &authority).await).timeout(crate::support::LIMIT);
+    for registry in [registry.clone(), registry.clone().ca(Authority::new("other").certificate())] {
+        assert_fails(read(&registry).await, ErrorKind::Disconnected, "`SchemaRegistry::ca`");
+    }
+    assert_eq!(read(&registry.ca(authority.certificate())).await.unwrap(), lamp());
+}

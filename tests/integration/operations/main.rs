@@ -1,0 +1,27 @@
+//! Tests of the program `windlass`, of the dashboard and of consumers, on each broker and in a browser.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+mod browser;
+mod commands;
+mod compression;
+mod consuming;
+mod copies;
+mod dashboard;
+mod effects_ledger;
+mod habits;
+mod inbox;
+mod kinds;
+mod listing;
+mod live;
+mod moving;
+mod pages;
+mod program;
+mod rabbitmq;
+mod relay;
+mod sites;
+mod sizes;
+mod stopping;
+mod web;
+
+use windlass_integration as support;

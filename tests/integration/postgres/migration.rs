@@ -1,0 +1,306 @@
+//! The migration from the released schema, and the warning that asks for it.
+
+use std::cell::{Cell, RefCell};
+
+use futures::future::join_all;
+use serde_json::json;
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use windlass::postgres::SCHEMA;
+use windlass::{Broker, ErrorKind};
+
+use crate::support::{Logs, log_to, receive, until, until_some};
+use crate::{assert_fails, connect, end_sessions, migrate, new_database, pgbouncer, released};
+
+const WARNING: &str = "`windlass migrate`";
+
+/// Creates the released schema and the queue `orders`.
+async fn create_released(url: &str) -> Client {
+    let client = connect(url).await;
+    client.batch_execute(released::SCHEMA).await.unwrap();
+    client.batch_execute("INSERT INTO windlass.queues VALUES ('orders'), ('orders.dlq')").await.unwrap();
+    client
+}
+
+async fn versions(broker: &Broker) -> (u32, u32) {
+    let migration = broker.migrate().await.unwrap().unwrap();
+    (migration.from, migration.to)
+}
+
+async fn publish_as_released(client: &Client, queue: &str, id: &str) -> Result<(), tokio_postgres::Error> {
+    let (queues, bodies, ids) = (vec![queue], vec![&b"a"[..]], vec![id]);
+    let (properties, delays) = (vec![None::<&str>], vec![0.0]);
+    let values = [
+        (&queues as _, Type::TEXT_ARRAY),
+        (&bodies as _, Type::BYTEA_ARRAY),
+        (&ids as _, Type::TEXT_ARRAY),
+        (&properties as _, Type::TEXT_ARRAY),
+        (&delays as _, Type::FLOAT8_ARRAY),
+    ];
+    client.query_typed(released::INSERT, &values).await.map(drop)
+}
+
+/// Acks a message, or moves it to `dead_letters`. Returns its id.
+async fn consume_as_released(
+    client: &Client,
+    dead_letters: Option<&str>,
+) -> Result<Option<String>, tokio_postgres::Error> {
+    let values = [
+        (&"orders" as _, Type::TEXT),
+        (&1_i64 as _, Type::INT8),
+        (&600.0 as _, Type::FLOAT8),
+        (&1_000_i64 as _, Type::INT8),
+    ];
+    let row = client.query_typed(released::FETCH, &values).await?.remove(0);
+    let Some(number) = row.get::<_, Option<i64>>("number") else { return Ok(None) };
+    let delivery: i32 = row.get("delivery");
+    // The fetch of another consumer can lock the row for a moment. The release then tries again.
+    if let Some(queue) = dead_letters {
+        let change =
+            json!([{ "number": number, "delivery": delivery, "delay": 0, "queue": queue }]).to_string();
+        while let Some(left) = client.query_typed(released::SETTLE, &[(&change, Type::TEXT)]).await?.pop() {
+            assert_eq!(left.get::<_, Option<bool>>("locked"), Some(true));
+        }
+    } else {
+        let (numbers, deliveries) = (vec![number], vec![delivery]);
+        let values = [(&numbers as _, Type::INT8_ARRAY), (&deliveries as _, Type::INT4_ARRAY)];
+        until("it is acked", async || client.query_typed(released::ACK, &values).await.unwrap().len() == 1)
+            .await;
+    }
+    Ok(row.get("id"))
+}
+
+#[tokio::test]
+async fn released_processes_with_the_least_grants_work_throughout_a_migration() {
+    let (publisher, url) = new_database("traffic").await;
+    let owner = create_released(&url).await;
+    let grants =
+        "CREATE ROLE traffic_consumer LOGIN; GRANT USAGE ON SCHEMA windlass TO traffic, traffic_consumer;
+        GRANT INSERT ON windlass.messages TO traffic; GRANT SELECT ON windlass.queues TO traffic_consumer;
+        GRANT SELECT, UPDATE, DELETE ON windlass.messages TO traffic_consumer";
+    owner.batch_execute(grants).await.unwrap();
+    let consumer = publisher.replace("traffic@", "traffic_consumer@");
+    let (published, handled, is_over) = (Cell::new(0), RefCell::new(Vec::new()), Cell::new(false));
+    let publish = async |_| {
+        let client = connect(&publisher).await;
+        while !is_over.get() {
+            let id = published.replace(published.get() + 1).to_string();
+            publish_as_released(&client, "orders", &id).await.unwrap();
+            let refused = publish_as_released(&client, "missing", &id).await.unwrap_err();
+            assert_eq!(refused.code(), Some(&SqlState::FOREIGN_KEY_VIOLATION));
+        }
+    };
+    let consume = async |dead_letters| {
+        let client = connect(&consumer).await;
+        while !is_over.get() || handled.borrow().len() < published.get() {
+            let id = consume_as_released(&client, dead_letters).await.unwrap();
+            handled.borrow_mut().extend(id.map(|id| id.parse::<usize>().unwrap()));
+        }
+    };
+    let migrate = async {
+        let broker = windlass::open(&url).await.unwrap();
+        until("messages pass", async || handled.borrow().len() > 50).await;
+        let migration = until_some("the tables are free", async || match broker.migrate().await {
+            Err(error) if error.is_transient() => None,
+            result => Some(result.unwrap().unwrap()),
+        });
+        let (migration, before) = (migration.await, published.get());
+        assert_eq!((migration.from, migration.to), (1, 3));
+        until("more messages pass", async || handled.borrow().len() > before + 50).await;
+        is_over.set(true);
+    };
+    tokio::join!(join_all((0..2).map(publish)), join_all([None, Some("orders.dlq")].map(consume)), migrate);
+    handled.borrow_mut().sort_unstable();
+    assert_eq!(handled.take(), Vec::from_iter(0..published.get()));
+
+    publish_as_released(&owner, "orders", "last").await.unwrap();
+    let refused = consume_as_released(&connect(&consumer).await, Some("missing")).await.unwrap_err();
+    assert_eq!(refused.code(), Some(&SqlState::FOREIGN_KEY_VIOLATION));
+}
+
+#[tokio::test]
+async fn a_migration_gives_way_to_an_open_transaction_and_changes_nothing() {
+    let (_, url) = new_database("gives_way").await;
+    let (open, other) = (create_released(&url).await, connect(&url).await);
+    let broker = windlass::open(&url).await.unwrap();
+    open.batch_execute("BEGIN; SELECT windlass.publish('orders', 'a')").await.unwrap();
+    let waits = "SELECT FROM pg_stat_activity WHERE datname = 'gives_way' AND wait_event = 'relation'";
+    let mut migration = std::pin::pin!(broker.migrate());
+    let publish = async {
+        until("the migration waits", async || !other.query(waits, &[]).await.unwrap().is_empty()).await;
+        broker.publish("orders", "b").await.unwrap();
+    };
+    tokio::select! {
+        result = &mut migration => panic!("no publish has passed before {result:?}"),
+        () = publish => {}
+    }
+    assert!(assert_fails(migration.await, ErrorKind::Refused, "migrate again").is_transient());
+    other.query_one("SELECT WHERE to_regproc('windlass.schema_version') IS NULL", &[]).await.unwrap();
+    open.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(versions(&broker).await, (1, 3));
+    assert_eq!(broker.stats("orders").await.unwrap().ready, 2);
+}
+
+#[tokio::test]
+async fn a_migrated_schema_equals_a_new_one_also_behind_a_pooler() {
+    const CATALOG: &str = "
+    SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, column_default)
+    FROM information_schema.columns WHERE table_schema = 'windlass'
+    UNION SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE connamespace = 'windlass'::regnamespace
+    UNION SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace
+    UNION SELECT pg_get_triggerdef(oid) FROM pg_trigger ORDER BY 1";
+    let new = connect(&new_database("equal_new").await.1).await;
+    let old = create_released(&new_database("equal_old").await.1).await;
+    let second = connect(&new_database("equal_second").await.1).await;
+    second.batch_execute(released::SCHEMA_2).await.unwrap();
+    let mut catalogs = Vec::new();
+    for (name, client, from) in [("equal_new", new, 0), ("equal_old", old, 1), ("equal_second", second, 2)] {
+        let (_pooler, url) = pgbouncer::start(name, "default_pool_size = 1").await;
+        let broker = windlass::open(&url).await.unwrap();
+        assert_eq!([versions(&broker).await, versions(&broker).await], [(from, 3), (3, 3)]);
+        let rows = client.query(CATALOG, &[]).await.unwrap();
+        catalogs.push(Vec::from_iter(rows.iter().map(|row| row.get::<_, String>(0))));
+    }
+    assert_eq!(catalogs[0], catalogs[1]);
+    assert_eq!(catalogs[0], catalogs[2]);
+}
+
+#[tokio::test]
+async fn the_old_schema_works_with_one_warning_and_creating_a_queue_leaves_it() {
+    let (user, url) = new_database("warned").await;
+    let grants = "GRANT USAGE ON SCHEMA windlass TO warned; GRANT INSERT ON windlass.messages TO warned";
+    create_released(&url).await.batch_execute(grants).await.unwrap();
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let publisher = windlass::open(&user).await.unwrap();
+    for _ in 0..3 {
+        publisher.publish("orders", "a").await.unwrap();
+    }
+    assert_eq!(logs.count(WARNING), 1, "{}", logs.text());
+
+    let broker = windlass::open(&url).await.unwrap();
+    broker.create_queue("other").await.unwrap();
+    let (source, _other) = (broker.source("orders").await.unwrap(), broker.source("other").await.unwrap());
+    assert_eq!(logs.count(WARNING), 2, "{}", logs.text());
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    broker.publish("other", "a").await.unwrap();
+    assert_eq!(versions(&broker).await, (1, 3));
+    windlass::open(&url).await.unwrap().source("orders").await.unwrap();
+    assert_eq!(logs.count(WARNING), 2, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn functions_that_the_released_script_has_replaced_are_noticed_and_restored_without_a_lock() {
+    let (_, url) = new_database("replaced").await;
+    let (client, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    broker.source("orders").await.unwrap();
+    client.batch_execute(released::SCHEMA).await.unwrap();
+    broker.source("orders").await.unwrap();
+    assert_eq!((logs.count(WARNING), logs.count("has replaced")), (1, 1), "{}", logs.text());
+    assert_fails(broker.publish("missing", "a").await, ErrorKind::Unroutable, "missing");
+    client.batch_execute("BEGIN; SELECT windlass.publish_value('orders', 'a')").await.unwrap();
+    assert_eq!([versions(&broker).await, versions(&broker).await], [(1, 3), (3, 3)]);
+}
+
+#[tokio::test]
+async fn an_open_source_notices_replaced_functions_at_its_next_look() {
+    let (_, url) = new_database("looked").await;
+    let client = migrate(&url).await;
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let broker = windlass::open(&format!("{url}?application_name=looked")).await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    client.batch_execute("SELECT windlass.publish('orders', 'a')").await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    client.batch_execute(released::SCHEMA).await.unwrap();
+    // A lost connection brings the look forward.
+    assert!(end_sessions(&client, "application_name", "looked").await);
+    tokio::select! {
+        () = until("the source warns", async || logs.count("has replaced") == 1) => {}
+        () = async { loop { source.receive().await.unwrap_err(); } } => {}
+    }
+}
+
+/// Restoring an old dump has the same effect.
+#[tokio::test]
+async fn released_tables_beside_new_functions_are_migrated() {
+    let (_, url) = new_database("restored").await;
+    migrate(&url).await.batch_execute("DROP TABLE windlass.messages, windlass.queues").await.unwrap();
+    create_released(&url).await;
+    let broker = windlass::open(&url).await.unwrap();
+    assert_eq!([versions(&broker).await, versions(&broker).await], [(1, 3), (3, 3)]);
+}
+
+#[tokio::test]
+async fn a_later_schema_is_left_alone() {
+    let (_, url) = new_database("later").await;
+    let client = migrate(&url).await;
+    let later = "CREATE OR REPLACE FUNCTION windlass.schema_version() RETURNS int LANGUAGE sql AS 'SELECT 4';
+        DROP TRIGGER windlass_move ON windlass.messages";
+    client.batch_execute(later).await.unwrap();
+    client.batch_execute(SCHEMA).await.unwrap();
+    assert_eq!(versions(&windlass::open(&url).await.unwrap()).await, (4, 4));
+    assert!(
+        client.query("SELECT FROM pg_trigger WHERE tgname = 'windlass_move'", &[]).await.unwrap().is_empty()
+    );
+}
+
+#[tokio::test]
+async fn only_the_owner_or_an_administrator_migrates_and_the_owner_keeps_everything() {
+    let (owner, administrator) = new_database("keeper").await;
+    let client = connect(&administrator).await;
+    client.batch_execute("ALTER DATABASE keeper OWNER TO keeper; CREATE ROLE stranger LOGIN").await.unwrap();
+    let stranger = windlass::open(&owner.replace("keeper@", "stranger@")).await.unwrap();
+    let owner = create_released(&owner).await;
+    assert!(!assert_fails(stranger.migrate().await, ErrorKind::Refused, "role that owns").is_transient());
+
+    client.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = '7s'; {SCHEMA}")).await.unwrap();
+    client.query_one("SELECT WHERE current_setting('lock_timeout') = '7s'", &[]).await.unwrap();
+    client.batch_execute("COMMIT").await.unwrap();
+    let owners = "SELECT relowner::regrole::text FROM pg_class WHERE relnamespace = 'windlass'::regnamespace
+        UNION SELECT proowner::regrole::text FROM pg_proc WHERE pronamespace = 'windlass'::regnamespace";
+    let owners = client.query(owners, &[]).await.unwrap();
+    assert_eq!(Vec::from_iter(owners.iter().map(|row| row.get::<_, &str>(0))), ["keeper"]);
+    owner.batch_execute(SCHEMA).await.unwrap();
+    assert_eq!(versions(&stranger).await, (3, 3));
+}
+
+#[cfg(feature = "all")]
+#[tokio::test]
+async fn the_command_migrates_and_prints_the_versions() {
+    let (_, url) = new_database("command").await;
+    create_released(&url).await;
+    let run = async |arguments: &[&str]| {
+        let mut program = tokio::process::Command::new(crate::support::built::cli());
+        let output = program.arg("migrate").args(arguments).output().await.unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        (output.status.code().unwrap(), text.trim().to_owned())
+    };
+    assert_eq!(run(&["--url", &url, "--group", "a"]).await.0, 2);
+    assert_eq!(run(&["--url", &url]).await, (0, "migrated the schema from version 1 to 3".into()));
+    assert_eq!(run(&["--url", &url]).await, (0, "the schema is up to date, at version 3".into()));
+    for (url, expected) in [(&*url, json!(3)), ("memory:", json!(null))] {
+        let printed: serde_json::Value = run(&["--url", url, "--json"]).await.1.parse().unwrap();
+        assert_eq!(printed, json!({ "from": expected, "to": expected }));
+    }
+}
+
+#[tokio::test]
+async fn commits_that_do_not_wait_for_the_disk_cause_one_warning() {
+    let (_, url) = new_database("unsynced").await;
+    migrate(&url).await.batch_execute("ALTER DATABASE unsynced SET synchronous_commit = off").await.unwrap();
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    for (parameters, warnings) in [("?options=-c%20synchronous_commit%3Don", 0), ("", 1)] {
+        let broker = windlass::open(&format!("{url}{parameters}")).await.unwrap();
+        broker.publish("orders", "a").await.unwrap();
+        assert_eq!(logs.count("`synchronous_commit` is off"), warnings, "{}", logs.text());
+        let source = broker.source("orders").await.unwrap();
+        source.ack(receive(&source).await.receipt).await.unwrap();
+        source.close().await.unwrap();
+        assert_eq!(logs.count("`synchronous_commit` is off"), warnings, "{}", logs.text());
+    }
+}

@@ -1,0 +1,49 @@
+//! Mixed traffic: failing messages, busy keys, large bodies, and messages that kill the process.
+
+use std::time::Duration;
+
+use tokio::sync::OnceCell;
+use windlass::Broker;
+use windlass::postgres::Postgres;
+
+use crate::support::Server;
+use crate::support::crashes::{self, FIRST};
+use crate::support::handler_cases::handler_tests;
+use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
+use crate::{start_server, url};
+
+/// Returns the URL of a server that only these tests share.
+async fn shared_url() -> String {
+    static SHARED: OnceCell<Server> = OnceCell::const_new();
+    url(SHARED.get_or_init(start_server).await)
+}
+
+async fn with_lease(url: &str, lease: Duration) -> Broker {
+    Postgres::from_url(url).unwrap().lease(lease).connect().await.unwrap()
+}
+
+mixed_tests! {
+    async { windlass::open(&shared_url().await).await.unwrap() },
+    async { with_lease(&shared_url().await, SHORT_LEASE).await };
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow, and retries do not come before unread messages on this broker";
+    slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
+}
+
+handler_tests! {
+    async { windlass::open(&shared_url().await).await.unwrap() },
+    async { with_lease(&shared_url().await, SHORT_LEASE).await };
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by the tests of killers"]
+async fn child_that_aborts() {
+    crashes::consume_as_child(async |url| with_lease(url, Duration::from_secs(1)).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killers_at_the_front_are_dead_lettered_once() {
+    let url = shared_url().await;
+    crashes::check(&windlass::open(&url).await.unwrap(), &url, "killers", FIRST).await;
+}

@@ -1,0 +1,30 @@
+//! The program `windlass`.
+
+use windlass::Message;
+use windlass::source::Nack;
+
+use crate::support::rabbit::Node;
+use crate::support::receive;
+
+#[tokio::test]
+async fn the_program_shows_and_redrives_dead_letters() {
+    let node = Node::shared().await;
+    let broker = windlass::open(&node.uri()).await.unwrap();
+    broker.create_queue("on-call").await.unwrap();
+    let source = broker.source("on-call").await.unwrap();
+    for id in ["a", "b", "c"] {
+        broker.publish("on-call", Message::new("{}").with_id(id)).await.unwrap();
+        let receipt = receive(&source).await.receipt;
+        source.nack(receipt, Nack::dead_letter("terminal")).await.unwrap();
+    }
+    source.close().await.unwrap();
+    for (command, expected) in
+        [("dlq list on-call", "terminal"), ("dlq redrive on-call --id b", "1 of 3 dead letters redriven")]
+    {
+        let mut program = tokio::process::Command::new(crate::support::built::cli());
+        let output = program.args(command.split(' ')).env("WINDLASS_URL", node.uri()).output().await.unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && text.contains(expected), "{command}: {text}{errors}");
+    }
+}

@@ -1,0 +1,70 @@
+//! Tests of the driver for RabbitMQ. `RABBITMQ_BIN` selects the release.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+mod admin;
+mod admin_api;
+mod alarms;
+mod broker;
+mod changes;
+#[cfg(feature = "all")]
+mod cli;
+mod conformance;
+mod copies;
+#[cfg(feature = "all")]
+mod create_queues;
+mod dead_letters;
+mod exclusive;
+mod existing;
+mod faults;
+mod foreign;
+mod ledger;
+mod messages;
+mod mixed;
+mod network;
+mod permissions;
+mod probes;
+mod publishing;
+mod python;
+mod refusals;
+mod routing;
+mod settings;
+mod stored;
+mod timeouts;
+
+use std::sync::{Arc, Mutex};
+
+use windlass::rabbitmq::{Config, ConnectionEvent, RabbitMq};
+use windlass::{Broker, Error};
+use windlass_integration as support;
+
+use support::rabbit::Node;
+use support::until;
+
+/// Creates a queue on the shared node.
+async fn broker_with(queue: &str) -> (&'static Node, Broker) {
+    let node = Node::shared().await;
+    let mut config = Config::from_uri(&node.uri()).unwrap();
+    config.publish_timeout_ms = 60_000; // a busy machine may need more than the default of 5 s
+    let broker = RabbitMq::new(config).connect().await.unwrap();
+    broker.create_queue(queue).await.unwrap();
+    (node, broker)
+}
+
+/// Connects to the shared node. Also returns the errors that ended a connection.
+async fn broker_with_losses() -> (Broker, Arc<Mutex<Vec<Error>>>) {
+    let lost = Arc::new(Mutex::new(Vec::new()));
+    let errors = Arc::clone(&lost);
+    let config = Config::from_uri(&Node::shared().await.uri()).unwrap();
+    let rabbit = RabbitMq::new(config).on_event(move |event| {
+        if let ConnectionEvent::Lost { error, .. } = event {
+            errors.lock().unwrap().push(error);
+        }
+    });
+    (rabbit.connect().await.unwrap(), lost)
+}
+
+async fn until_ready(broker: &Broker, queue: &str, count: u64) {
+    let is_ready = async || broker.stats(queue).await.is_ok_and(|stats| stats.ready == count);
+    until(&format!("{count} messages wait in {queue}"), is_ready).await;
+}

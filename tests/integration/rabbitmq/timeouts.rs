@@ -1,0 +1,117 @@
+//! Handlers that are slow, compared with the `consumer_timeout` of the broker.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde_json::json;
+use windlass::clock::{Clock, SystemClock};
+use windlass::codec::Raw as RawCodec;
+use windlass::{Context, HandlerError, QueueConsumer};
+
+use crate::foreign::{ALL, Foreign, NO_CONFIGURE};
+use crate::support::rabbit::{Node, Options, Series};
+use crate::support::{receive, until};
+
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+async fn impatient_node() -> Node {
+    let node =
+        Node::start(Options::new().config(format!("consumer_timeout = {}", TIMEOUT.as_millis()))).await;
+    node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 500)."]).await;
+    node
+}
+
+async fn single<'a>(node: &'a Node, name: &str, kind: &str) -> Foreign<'a> {
+    Foreign::on(node, name, json!({"x-queue-type": kind, "x-single-active-consumer": true})).await
+}
+
+/// Consumes up to the message `last`. From the message `slow` on, each takes an eighth of the timeout. Returns the id and
+/// the unsettled deliveries of each call.
+async fn consume(queue: &Foreign<'_>, permissions: [&str; 3], slow: usize, last: usize) -> Vec<(usize, u32)> {
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&calls);
+    let handle = move |_: Bytes, context: Context| {
+        let id: usize = context.message().id().parse().unwrap();
+        noted.lock().unwrap().push((id, context.message().unsettled_deliveries()));
+        async move {
+            if id >= slow {
+                SystemClock.sleep(TIMEOUT / 8).await;
+            }
+            Ok::<_, HandlerError>(())
+        }
+    };
+    let source = queue.connect(permissions).await.source(&queue.name).await.unwrap();
+    let consumer = QueueConsumer::with_codec(source, RawCodec, handle).max_concurrent(1).start().unwrap();
+    until("the last message is handled", async || calls.lock().unwrap().iter().any(|(id, _)| *id >= last))
+        .await;
+    consumer.stop().await;
+    calls.lock().unwrap().clone()
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_slow_single_active_consumer_holds_no_more_than_it_can_handle_in_time() {
+    let node = impatient_node().await;
+    if node.series() < Series(4, 0) {
+        return crate::support::skip("the server cannot change a prefetch");
+    }
+    let cases = [("quorum", ALL), ("quorum", NO_CONFIGURE), ("classic", ALL), ("classic", NO_CONFIGURE)];
+    join_all(cases.into_iter().enumerate().map(async |(index, (kind, permissions))| {
+        let queue = single(&node, &format!("slow-{index}"), kind).await;
+        queue.fill(0..200, 10).await;
+        let calls = consume(&queue, permissions, 0, 20).await;
+        assert_eq!(calls[..20], Vec::from_iter((0..20).map(|id| (id, 0))), "{}", queue.name);
+    }))
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn messages_time_out_only_once_if_a_single_active_consumer_becomes_slow() {
+    let node = impatient_node().await;
+    let queue = single(&node, "slowing", "quorum").await;
+    queue.fill(0..1_500, 10).await;
+    let calls = consume(&queue, ALL, 1_000, 1_040).await;
+    assert!(calls.iter().all(|(_, failures)| *failures <= 1), "{:?}", &calls[1_000..]);
+    assert!(calls.len() <= 1_045, "{:?}", &calls[1_000..]);
+}
+
+#[tokio::test]
+async fn a_single_active_consumer_prefetches_more_only_when_it_needs_more() {
+    let node = Node::shared().await;
+    for kind in ["quorum", "classic"].into_iter().filter(|_| node.series() >= Series(4, 0)) {
+        let queue = single(node, &format!("growing-{kind}"), kind).await;
+        queue.fill(0..1_000, 10).await;
+        let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+        let ready = async || queue.raw.count(&queue.name).await.unwrap().0;
+        let first = receive(&source).await;
+        assert!(ready().await > 990);
+        for id in 1..100 {
+            assert_eq!(receive(&source).await.message.id(), id.to_string());
+        }
+        source.ack(first.receipt).await.unwrap();
+        assert!(ready().await > 400);
+    }
+}
+
+/// A quorum queue delivers messages in the order of their return.
+#[tokio::test]
+async fn a_single_active_consumer_that_stops_at_once_keeps_the_order_of_returned_messages() {
+    let queue = single(Node::shared().await, "returned-twice", "quorum").await;
+    queue.fill(0..300, 10).await;
+    let broker = queue.connect(ALL).await;
+    for count in [40, 1, 300] {
+        let source = broker.source(&queue.name).await.unwrap();
+        for id in 0..count {
+            let delivery = receive(&source).await;
+            assert_eq!(delivery.message.id(), id.to_string(), "{count}");
+            if count == 300 {
+                source.ack(delivery.receipt).await.unwrap();
+            }
+        }
+        source.close().await.unwrap();
+        queue.until_counts(if count == 300 { 0 } else { 300 }, 0).await;
+    }
+}

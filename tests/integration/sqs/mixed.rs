@@ -1,0 +1,26 @@
+//! Mixed traffic, and the abilities of handlers.
+
+use windlass::sqs::Sqs;
+
+use crate::support::handler_cases::handler_tests;
+use crate::support::mixed_cases::mixed_tests;
+use crate::{broker, config, shared_server};
+
+mixed_tests! {
+    // On a busy machine, a debug build of the client needs longer than a short lease for large messages.
+    async { Sqs::new(config(shared_server().await)).broker().unwrap() },
+    async { broker(shared_server().await) };
+    skip bursts_of_keys_stay_in_order_and_use_all_workers: "a standard queue has no order";
+    skip a_busy_key_keeps_its_order_behind_a_slow_handler: "a standard queue has no order";
+    skip a_busy_key_keeps_its_order_across_a_pause: "a standard queue has no order";
+    skip a_busy_key_keeps_its_order_across_a_restart: "a standard queue has no order";
+    slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow; see `tests/run long`";
+    slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
+}
+
+handler_tests! {
+    async { broker(shared_server().await) },
+    async { broker(shared_server().await) };
+}

@@ -1,0 +1,43 @@
+//! Private servers, plain clients and a proxy with faults, for the tests and benchmarks on real brokers. Needs Linux.
+
+#![allow(missing_docs, missing_debug_implementations, async_fn_in_trait)]
+#![allow(clippy::missing_errors_doc, clippy::missing_panics_doc, clippy::new_without_default)]
+#![allow(clippy::print_stdout, clippy::unwrap_used, clippy::expect_used)]
+
+pub mod built;
+#[cfg(feature = "bullmq")]
+pub mod bullmq;
+mod certificates;
+#[path = "../../support/compressed.rs"]
+pub mod compressed;
+#[cfg(feature = "kafka")]
+pub mod kafka;
+#[cfg(feature = "nats")]
+pub mod nats;
+pub mod outages;
+pub mod processes;
+mod proxy;
+mod pump;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbit;
+#[cfg(any(feature = "bullmq", feature = "redis"))]
+pub mod redis;
+#[cfg(any(feature = "bullmq", feature = "redis"))]
+pub mod redis_harness;
+mod server;
+mod supervisor;
+/// Its macros expect it under this name.
+#[path = "../../support/mod.rs"]
+pub mod support;
+
+pub use certificates::{Authority, Identity};
+pub use proxy::{Direction, Proxy};
+pub use server::Server;
+pub use support::*;
+
+/// Reports this test as skipped, in the words of the conformance suite. Return from the test afterwards.
+pub fn skip(reason: &str) {
+    let line = format!("skipped: {} on this server: {reason}\n", std::thread::current().name().unwrap());
+    // libtest would hide the output of `eprintln`.
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+}
