@@ -9,14 +9,40 @@ permissions:
   contents: read
 
 jobs:
-  tests:
+  cargo-test:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/rust
+      - run: cargo test --locked --no-fail-fast
+      - run: cargo check --locked --features cli
+
+  broker:
+    strategy:
+      fail-fast: false
+      matrix:
+        broker: [amqp10, bullmq, kafka, nats, postgres, rabbitmq, redis, sqs]
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/rust
+        with:
+          key: ${{ matrix.broker }}
+      - run: ./tests/run ${{ matrix.broker }}
+
+  # Adds the linters, the checks, the CLI, and the tests that span several brokers.
+  all-features:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
-      # The crate `public-api` must be able to read the JSON of this rustdoc.
-      - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
-      - uses: Swatinem/rust-cache@v2
+      - uses: ./.github/actions/rust
       - run: ./tests/run
 
   oldest-rust:

@@ -1,0 +1,16 @@
+name: Rust
+description: Installs the Rust of CI, and restores the compiled dependencies.
+
+inputs:
+  key:
+    description: Separates the caches of the jobs in one matrix.
+
+runs:
+  using: composite
+  steps:
+    # The crate `public-api` must be able to read the JSON of this rustdoc.
+    - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt --no-self-update && rustup default 1.95
+      shell: bash
+    - uses: Swatinem/rust-cache@v2
+      with:
+        key: ${{ inputs.key }}
