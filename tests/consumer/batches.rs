@@ -151,19 +151,27 @@ async fn a_message_that_fails_its_batches_is_dead_lettered_alone() {
 
 #[tokio::test]
 async fn an_outage_of_10_minutes_dead_letters_at_most_20_messages() {
-    for count in [300, 3_000] {
-        let batches = Batches::new(0..count);
-        let (clock, until) = (batches.bench.clock.clone(), batches.bench.clock.now() + secs(600));
-        let insert = move |_: &[u32]| if clock.now() < until { Err("the database is down") } else { Ok(()) };
-        let consumer = batches.consumer(Duration::ZERO, insert).max_concurrent(4).start().unwrap();
-        batches.sizes_after(secs(10)).await;
-        assert_eq!(consumer.status(), Status::Throttled(ThrottleReason::SuspectedOutage));
-        let sizes = batches.sizes_after(secs(10)).await;
-        assert!((1..=500).contains(&sizes.len()) && sizes.iter().all(|size| *size == 1), "{sizes:?}");
-        batches.sizes_after(secs(660)).await;
-        let (acked, dead) = batches.ended();
-        assert!(dead <= 20 && acked + dead as u64 == u64::from(count), "{acked} acked, {dead} dead");
-    }
+    check_outage(300).await;
+}
+
+#[tokio::test]
+#[ignore = "simulates 30,000 failures; part of `tests/run long`"]
+async fn an_outage_costs_no_more_with_a_large_backlog() {
+    check_outage(3_000).await;
+}
+
+async fn check_outage(count: u32) {
+    let batches = Batches::new(0..count);
+    let (clock, until) = (batches.bench.clock.clone(), batches.bench.clock.now() + secs(600));
+    let insert = move |_: &[u32]| if clock.now() < until { Err("the database is down") } else { Ok(()) };
+    let consumer = batches.consumer(Duration::ZERO, insert).max_concurrent(4).start().unwrap();
+    batches.sizes_after(secs(10)).await;
+    assert_eq!(consumer.status(), Status::Throttled(ThrottleReason::SuspectedOutage));
+    let sizes = batches.sizes_after(secs(10)).await;
+    assert!((1..=500).contains(&sizes.len()) && sizes.iter().all(|size| *size == 1), "{sizes:?}");
+    batches.sizes_after(secs(660)).await;
+    let (acked, dead) = batches.ended();
+    assert!(dead <= 20 && acked + dead as u64 == u64::from(count), "{acked} acked, {dead} dead");
 }
 
 #[tokio::test]

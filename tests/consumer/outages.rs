@@ -114,7 +114,18 @@ async fn healthy_messages_get_past_a_run_of_bad_ones() {
 
 #[tokio::test]
 async fn an_outage_of_10_minutes_costs_at_most_20_messages_and_ends_within_2_s() {
-    for (kind, waiting) in KINDS.into_iter().flat_map(|kind| [(kind, 30), (kind, 10_000)]) {
+    check_recovery(&KINDS, 30).await;
+    check_recovery(&[Kind::Overtaking], 10_000).await;
+}
+
+#[tokio::test]
+#[ignore = "simulates 60,000 failures; part of `tests/run long`"]
+async fn a_large_backlog_recovers_on_the_other_kinds_of_broker() {
+    check_recovery(&[Kind::Plain, Kind::Counting], 10_000).await;
+}
+
+async fn check_recovery(kinds: &[Kind], waiting: usize) {
+    for &kind in kinds {
         let service = Service::new(kind);
         service.is_down.store(true, SeqCst);
         service.publish(waiting, "healthy");

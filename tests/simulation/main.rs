@@ -17,7 +17,8 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Once, OnceLock};
 
-const RUNS: u64 = 2_000;
+/// Few enough for each edit. CI has 2,000, and `tests/run long` 200,000.
+const RUNS: u64 = 500;
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect("a number"))

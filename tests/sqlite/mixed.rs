@@ -9,7 +9,11 @@ fn short_lease() -> String {
     format!("lease_ms={}", SHORT_LEASE.as_millis())
 }
 
-mixed_tests! { File::of_thread().open(""), File::of_thread().open(&short_lease()); }
+mixed_tests! {
+    File::of_thread().open(""),
+    File::of_thread().open(&short_lease());
+    slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow, and retries do not come before unread messages on this broker";
+}
 
 handler_tests! { File::of_thread().open(""), File::of_thread().open(&short_lease()); }
 
