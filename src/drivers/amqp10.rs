@@ -19,6 +19,7 @@ mod options;
 mod outcome;
 mod publisher;
 mod receiver;
+mod release;
 mod sections;
 mod sender;
 mod wire;

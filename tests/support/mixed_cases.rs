@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::consumer::Status;
+use windlass::source::Prefetch;
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer};
 
 use super::wait::{LIMIT, bounded, is_empty, until};
@@ -31,6 +32,7 @@ macro_rules! mixed_tests {
                 a_busy_key_keeps_its_order_behind_a_slow_handler: $short,
                 a_busy_key_keeps_its_order_across_a_pause: $broker,
                 a_busy_key_keeps_its_order_across_a_restart: $broker,
+                two_restarts_in_a_row_keep_the_order: $broker,
                 large_messages_after_small_ones_are_handled_once: $broker,
             ]
             $($exceptions)*
@@ -297,6 +299,26 @@ pub async fn a_busy_key_keeps_its_order_across_a_distant_restart(near: &Broker, 
     let (first, unblock) = remote.consume_until_blocked().await;
     traffic.until_nothing_is_fetched().await;
     traffic.restart(first, unblock).await;
+}
+
+/// The second source stops when it holds only a part of the messages that the first one has requeued.
+pub async fn two_restarts_in_a_row_keep_the_order(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-twice").await;
+    traffic.publish_bursts(1, 400).await;
+    for held in [200, 10] {
+        let source = broker.source(traffic.queue).await.unwrap();
+        source.set_prefetch(Prefetch::default().with_ordered(true).with_messages(held));
+        let mut receipts = Vec::new();
+        while receipts.len() < held {
+            let batch =
+                bounded("messages arrive", source.receive_batch(held - receipts.len())).await.unwrap();
+            receipts.extend(batch.into_iter().map(|delivery| delivery.receipt));
+        }
+        source.release_with(receipts).await.unwrap();
+        source.close().await.unwrap();
+    }
+    let consumer = traffic.consume(4, Some("key"), async |_| {}).await;
+    traffic.finish_in_order(consumer, 400).await;
 }
 
 pub async fn large_messages_after_small_ones_are_handled_once(broker: &Broker) {

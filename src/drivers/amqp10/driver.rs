@@ -13,9 +13,9 @@ use super::errors::{ALARM, in_alarm};
 use super::exclusive::{self, Exclusive, Retry, WaitQueues};
 use super::link::{Link, Token};
 use super::management::Management;
-use super::outcome;
 use super::publisher::Publisher;
 use super::receiver::{Purpose, Receiver, Subscription};
+use super::{outcome, release};
 use crate::drivers::common::amqp::unanswered;
 use crate::drivers::common::backend::View;
 use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
@@ -281,12 +281,16 @@ impl BuiltinDriver for Amqp10Driver {
         let Some(Receiver { slot, .. }) = receiver.as_deref() else { return Ok(()) };
         let surplus = slot.with(|link| link.set_window(count, limits))?;
         slot.flush()?;
-        let Some(keep) = surplus else { return Ok(()) };
-        // Messages may still be on their way.
-        from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
-        if count == 0 || limits.ordered {
-            return Ok(()); // `flush` requeues the surplus, after the older messages
+        if surplus.is_some() {
+            // Messages may still be on their way.
+            from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
         }
+        if count == 0 && limits.ordered {
+            return release::keep_order(&self.subscription, slot, limits).await;
+        }
+        let Some(keep) = surplus.filter(|_| count > 0 && !limits.ordered) else {
+            return Ok(()); // `flush` requeues the surplus, after the older messages
+        };
         slot.with(|link| link.queue_release(keep))?;
         slot.flush()
     }

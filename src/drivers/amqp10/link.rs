@@ -80,6 +80,8 @@ pub(super) struct Link {
     /// The time of the oldest heartbeat since which the queue has sent nothing.
     asked_at: Option<Instant>,
     reads_dead_letters: bool,
+    /// True if the last message that arrived was requeued before, and is not suspected of a crash.
+    is_among_requeued: bool,
     /// The link closes as soon as its messages are settled.
     pub(super) released: bool,
     /// The task that waits for messages.
@@ -113,6 +115,7 @@ impl Link {
             confirmed: true,
             asked_at: None,
             reads_dead_letters,
+            is_among_requeued: false,
             released: false,
             waker: Waker::noop().clone(),
         })
@@ -168,6 +171,13 @@ impl Link {
         Ok(falls.then_some(wanted))
     }
 
+    /// Returns true if the link holds messages, and requeued ones may follow. Only a further arrival makes it true again.
+    pub(super) fn take_is_among_requeued(&mut self) -> bool {
+        take(&mut self.is_among_requeued)
+            && !self.reads_dead_letters
+            && (self.has_arrivals() || !self.is_settled())
+    }
+
     /// Asks for a confirmation, which comes after the broker has processed all earlier frames.
     pub(super) fn queue_echo(&mut self) -> Result<()> {
         self.confirmed = false;
@@ -185,7 +195,7 @@ impl Link {
     }
 
     /// Sets the number of messages that may arrive.
-    fn queue_credit(&mut self, credit: usize) -> Result<()> {
+    pub(super) fn queue_credit(&mut self, credit: usize) -> Result<()> {
         let credit = u32::try_from(credit).unwrap_or(u32::MAX);
         self.confirmed = credit >= self.credit;
         self.credit = credit;
@@ -259,7 +269,9 @@ impl Link {
         self.credit = self.credit.saturating_sub(1);
         let (message, returned) = match decode(&payload) {
             Ok(message) => {
+                let is_requeued = message.header.as_ref().is_some_and(|header| !header.first_acquirer);
                 let (message, returned) = read(message, self.reads_dead_letters);
+                self.is_among_requeued = is_requeued && message.unsettled_deliveries() < Message::SUSPICIOUS;
                 (message, Some(returned))
             }
             Err(error) => {

@@ -5,6 +5,7 @@ mod delivery_limit;
 mod history;
 mod in_order;
 mod properties;
+mod requeued;
 mod wait;
 
 pub(crate) use self::count::{Count, Counter, count_reliably};
@@ -14,6 +15,7 @@ use self::history::{EXCHANGE, ROUTING_KEY};
 pub(crate) use self::in_order::InOrder;
 pub use self::properties::Properties;
 pub(crate) use self::properties::{ForCopies, caveats, restored_expiration, withheld_headers};
+pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 pub(crate) use self::wait::Wait;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};

@@ -6,6 +6,7 @@ mod dead_letters;
 mod fixed;
 mod look;
 mod prefetch;
+mod release;
 mod settle;
 mod vigil;
 

@@ -14,6 +14,7 @@ mixed_tests! {
     skip a_busy_key_keeps_its_order_behind_a_slow_handler: "a standard queue has no order";
     skip a_busy_key_keeps_its_order_across_a_pause: "a standard queue has no order";
     skip a_busy_key_keeps_its_order_across_a_restart: "a standard queue has no order";
+    skip two_restarts_in_a_row_keep_the_order: "a standard queue has no order";
     slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow; see `tests/run long`";

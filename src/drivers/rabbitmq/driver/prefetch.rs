@@ -117,8 +117,7 @@ impl RabbitDriver {
 
     async fn change_limit(&self, wanted: usize, limits: Prefetch) -> Result<()> {
         if wanted == 0 {
-            self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
-            return self.unsubscribe().await; // `flush` requeues the pushed messages, after the older ones
+            return self.stop_deliveries(limits).await;
         }
         let now = SystemClock.now();
         let (limit, fetched_at, overflows) = match &*self.lock() {
@@ -163,7 +162,7 @@ impl RabbitDriver {
     ///
     /// A quorum queue takes back the messages that cross a cancel. They would be out of order with other returned ones,
     /// or with all others if it requeues at its end.
-    async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
+    pub(super) async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
         let withhold = || {
             let mut subscription = self.lock();
             let open = subscription.as_mut().filter(|open| is_needed(open))?;
