@@ -15,7 +15,7 @@ use windlass::source::{DeadLetter, Delivery, Health, Nack};
 use windlass::{Context, Error, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer, Result};
 
 use crate::hooked::hooked;
-use crate::support::{drive, receive};
+use crate::support::{drive, receive, until};
 
 const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -578,7 +578,7 @@ async fn a_slow_dead_letter_does_not_hold_up_ordered_messages() {
     let consumer = QueueConsumer::with_codec(source, Raw, handler);
     let _consumer = consumer.ordered_by(|message| Some(message.id().to_owned())).start().unwrap();
     // The clock stands still, so the dead letter is never done.
-    queue.until(|queue| queue.acked() == 4_999).await.unwrap();
+    until("the others are acked", async || queue.acked() == 4_999).await;
 }
 
 #[tokio::test]

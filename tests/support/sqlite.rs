@@ -16,6 +16,8 @@ pub struct File(PathBuf);
 
 impl File {
     pub fn new() -> Self {
+        #[cfg(unix)]
+        allow_many_files();
         let folder = scratch_folder().join(format!("sqlite-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir_all(&folder).unwrap();
         Self(folder.join("queue.db"))
@@ -61,6 +63,18 @@ impl File {
     /// Returns the size of the file whose name has this further ending, such as `-wal`.
     pub fn size(&self, ending: &str) -> u64 {
         self.folder().join(format!("queue.db{ending}")).metadata().map_or(0, |found| found.len())
+    }
+}
+
+/// Raises the limit for open files. macOS starts with 256, which 32 tests at once exceed.
+#[cfg(unix)]
+fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(10_240);
+    if limit.current.is_some_and(|current| current < wanted) {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit }).unwrap();
     }
 }
 

@@ -123,7 +123,7 @@ impl Failure {
 }
 
 const READ_ONLY: &str = "cannot open or write the file; let this user write to it, to its `-wal` and `-shm` files and \
-                         to its folder, and do not set `mode=ro`";
+                         to its folder, do not set `mode=ro`, and check the limit for open files";
 
 const DISK: &str = "cannot read or write the disk; check its health, its free space and the quota";
 
