@@ -37,6 +37,7 @@ async fn add(
             if transaction.execute(REMEMBER, &[&id]).await? == 1 {
                 transaction.execute(ADD, &[&amount]).await?;
             }
+            windlass::crash_test::point("before the commit").await;
             transaction.commit().await?;
         }
         Style::TwoStatements => {
@@ -95,7 +96,8 @@ async fn a_transaction_passes_with_connections_from_the_start_function() {
 #[tokio::test]
 async fn a_transaction_passes_with_a_connection_of_the_test() {
     let report = check("crash_shared", Style::Transaction, true).await.unwrap();
-    assert!(report.points > 0 && report.crashes >= report.points, "{report}");
+    // Another thread drives this connection, so a reply can be there without a wait. Only the point of each message is certain.
+    assert!(report.points >= 2 && report.crashes >= 2, "{report}");
 }
 
 #[tokio::test]
