@@ -301,22 +301,25 @@ pub async fn a_busy_key_keeps_its_order_across_a_distant_restart(near: &Broker, 
     traffic.restart(first, unblock).await;
 }
 
+/// Opens an ordered source, receives `held` messages, and requeues them as a stopping consumer does.
+pub async fn hold_and_stop(broker: &Broker, queue: &str, held: usize) {
+    let source = broker.source(queue).await.unwrap();
+    source.set_prefetch(Prefetch::default().with_ordered(true).with_messages(held));
+    let mut receipts = Vec::new();
+    while receipts.len() < held {
+        let batch = bounded("messages arrive", source.receive_batch(held - receipts.len())).await.unwrap();
+        receipts.extend(batch.into_iter().map(|delivery| delivery.receipt));
+    }
+    source.release_with(receipts).await.unwrap();
+    source.close().await.unwrap();
+}
+
 /// The second source stops when it holds only a part of the messages that the first one has requeued.
 pub async fn two_restarts_in_a_row_keep_the_order(broker: &Broker) {
     let traffic = Traffic::new(broker, "mixed-twice").await;
     traffic.publish_bursts(1, 400).await;
-    for held in [200, 10] {
-        let source = broker.source(traffic.queue).await.unwrap();
-        source.set_prefetch(Prefetch::default().with_ordered(true).with_messages(held));
-        let mut receipts = Vec::new();
-        while receipts.len() < held {
-            let batch =
-                bounded("messages arrive", source.receive_batch(held - receipts.len())).await.unwrap();
-            receipts.extend(batch.into_iter().map(|delivery| delivery.receipt));
-        }
-        source.release_with(receipts).await.unwrap();
-        source.close().await.unwrap();
-    }
+    hold_and_stop(broker, traffic.queue, 200).await;
+    hold_and_stop(broker, traffic.queue, 10).await;
     let consumer = traffic.consume(4, Some("key"), async |_| {}).await;
     traffic.finish_in_order(consumer, 400).await;
 }

@@ -1,6 +1,6 @@
 //! Fetches and settles the messages of one queue.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -41,6 +41,8 @@ pub(super) struct NatsDriver {
     /// The transfer that the last fetch has left, and the time at which it is dropped.
     unfinished: Mutex<Option<(Transfer, Instant)>>,
     next_nak_check: Mutex<Instant>,
+    /// True if the last fetched message was a redelivery, so that others may wait behind it.
+    is_among_requeued: AtomicBool,
 }
 
 impl NatsDriver {
@@ -52,6 +54,7 @@ impl NatsDriver {
             receiver,
             unfinished: Mutex::default(),
             next_nak_check: Mutex::new(SystemClock.now()),
+            is_among_requeued: AtomicBool::new(false),
         })
     }
 
@@ -76,7 +79,26 @@ impl NatsDriver {
                 *lock(&token.leased_at) = SystemClock.now();
             }
         }
+        if let Some((last, _)) = messages.last() {
+            self.is_among_requeued.store(last.attempt() > 1, Ordering::Relaxed);
+        }
         Ok(messages)
+    }
+
+    /// Warns if an ordered source requeues messages behind those of an earlier stop.
+    ///
+    /// The server redelivers in the order of the naks. Taking the others first, as on RabbitMQ, would cost each an attempt.
+    fn check_order(&self, batch: &[(Token, Action)]) {
+        if self.receiver.is_ordered.load(Ordering::Relaxed)
+            && batch.iter().any(|(_, action)| matches!(action, Action::Requeue))
+            && self.is_among_requeued.swap(false, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                target: LOG, queue = self.queue_name(),
+                "requeued messages may lose their order, because the server can still have others from an earlier stop; \
+                 lower `max_prefetch`, or let a consumer run for longer"
+            );
+        }
     }
 }
 
@@ -110,6 +132,7 @@ impl BuiltinDriver for NatsDriver {
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let (session, now) = (self.connection.get().await?, SystemClock.now());
+        self.check_order(batch);
         let checks_naks =
             *lock(&self.next_nak_check) <= now && batch.iter().any(|(_, action)| is_nak(action));
         if checks_naks {

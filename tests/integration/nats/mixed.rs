@@ -5,9 +5,11 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use windlass::Broker;
 
+use crate::steps::with_queue;
 use crate::support::handler_cases::handler_tests;
-use crate::support::mixed_cases::{SHORT_LEASE, mixed_tests};
+use crate::support::mixed_cases::{SHORT_LEASE, hold_and_stop, mixed_tests};
 use crate::support::nats::Nats;
+use crate::support::{Logs, log_to};
 
 /// Connects to a server that only these tests share.
 async fn connect(lease: Duration) -> Broker {
@@ -24,9 +26,24 @@ mixed_tests! {
     slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
+    skip two_restarts_in_a_row_keep_the_order: "that would cost attempts; a test below checks the warning";
 }
 
 handler_tests! {
     connect(Duration::from_secs(30)),
     connect(SHORT_LEASE);
+}
+
+#[tokio::test]
+async fn a_second_restart_in_a_row_warns_about_the_order() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (_nats, broker) = with_queue().await;
+    for _ in 0..30 {
+        broker.publish("orders", "{}").await.unwrap();
+    }
+    for (held, warnings) in [(20, 0), (5, 1)] {
+        hold_and_stop(&broker, "orders", held).await;
+        assert_eq!(logs.count("may lose their order"), warnings, "{}", logs.text());
+    }
 }
