@@ -29,8 +29,10 @@ fn the_released_api_is_there_without_features_and_with_all() {
     let features = features();
     let all = features.keys().map(String::as_str).collect();
     let current = current("api-all", [(ALL, all)], &released);
-    let expected =
-        [(CORE.into(), released[CORE].clone()), (ALL.into(), released.into_values().flatten().collect())];
+    let expected = [
+        (CORE.into(), released[CORE].clone()),
+        (ALL.into(), released.into_values().flatten().map(name_with_all_features).collect()),
+    ];
     assert_kept(&expected.into(), &current);
 }
 
@@ -45,6 +47,11 @@ fn each_feature_has_its_released_api() {
     } else {
         assert_kept(&released, &current("api-each", sets, &released));
     }
+}
+
+/// Both RabbitMQ drivers export the same `Properties`. With both, the listing has each path, and names the type by the shorter one.
+fn name_with_all_features(line: String) -> String {
+    if line.starts_with("use ") { line } else { line.replace("rabbitmq::Properties", "amqp10::Properties") }
 }
 
 fn assert_kept(released: &Api, current: &Api) {
