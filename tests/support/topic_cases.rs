@@ -371,6 +371,8 @@ pub async fn subscribers_share_the_dead_letter_queue_of_their_topic(site: &Site)
     }
     for letter in dead_letters(&broker, "rumors.dlq", 2).await {
         assert_eq!((letter.id(), &*DeadLetter::of(&letter).unwrap().queue), ("a", topic));
+        // This name belongs to format 4.
+        assert_eq!(letter.headers().get("windlass-origin-topic"), Some(&topic.into()));
     }
     broker.create_queue(topic).await.unwrap();
     let error = DeadLetters::new(&broker, topic).redrive().await.unwrap_err();

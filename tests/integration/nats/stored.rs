@@ -1,4 +1,4 @@
-//! The streams, consumers and headers of [format 3](crate::support::stored).
+//! The streams, consumers and headers of [formats 3 and 4](crate::support::stored).
 //!
 //! A waiting retry has no separate data, because the server delays the next delivery of its message.
 
@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use windlass::Message;
+use windlass::broker::Once;
 use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::DeadLetters;
 use windlass::message::Route;
@@ -211,4 +212,33 @@ async fn an_id_and_headers_that_are_not_plain_are_written_and_read_as_in_format_
         let message = ack_next(&source).await;
         assert_eq!((message.id(), message.headers()), (sent.id(), sent.headers()));
     }
+}
+
+#[tokio::test]
+async fn the_key_of_a_message_is_written_and_read_as_in_format_4() {
+    const KEY: &str = "Nats-Msg-Id: first\r\nwindlass-once: 1\r\n";
+    let (nats, broker) = with_queue().await;
+    broker.publish_once("orders", order(), Once::new("first", Duration::from_secs(120))).await.unwrap();
+    let (block, _) = nats.plain().await.last("orders", "windlass.orders").await;
+    assert_eq!(lines(&block), lines([KEY, ORDER].concat().as_bytes()));
+    nats.publish_raw(b"windlass.orders", (KEY.replace("first", "second") + ORDER).as_bytes(), BODY).await;
+    let source = broker.source("orders").await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(ack_next(&source).await.headers(), order().headers());
+    }
+}
+
+#[tokio::test]
+async fn a_claim_names_its_owner_as_in_format_4() {
+    let (nats, broker) = with_queue().await;
+    let _owner = broker.claim("mine").await.unwrap();
+    let plain = nats.plain().await;
+    let consumer = plain.consumer("mine", "windlass-claim").await;
+    let stream = plain.call("STREAM.INFO.mine", Value::Null).await;
+    let metadata = &stream["config"]["metadata"];
+    assert_eq!(
+        metadata["windlass_owner"],
+        consumer["config"]["metadata"]["windlass_owner"].as_str().unwrap()
+    );
+    assert_eq!(metadata["windlass_first_sequence"], stream["config"]["first_seq"].to_string());
 }

@@ -1,8 +1,10 @@
-//! The queues and headers of [both formats](crate::support::stored).
+//! The queues and headers of [formats 1, 2 and 4](crate::support::stored).
 
 use std::time::Duration;
 
+use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
+use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 
 use crate::broker_with;
@@ -101,4 +103,23 @@ async fn format_1_can_declare_a_new_wait_queue_again() {
     let raw = Raw::connect(&node.uri()).await;
     assert!(raw.count("shared-wait.wait.32000").await.is_some());
     raw.declare("shared-wait.wait.32000", QueueType::Quorum, wait_arguments("shared-wait", 32_000)).await;
+}
+
+#[tokio::test]
+async fn properties_that_a_copy_cannot_have_are_written_and_read_as_in_format_4() {
+    let (node, broker) = broker_with("withheld").await;
+    let raw = Raw::connect(&node.uri()).await;
+    let sent = BasicProperties::default().with_expiration("3600000".into()).with_user_id("guest".into());
+    assert!(raw.publish_with("withheld", b"{}", sent.with_cluster_id("east".into())).await);
+    nack_next(&broker, "withheld", Nack::dead_letter(cause())).await;
+    let letter = take(&raw, "withheld.dlq").await;
+    for (name, text) in
+        [("windlass-expiration", "3600000"), ("windlass-user-id", "guest"), ("windlass-cluster-id", "east")]
+    {
+        assert_eq!(letter.header(name), Some(&AMQPValue::LongString(text.into())), "{name}");
+    }
+
+    assert!(raw.publish_with("withheld.dlq", b"{}", letter.properties).await);
+    DeadLetters::new(&broker, "withheld").redrive().await.unwrap();
+    assert_eq!(*take(&raw, "withheld").await.properties.expiration(), Some("3600000".into()));
 }

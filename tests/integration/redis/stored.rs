@@ -1,10 +1,12 @@
-//! The keys and fields of [format 2](crate::support::stored).
+//! The keys and fields of [formats 2 and 4](crate::support::stored).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::cmd;
+use windlass::broker::{Once, Published};
+use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
 
 use crate::support::receive;
@@ -102,4 +104,42 @@ async fn delayed_messages_are_written_as_in_format_2() {
         assert_eq!(found, fields(properties, counts));
         recent(due / 1_000 - delay.as_secs());
     }
+}
+
+#[tokio::test]
+async fn the_fields_of_other_programs_are_written_and_read_as_in_format_4() {
+    let whole = [("windlass-field-0", "7"), ("item", "lamp"), ("windlass-fields", r#"["id","item"]"#)];
+    let extra = [("windlass-field-0", "a"), ("tag", "b"), ("windlass-extra-fields", r#"["tag","tag"]"#)];
+    for (sent, stored, restored) in
+        [("id 7 item lamp", whole, "id 7 item lamp"), ("id 7 body lamp tag a tag b", extra, "tag a tag b")]
+    {
+        let (server, broker) = with_queue().await;
+        let redis = plain(&server).await;
+        run::<()>(&redis, &format!("XADD orders 1 {sent}")).await;
+        nack_next(&broker, "orders", Nack::dead_letter(cause())).await;
+        let letter = first(&redis, "{orders}.dlq").await;
+        for (name, value) in stored {
+            assert_eq!(letter.get(name), Some(&value.into()), "{name} in {letter:?}");
+        }
+
+        DeadLetters::new(&broker, "orders").redrive().await.unwrap();
+        let entries: Vec<(String, Vec<String>)> = run(&redis, "XREVRANGE orders + (1-0").await;
+        assert!(entries[0].1.join(" ").contains(restored), "{entries:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_key_of_a_message_is_written_and_read_as_in_format_4() {
+    let (server, broker) = with_queue().await;
+    let redis = plain(&server).await;
+    let publish = async |key| {
+        broker.publish_once("orders", order(), Once::new(key, Duration::from_secs(3_600))).await.unwrap()
+    };
+    publish("order 7").await;
+    let end: u64 =
+        cmd("ZSCORE").arg("{orders}.keys").arg("order 7").query_async(&mut redis.clone()).await.unwrap();
+    recent(end / 1_000 - 3_600);
+
+    run::<()>(&redis, &format!("ZADD {{orders}}.keys {end} order-8")).await;
+    assert_eq!(publish("order-8").await, Published::Duplicate);
 }

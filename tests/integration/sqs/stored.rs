@@ -1,15 +1,20 @@
-//! The bodies and attributes of [format 2](crate::support::stored).
+//! The bodies and attributes of [formats 2 and 4](crate::support::stored).
+
+use std::collections::HashMap;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::MessageAttributeValue;
-use windlass::source::Nack;
+use serde_json::{Value, json};
+use windlass::dead_letters::DeadLetters;
+use windlass::source::{Nack, SourceOptions};
 
+use crate::plain::Plain;
 use crate::support::stored::{
     AT, PROPERTIES, assert_dead_letter, assert_order, cause, dead_letter_properties, dead_lettered_at,
     nack_next, order,
 };
 use crate::support::until_some;
-use crate::{broker, config, new_queue, shared_server};
+use crate::{broker, config, dead_letter_next, new_queue, shared_server};
 
 const BODY: &str = "data:;base64,AP8=";
 
@@ -60,4 +65,23 @@ async fn messages_and_dead_letters_are_written_and_read_as_in_format_2() {
 
     store(&client, &format!("{queue}-dlq"), &dead_letter_properties(&queue, 3, AT)).await;
     assert_dead_letter(&broker.browse(&format!("{queue}.dlq"), 1).await.unwrap()[0], &queue);
+}
+
+#[tokio::test]
+async fn an_attribute_that_makes_room_is_written_and_read_as_in_format_4() {
+    let queue = Plain::new("stored-full").await;
+    let dead = Plain::new("stored-letters").await;
+    let attributes = HashMap::from_iter((0..10).map(|number| (format!("a{number}"), text("x"))));
+    queue.message("{}").set_message_attributes(Some(attributes.clone())).send().await.unwrap();
+    let broker = broker(shared_server().await);
+    let options = SourceOptions::default().with_dead_letter_queue(&dead.name);
+    let message = dead_letter_next(broker.source_with(&queue.name, &options).await).await;
+
+    let stored = dead.peek().await.message_attributes.unwrap();
+    let properties: Value = stored["windlass-properties"].string_value().unwrap().parse().unwrap();
+    let found = ["a9", "windlass-attribute-types", "windlass-id"].map(|name| &properties["headers"][name]);
+    assert_eq!(json!(found), json!(["x", { "a9": "String" }, message.id()]));
+
+    DeadLetters::new(&broker, &queue.name).options(options).limit(1).redrive().await.unwrap();
+    assert_eq!(queue.peek().await.message_attributes, Some(attributes));
 }
