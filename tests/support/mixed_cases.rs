@@ -301,6 +301,37 @@ pub async fn a_busy_key_keeps_its_order_across_a_distant_restart(near: &Broker, 
     traffic.restart(first, unblock).await;
 }
 
+/// Replaces three ordered consumers one by one, twice. The others take the messages that a stopping one requeues.
+pub async fn three_ordered_replicas_are_redeployed(broker: &Broker) {
+    let traffic = Traffic::new(broker, "mixed-replicas").await;
+    traffic.publish_bursts(3, 200).await;
+    let deployed = CancellationToken::new();
+    let start = async || {
+        let deployed = deployed.clone();
+        // Slow handlers keep a backlog in each replica.
+        let work = move |_| {
+            let deployed = deployed.clone().cancelled_owned();
+            async move { within(&SystemClock, Duration::from_millis(500), deployed).await.unwrap_or(()) }
+        };
+        traffic.consume(4, Some("key"), work).await
+    };
+    let stop = async |replica: ConsumerHandle| {
+        let report = bounded("a replica stops", replica.stop()).await;
+        assert!(report.error.is_none(), "{report:?}");
+    };
+    let mut replicas = vec![start().await, start().await, start().await];
+    for round in 1..=6 {
+        traffic.until("the replicas work", |calls| calls.handled.len() >= 5 * round).await;
+        replicas.push(start().await);
+        stop(replicas.remove(0)).await;
+    }
+    deployed.cancel();
+    while replicas.len() > 1 {
+        stop(replicas.remove(0)).await;
+    }
+    traffic.finish(replicas.remove(0), 600).await;
+}
+
 /// Opens an ordered source, receives `held` messages, and requeues them as a stopping consumer does.
 pub async fn hold_and_stop(broker: &Broker, queue: &str, held: usize) {
     let source = broker.source(queue).await.unwrap();

@@ -1,6 +1,7 @@
 //! Prepares an ordered source for requeuing its messages.
 
 use super::connection::{LOG, from_queue};
+use super::description::Description;
 use super::link::Link;
 use super::receiver::{Slot, Subscription};
 use crate::clock::{SystemClock, within};
@@ -15,13 +16,15 @@ pub(super) async fn keep_order(
     limits: Prefetch,
 ) -> Result<()> {
     // A classic queue puts each message back in its place.
-    let is_affected = checks.read(|found| found.is_quorum() && !found.delays_requeues()) == Some(true);
-    if !is_affected || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
+    let is_quorum = checks.read(Description::is_quorum) == Some(true);
+    if !is_quorum || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
         return Ok(());
     }
     // Above the limit in bytes, only their numbers are kept.
     slot.with(|link| link.set_window(0, limits.with_ordered(false)))?;
-    if !take_requeued(|most| take_step(queue, slot, most)).await? {
+    // On such a queue, taking a further message would delay it.
+    let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
+    if delays_requeues || !take_requeued(|most| take_step(queue, slot, most)).await? {
         tracing::warn!(target: LOG, queue, "{REQUEUED_OUT_OF_ORDER}");
     }
     Ok(())

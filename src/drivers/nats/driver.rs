@@ -41,7 +41,7 @@ pub(super) struct NatsDriver {
     /// The transfer that the last fetch has left, and the time at which it is dropped.
     unfinished: Mutex<Option<(Transfer, Instant)>>,
     next_nak_check: Mutex<Instant>,
-    /// True if the last fetched message was a redelivery, so that others may wait behind it.
+    /// True if the last fetch has ended with a redelivery, so that others may wait behind it.
     is_among_requeued: AtomicBool,
 }
 
@@ -79,9 +79,8 @@ impl NatsDriver {
                 *lock(&token.leased_at) = SystemClock.now();
             }
         }
-        if let Some((last, _)) = messages.last() {
-            self.is_among_requeued.store(last.attempt() > 1, Ordering::Relaxed);
-        }
+        let ends_with_redelivery = messages.last().is_some_and(|(last, _)| last.attempt() > 1);
+        self.is_among_requeued.store(ends_with_redelivery, Ordering::Relaxed);
         Ok(messages)
     }
 

@@ -11,9 +11,9 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::{Delivery, Nack, Prefetch};
 use windlass::{ErrorKind, MessageSource};
 
-use crate::steps::{ack_next, group, with_queue, with_stream};
+use crate::steps::{ack_next, group, nack_next, with_queue, with_stream};
 use crate::support::nats::Plain;
-use crate::support::{bounded, receive, until};
+use crate::support::{Logs, bounded, log_to, receive, until};
 
 /// Starts a `receive`, and waits until the source sends a request that takes no message.
 async fn start_waiting(plain: &Plain, source: &Arc<dyn MessageSource>) -> JoinHandle<Delivery> {
@@ -131,7 +131,13 @@ async fn an_ordered_source_waits_long_if_no_message_can_return() {
     let (nats, broker) = with_queue().await;
     let source = broker.source("orders").await.unwrap();
     source.set_prefetch(Prefetch::default().with_ordered(true));
-    start_waiting(&nats.plain().await, &source).await.abort();
+    let plain = nats.plain().await;
+    let requests = plain.client.subscribe("$JS.API.CONSUMER.MSG.NEXT.orders.*").await.unwrap();
+    tokio::select! {
+        delivery = receive(&source) => panic!("the queue has only one message: {delivery:?}"),
+        // The second request shows that the first one has found nothing.
+        _ = requests.take(2).count() => {}
+    }
 }
 
 /// The server skips a message of such a consumer if a request has no room for it.
@@ -180,4 +186,26 @@ async fn a_consumer_with_few_places_for_requests_gets_only_short_ones() {
     for request in requests {
         assert_eq!(serde_json::from_slice::<Value>(&request.payload).unwrap()["no_wait"], true);
     }
+}
+
+#[tokio::test]
+async fn a_stop_after_a_retry_does_not_warn_about_the_order_of_an_empty_queue() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (nats, broker) = with_queue().await;
+    broker.publish("orders", "{}").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    source.set_prefetch(Prefetch::default().with_ordered(true));
+    nack_next(&source, Nack::retry("test")).await;
+    let retried = receive(&source).await;
+    let plain = nats.plain().await;
+    let requests = plain.client.subscribe("$JS.API.CONSUMER.MSG.NEXT.orders.*").await.unwrap();
+    tokio::select! {
+        delivery = receive(&source) => panic!("the queue has only one message: {delivery:?}"),
+        // The second request shows that the first one has found nothing.
+        _ = requests.take(2).count() => {}
+    }
+    source.release_with(vec![retried.receipt]).await.unwrap();
+    source.close().await.unwrap();
+    assert_eq!(logs.count("may lose their order"), 0, "{}", logs.text());
 }

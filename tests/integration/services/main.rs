@@ -8,5 +8,6 @@ mod errors;
 mod examples;
 mod monitoring;
 mod permissions;
+mod requeues;
 
 use windlass_integration as support;

@@ -66,14 +66,16 @@ impl RabbitDriver {
             let requeued = part.iter().filter(|(_, action)| matches!(action, Action::Requeue)).count();
             length = self.grown_by(before, requeued).await;
         }
-        if !batch.is_empty() && round != Round::Unlimited {
+        let rest = self.settle_all(batch).await;
+        // On a closed channel, nothing was requeued, and the errors name the cause.
+        if round != Round::Unlimited && rest.iter().any(Result::is_ok) {
             tracing::warn!(
                 target: LOG, queue = self.queue, messages = batch.len(),
                 "requeued messages may lose their order, because the broker is slow or another consumer takes them; \
-                 lower `max_prefetch`, or give the queue a single active consumer"
+                 lower `max_prefetch`, and let only one process consume at a time"
             );
         }
-        results.extend(self.settle_all(batch).await);
+        results.extend(rest);
         results
     }
 
