@@ -16,6 +16,7 @@ use crate::url;
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn failing_messages_hold_up_no_others_during_an_alarm() {
     let node = Node::start(Options::new()).await;
     let (raw, (broker, count)) = (Raw::connect(&node.uri()).await, observed(url(&node.uri())).await);

@@ -36,6 +36,7 @@ async fn an_empty_queue_of_a_distant_broker_is_counted() {
 }
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn dead_letters_that_return_to_a_slow_disk_are_counted() {
     counts::dead_letters_that_return_to_a_slow_disk_are_counted(|node| url(&node.uri())).await;
 }

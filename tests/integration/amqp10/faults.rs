@@ -416,6 +416,7 @@ async fn a_dead_letter_starts_without_unsettled_deliveries() {
 
 /// While a paused consumer waits for a handler, the engine calls the driver every 10 s, and there is nothing to send.
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_released_source_keeps_its_connection() {
     // The broker ends connections that are silent for 16 to 24 s.
     let node = Node::start(Options::new().config("heartbeat = 8")).await;

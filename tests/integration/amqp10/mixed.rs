@@ -11,6 +11,7 @@ mixed_tests! {
     async { windlass::open(&url(&Node::shared().await.uri())).await.unwrap() };
     slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow a_busy_key_keeps_its_order_behind_a_slow_handler: "slow; see `tests/run long`";
     slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
 }
 
@@ -33,6 +34,7 @@ async fn killers_at_the_front_are_dead_lettered_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
 async fn killers_among_healthy_messages_are_dead_lettered_once() {
     let url = url(&Node::shared().await.uri());
     crashes::check(&windlass::open(&url).await.unwrap(), &url, "killers-spread", SPREAD).await;

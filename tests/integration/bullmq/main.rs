@@ -7,6 +7,7 @@ macro_rules! with_both_versions {
     ($($case:ident),+ $(,)?) => {
         $(mod $case {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "an older version; see `tests/run versions`"]
             async fn v5() {
                 Box::pin(super::$case($crate::Shop::open(5).await)).await;
             }

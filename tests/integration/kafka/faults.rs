@@ -97,6 +97,7 @@ async fn fill_to_cut(kafka: &Kafka, queue: &str, kept: u64) -> impl FnOnce() {
 
 /// A broker loses the end of a log if its machine fails, or if a replica that is behind becomes the leader.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_log_that_loses_its_end_keeps_the_unfinished_records_before_it() {
     let (kafka, logs) = (Kafka::start(Ports::claim().unwrap(), &[]).await, Logs::default());
     let _logging = log_to(logs.clone());

@@ -264,6 +264,7 @@ fn noise(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn many_records_at_the_size_limit_are_retried_and_redriven_at_once() {
     let broker = Kafka::shared().await.queue("brim", 1).await;
     let random = Vec::from_iter((0..10).map(|less| Raw::new(noise(1_048_516 - less))));

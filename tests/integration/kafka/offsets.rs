@@ -293,6 +293,7 @@ async fn latest_can_apply_to_each_partition_without_a_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_record_does_not_wait_for_the_backlog_of_another_partition() {
     let (kafka, queue) = (Kafka::shared().await, "turns");
     let broker = kafka.queue(queue, 2).await;

@@ -97,6 +97,7 @@ async fn a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_paused_partition_delivers_each_time_that_it_returns() {
     let (kafka, queue) = (Kafka::shared().await, "paused");
     kafka.create_topic(queue, 1, &[("max.message.bytes", "3000000")]).await;
@@ -119,6 +120,7 @@ async fn a_paused_partition_delivers_each_time_that_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_source_that_receives_nothing_stays_in_its_group() {
     let (kafka, queue) = (Kafka::shared().await, filled("idle-member", 30_000, 1).await);
     let url = format!("{}&session.timeout.ms=6000&max.poll.interval.ms=6000", kafka.url(queue));

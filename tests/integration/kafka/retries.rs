@@ -34,7 +34,7 @@ async fn a_flood_of_long_delays_holds_up_neither_a_short_one_nor_the_partition()
 /// The bench shows the memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_records_that_all_fail_all_return() {
-    let (kafka, queue, count) = (Kafka::shared().await, "all-fail", ledger::size(20_000));
+    let (kafka, queue, count) = (Kafka::shared().await, "all-fail", ledger::size(4_000));
     let broker = kafka.queue(queue, 3).await;
     kafka.fill(queue, 0..count, 100).await;
     let returned = Arc::new(Mutex::new(BTreeSet::new()));

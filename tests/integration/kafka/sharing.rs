@@ -125,6 +125,7 @@ async fn static_sources_and_those_of_one_topic_have_their_own_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_topic_that_is_full_deleted_or_forbidden_holds_up_no_other() {
     let secured = Secured::shared().await;
     let root = secured.kafka.open("apart").await;

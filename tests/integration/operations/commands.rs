@@ -26,7 +26,7 @@ fn ids(letters: &Value) -> Vec<&str> {
 
 async fn list_summary_and_purge_agree_behind_many_dead_letters(site: Site) {
     // No command may stop after 10,000. `tests/run long` has that many on each broker.
-    let similar = ledger::size(if site.url.starts_with("sqlite:") { 10_000 } else { 1_000 });
+    let similar = ledger::size(if site.url.starts_with("sqlite:") { 10_000 } else { 600 });
     let (hay, all) = (500 + similar, 530 + similar);
     let cause = |message: &Message| match message.id().parse::<u64>().unwrap() {
         0..500 => Cause::new("retry_exhausted:4").with_detail("panic: boom"),

@@ -244,6 +244,7 @@ async fn a_consumer_reports_the_wait_and_the_broker_its_health(site: Site) {
 }
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn taking_one_of_3000_dead_letters_leaves_the_others_in_their_place() {
     for site in [Site::postgres().await, Site::sqlite().await, Site::redis().await] {
         site.fail("orders", numbered(3_000), |_| Cause::new("terminal")).await;

@@ -19,7 +19,7 @@ async fn count(site: &Site) -> (u64, u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_move_from_redis_to_rabbitmq_that_is_killed_three_times_loses_nothing() {
-    let (from, to, total) = (Site::redis().await, Site::rabbitmq().await, ledger::size(12_000));
+    let (from, to, total) = (Site::redis().await, Site::rabbitmq().await, ledger::size(4_000));
     from.fill("orders", numbered(total)).await;
     to.broker.create_queue("orders").await.unwrap();
     let program = Program::new(&format!("{}?lease_ms=5000", from.url)).with("WINDLASS_TO_URL", &to.url);

@@ -117,6 +117,7 @@ async fn an_export_keeps_the_properties_of_amqp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_distant_queue_of_each_type_is_scanned_and_stays_whole() {
     let (site, node) = (Site::rabbitmq().await, Node::shared().await);
     let proxy = Proxy::start(node.amqp_port());

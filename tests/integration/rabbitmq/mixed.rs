@@ -45,11 +45,13 @@ async fn killers_at_the_front_are_dead_lettered_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
 async fn killers_among_healthy_messages_are_dead_lettered_once() {
     check_killers(Node::shared().await.amqp_port(), "killers-spread", SPREAD).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
 async fn killers_on_a_distant_broker_are_dead_lettered_once() {
     let proxy = Proxy::at_distance(Node::shared().await.amqp_port(), Duration::from_millis(20));
     check_killers(proxy.port(), "killers-distant", FIRST).await;

@@ -197,6 +197,7 @@ async fn a_queue_that_confirms_nothing_leaves_room_for_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn bulk_to_a_distant_broker_keeps_its_order_and_needs_few_round_trips() {
     let queue = Foreign::new("far-bulk", json!({})).await;
     let proxy = Proxy::start(queue.node.amqp_port());

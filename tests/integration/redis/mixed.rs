@@ -31,6 +31,7 @@ mixed_tests! {
     skip two_restarts_in_a_row_keep_the_order: "a requeued entry loses its place";
     slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow a_busy_key_keeps_its_order_behind_a_slow_handler: "slow; see `tests/run long`";
     slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
 }
 
