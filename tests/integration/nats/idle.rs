@@ -131,13 +131,7 @@ async fn an_ordered_source_waits_long_if_no_message_can_return() {
     let (nats, broker) = with_queue().await;
     let source = broker.source("orders").await.unwrap();
     source.set_prefetch(Prefetch::default().with_ordered(true));
-    let plain = nats.plain().await;
-    let requests = plain.client.subscribe("$JS.API.CONSUMER.MSG.NEXT.orders.*").await.unwrap();
-    tokio::select! {
-        delivery = receive(&source) => panic!("the queue has only one message: {delivery:?}"),
-        // The second request shows that the first one has found nothing.
-        _ = requests.take(2).count() => {}
-    }
+    start_waiting(&nats.plain().await, &source).await.abort();
 }
 
 /// The server skips a message of such a consumer if a request has no room for it.
