@@ -22,7 +22,7 @@ pub(super) async fn keep_order(
     }
     // Above the limit in bytes, only their numbers are kept.
     slot.with(|link| link.set_window(0, limits.with_ordered(false)))?;
-    // On such a queue, taking a further message would delay it.
+    // If the queue delays requeues, taking a further message would delay that one, too.
     let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
     if delays_requeues || !take_requeued(|most| take_step(queue, slot, most)).await? {
         tracing::warn!(target: LOG, queue, "{REQUEUED_OUT_OF_ORDER}");
