@@ -4,7 +4,10 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod calls;
 mod controlled;
+mod real_time;
+mod tasks;
 
 use std::fmt;
 use std::future::Future;
@@ -17,6 +20,9 @@ use futures::poll;
 use tokio::sync::Notify;
 
 pub use controlled::ControlledClock;
+
+pub(crate) use calls::Asleep;
+pub(crate) use tasks::tracked;
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -44,7 +50,16 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     fn time_limit(&self, duration: Duration) -> Sleep {
         self.sleep(duration)
     }
+
+    /// Returns the controlled clock to which tasks and calls must report.
+    #[doc(hidden)]
+    fn controlled(&self) -> Option<&ControlledClock> {
+        None
+    }
 }
+
+/// The real time for which a test tool waits.
+const TEST_LIMIT: Duration = Duration::from_secs(10);
 
 /// The longest wait: 30 years. Some systems cannot represent a much later [`Instant`].
 pub const LONGEST_WAIT: Duration = Duration::from_secs(86_400 * 365 * 30);
@@ -112,6 +127,8 @@ pub(crate) async fn until(
             changed.await;
         }
     };
-    let reached = within(&SystemClock, Duration::from_secs(10), reached).await;
-    reached.ok_or_else(|| Error::new(ErrorKind::Timeout, "until").with_message(explain()))
+    match future::select(pin!(reached), pin!(real_time::sleep(TEST_LIMIT))).await {
+        Either::Left(_) => Ok(()),
+        Either::Right(_) => Err(Error::new(ErrorKind::Timeout, "until").with_message(explain())),
+    }
 }

@@ -15,6 +15,7 @@ mod announcer;
 mod batch;
 mod call;
 mod callee;
+mod clocked;
 mod consumers;
 mod control;
 mod decision;
@@ -29,6 +30,7 @@ pub(crate) mod log;
 mod losses;
 mod on_result;
 pub(crate) mod outage;
+pub(crate) mod output;
 pub(crate) mod probe;
 mod progress;
 mod release;
@@ -185,7 +187,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     where
         F: Fn(&Result<H::Output, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     {
-        self.settings.on_result = Some(erase(decide));
+        self.settings.on_result = Some(erase(self.settings.source.queue_name(), decide));
         self
     }
 }

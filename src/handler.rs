@@ -39,7 +39,7 @@ pub use tower::{service, service_with};
 #[allow(deprecated)]
 pub use crate::renamed::Policies;
 
-pub(crate) use context::Origin;
+pub(crate) use context::{Origin, Stoppable};
 pub(crate) use decoder::Decoder;
 pub(crate) use event::{Observer, Record, emit};
 pub(crate) use guard::guarded;

@@ -1,17 +1,26 @@
+mod idle;
+
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::io::{Write, stderr};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future;
 use tokio::sync::Notify;
 
-use super::{Clock, Sleep, after, until};
+use self::idle::Overruns;
+use super::calls::{Asleep, Calls};
+use super::tasks::Tasks;
+use super::{Clock, Sleep, TEST_LIMIT, after, real_time, until};
 use crate::error::Result;
 
 /// A clock for tests. It moves only when the test calls [`advance`](Self::advance). Clones share the time.
 ///
-/// On tokio's current-thread runtime, which `#[tokio::test]` uses by default, a test takes the same steps in every run.
+/// It works on any tokio runtime. On the current-thread one, which `#[tokio::test]` uses by default, concurrent calls also
+/// take their steps in the same order in every run.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -35,15 +44,20 @@ struct Shared {
     state: Mutex<State>,
     /// Notified when a sleep begins.
     slept: Notify,
+    tasks: Tasks,
+    calls: Calls,
+    waits_for_handlers: AtomicBool,
+    overruns: Overruns,
+    hint: Once,
 }
 
 #[derive(Debug)]
 struct State {
     now: Instant,
     wall: SystemTime,
-    sleepers: BTreeMap<(Instant, u64), Waker>,
+    sleepers: BTreeMap<(Instant, u64), (Waker, Option<Asleep>)>,
     next_id: u64,
-    /// The number of sleeps that began or ended. `until_idle` uses it to see whether tasks still run.
+    /// The number of sleeps that began or ended.
     activity: u64,
 }
 
@@ -52,17 +66,58 @@ impl ControlledClock {
     pub fn new() -> Self {
         let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600);
         let state = State { now: Instant::now(), wall, sleepers: BTreeMap::new(), next_id: 0, activity: 0 };
-        Self(Arc::new(Shared { state: Mutex::new(state), slept: Notify::new() }))
+        Self(Arc::new(Shared {
+            state: Mutex::new(state),
+            slept: Notify::new(),
+            tasks: Tasks::default(),
+            calls: Calls::default(),
+            waits_for_handlers: AtomicBool::new(false),
+            overruns: Overruns::default(),
+            hint: Once::new(),
+        }))
+    }
+
+    /// Lets the time stand still until each call of a consumer's handler has ended, or sleeps on this clock.
+    ///
+    /// A handler can then use a database, `spawn_blocking` or the timers of tokio. By default, the clock moves on without such a
+    /// call and prints a hint, because the call may be waiting for the test itself.
+    ///
+    /// After 10 s of real time for one call, [`advance`](Self::advance) panics with the handler and the message. So to test a
+    /// timeout, let the handler sleep on [`Context::clock`](crate::Context::clock). The option applies to all clones.
+    ///
+    /// ```
+    /// use windlass::{clock::ControlledClock, memory::MemoryBroker};
+    ///
+    /// let clock = ControlledClock::new().wait_for_handlers();
+    /// let memory = MemoryBroker::with_clock(clock.clone());
+    /// ```
+    #[must_use]
+    pub fn wait_for_handlers(self) -> Self {
+        self.0.waits_for_handlers.store(true, SeqCst);
+        self
     }
 
     /// Moves the time forward by `duration`.
     ///
     /// The clock stops at each deadline on the way and lets the woken tasks run. So a task that sleeps for 1 s three
     /// times in a row is done after `advance(3 s)`.
+    ///
+    /// # Panics
+    ///
+    /// If a call exceeds the limit of [`wait_for_handlers`](Self::wait_for_handlers).
     pub async fn advance(&self, duration: Duration) {
         self.until_idle().await;
         let end = after(self.now(), duration);
-        while self.step(end) {
+        loop {
+            if let Some(call) = self.0.calls.oldest_awake() {
+                self.hint(format_args!(
+                    "the clock moves on while {call} waits for something else; if that is real work, such as I/O or a timer of \
+                     tokio, use `ControlledClock::new().wait_for_handlers()`"
+                ));
+            }
+            if !self.step(end) {
+                return;
+            }
             self.until_idle().await;
         }
     }
@@ -84,21 +139,69 @@ impl ControlledClock {
 
     /// Lets all tasks run until they wait. Cancel safe.
     ///
-    /// Yields until no sleep has begun or ended for 16 rounds. Does not wait for sockets, files or other threads.
+    /// This is exact for the tasks of windlass, and so for handlers. Tasks that you spawn get 16 further turns on a
+    /// current-thread runtime. On other runtimes, the clock waits until all workers are idle.
+    ///
+    /// If a task blocks its thread or yields for ever, the clock stops waiting after about 2 s of real time, and prints a hint.
+    /// Work that never ends gets 10 s, or 5 minutes with `wait_for_handlers`.
+    ///
+    /// # Panics
+    ///
+    /// If a call exceeds the limit of [`wait_for_handlers`](Self::wait_for_handlers).
     pub async fn until_idle(&self) {
-        const QUIET_ROUNDS: u32 = 16;
-        const MAX_ROUNDS: u32 = 10_000;
-        let mut quiet = 0;
-        let mut seen = self.lock().activity;
-        for _ in 0..MAX_ROUNDS {
-            tokio::task::yield_now().await;
-            let activity = self.lock().activity;
-            quiet = if activity == seen { quiet + 1 } else { 0 };
-            seen = activity;
-            if quiet == QUIET_ROUNDS {
+        idle::until_idle(self).await;
+    }
+
+    /// Runs beside a shutdown, and explains it if it hangs because no task advances this clock. Never returns.
+    ///
+    /// `awaited` names what the shutdown waits for.
+    pub(crate) async fn watch_shutdown(&self, awaited: impl Fn() -> String) {
+        self.until_standstill(TEST_LIMIT / 10).await;
+        let text = format!(
+            "a shutdown waits for {}, and its time limits cannot end while the controlled clock stands still; advance the \
+             clock meanwhile, as in `tokio::join!(consumer.stop(), clock.advance(time))`",
+            awaited()
+        );
+        // The captured output of a test that hangs is never shown. Without stderr, there is nobody to tell.
+        let _ = writeln!(stderr(), "windlass: {text}");
+        self.until_standstill(TEST_LIMIT).await;
+        assert!(!self.0.waits_for_handlers.load(SeqCst), "{text}");
+        future::pending().await
+    }
+
+    /// Waits until neither the time nor a call has moved for `duration` of real time.
+    async fn until_standstill(&self, duration: Duration) {
+        loop {
+            let before = (self.now(), self.progress());
+            real_time::sleep(duration).await;
+            if (self.now(), self.progress()) == before {
                 return;
             }
         }
+    }
+
+    pub(super) fn tasks(&self) -> &Tasks {
+        &self.0.tasks
+    }
+
+    pub(crate) fn calls(&self) -> &Calls {
+        &self.0.calls
+    }
+
+    /// Returns a number that grows when a sleep or a call begins or ends.
+    fn progress(&self) -> u64 {
+        self.lock().activity + self.0.calls.changes()
+    }
+
+    /// Prints the first hint to the captured output, which a test shows if it fails. Most tests have no log.
+    #[allow(clippy::print_stderr)]
+    fn hint(&self, text: impl fmt::Display) {
+        self.0.hint.call_once(|| eprintln!("windlass: {text}"));
+    }
+
+    fn begin_sleep(&self, deadline: Instant, is_time_limit: bool) -> Sleep {
+        let mut sleeper = Sleeper { clock: self.clone(), deadline, is_time_limit, id: None };
+        Box::pin(future::poll_fn(move |context| sleeper.poll(context.waker())))
     }
 
     /// Moves to the next deadline, and ends its sleeps. If there is none up to `end`, moves to `end` and returns false.
@@ -119,7 +222,7 @@ impl ControlledClock {
             next.is_some()
         };
         // A waker can run any code, so the lock is released before.
-        woken.into_iter().for_each(Waker::wake);
+        woken.into_iter().for_each(|(waker, _asleep)| waker.wake());
         more
     }
 
@@ -144,8 +247,15 @@ impl Clock for ControlledClock {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Sleep {
-        let mut sleeper = Sleeper { clock: self.clone(), deadline, id: None };
-        Box::pin(future::poll_fn(move |context| sleeper.poll(context.waker())))
+        self.begin_sleep(deadline, false)
+    }
+
+    fn time_limit(&self, duration: Duration) -> Sleep {
+        self.begin_sleep(after(self.now(), duration), true)
+    }
+
+    fn controlled(&self) -> Option<&Self> {
+        Some(self)
     }
 }
 
@@ -153,6 +263,8 @@ impl Clock for ControlledClock {
 struct Sleeper {
     clock: ControlledClock,
     deadline: Instant,
+    /// True if the caller waits for other work meanwhile, and so is not asleep.
+    is_time_limit: bool,
     id: Option<u64>,
 }
 
@@ -160,6 +272,7 @@ impl Sleeper {
     fn poll(&mut self, waker: &Waker) -> Poll<()> {
         // A waker can own another sleep of this clock, so it is cloned and dropped without the lock.
         let waker = waker.clone();
+        let asleep = if self.is_time_limit { None } else { Asleep::begin() };
         let mut state = self.clock.lock();
         if state.now >= self.deadline {
             let entry = self.id.take().and_then(|id| state.sleepers.remove(&(self.deadline, id)));
@@ -172,7 +285,7 @@ impl Sleeper {
             state.next_id += 1;
             state.activity += 1;
         }
-        let before = self.id.and_then(|id| state.sleepers.insert((self.deadline, id), waker));
+        let before = self.id.and_then(|id| state.sleepers.insert((self.deadline, id), (waker, asleep)));
         drop(state);
         drop(before);
         self.clock.0.slept.notify_waiters();

@@ -178,7 +178,7 @@ impl<H, T: 'static> BatchConsumer<H, T> {
         mut self,
         decide: impl Fn(&Result<(), HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
     ) -> Self {
-        self.settings.on_result = Some(erase(decide));
+        self.settings.on_result = Some(erase(self.settings.source.queue_name(), decide));
         self
     }
 

@@ -10,7 +10,9 @@ use std::mem::replace;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, watch};
+use tokio::task;
 use tokio_util::sync::CancellationToken;
 
 use super::in_flight::{InFlight, Notes};
@@ -22,7 +24,7 @@ use super::status::{ShutdownReport, Stats, Status};
 use super::watchdog::Watchdog;
 use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
-use crate::handler::{CircuitBreaker, Routes};
+use crate::handler::{CircuitBreaker, Routes, Stoppable};
 use crate::message::RecentMessages;
 use crate::source::{Capabilities, Keeper, MessageSource, Prefetch};
 
@@ -64,6 +66,8 @@ pub(super) struct State {
     pub(super) acks: Vec<Box<InFlight>>,
     /// The number of workers that have nothing to do.
     pub(super) idle: usize,
+    /// The tasks of the workers, in which handlers run.
+    pub(super) worker_tasks: FxHashSet<task::Id>,
     pub(super) stats: Stats,
     pub(super) report: Option<ShutdownReport>,
     pub(super) watchdog: Watchdog,
@@ -103,6 +107,12 @@ pub(super) fn prefetch(rules: Rules) -> Prefetch {
     }
 }
 
+impl Stoppable for Control {
+    fn begin_stop(&self) {
+        self.set_mode(Mode::Stopping);
+    }
+}
+
 impl Control {
     pub(super) fn new(
         source: Arc<dyn MessageSource>,
@@ -129,6 +139,7 @@ impl Control {
             notes: RecentMessages::default(),
             acks: Vec::new(),
             idle: 0,
+            worker_tasks: FxHashSet::default(),
             stats: Stats::default(),
             report: None,
             watchdog: Watchdog::new(clock.now()),

@@ -12,6 +12,7 @@ use super::control::{Control, State};
 use super::in_flight::{Batch, Decision, InFlight, Turn};
 use super::on_result::default_on_result;
 use super::outage::{RetryPosition, postponed};
+use super::output::OutputCheck;
 use super::scheduler::CallResult;
 use super::span::LOG;
 use crate::clock::after;
@@ -31,8 +32,10 @@ pub(super) type OnResult = Box<dyn Fn(Result<Output, HandlerError>, &Message) ->
 
 /// Turns the user's function for the results of a handler with the output `O` into one for any handler.
 pub(super) fn erase<O: 'static>(
+    queue: &str,
     decide: impl Fn(&Result<O, HandlerError>, &Message) -> Settlement + Send + Sync + 'static,
 ) -> OnResult {
+    let check = OutputCheck::new::<O>(queue);
     Box::new(move |result, message| {
         let result = match result {
             Ok(output) => match output.downcast() {
@@ -41,7 +44,10 @@ pub(super) fn erase<O: 'static>(
             },
             Err(error) => Err(error),
         };
-        decide(&result, message)
+        match &check {
+            Some(check) => check.run(&result, || decide(&result, message)),
+            None => decide(&result, message),
+        }
     })
 }
 

@@ -60,14 +60,17 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
 }
 
 /// Waits for the handlers, then cancels them, and then drops them.
-async fn end_workers(
-    Control { clock, queue, shutdown, interrupt, .. }: &Control,
-    tasks: &mut Tasks,
-    timeout: Duration,
-) {
+async fn end_workers(control: &Control, tasks: &mut Tasks, timeout: Duration) {
+    let Control { clock, queue, shutdown, interrupt, .. } = control;
     for (limit, next_step) in [(timeout, shutdown), (GRACE, interrupt)] {
         if within(&**clock, limit, join(&mut tasks.workers)).await.is_some() {
             return;
+        }
+        if let Some(call) = control.calls().first().filter(|_| !shutdown.is_cancelled()) {
+            tracing::warn!(
+                target: LOG, queue = &**queue, handler = &*call.handler, id = call.message.id(),
+                "a handler has outlasted `drain_timeout`, and is cancelled; raise the timeout, unless the handler waits for this shutdown"
+            );
         }
         next_step.cancel();
     }

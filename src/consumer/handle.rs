@@ -1,15 +1,20 @@
 //! The user's control of a running consumer.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::control::Control;
+use futures::future::select;
+use tokio::task;
+
+use super::clocked;
+use super::control::{Control, LOG};
 use super::limits::{check_concurrency, check_rate_limit};
 use super::progress::Progress;
 use super::scheduler::{Mode, RateLimit};
 use super::status::{ShutdownReport, Stats, Status};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::source::Health;
 
 /// Controls a running consumer. Clones control the same consumer, which shuts down when the last handle is dropped.
@@ -44,14 +49,31 @@ impl ConsumerHandle {
     ///
     /// Takes at most 20 s by default, see [`drain_timeout`](super::QueueConsumer::drain_timeout). Dropping the future
     /// does not stop the shutdown.
+    ///
+    /// In a handler, use [`Context::stop_consumer`](crate::Context::stop_consumer). This call would wait for its own caller
+    /// there, so it only begins the shutdown, warns, and returns a report with an error.
     pub async fn stop(&self) -> ShutdownReport {
         self.0.0.set_mode(Mode::Stopping);
-        self.wait().await
+        let is_in_handler =
+            task::try_id().is_some_and(|id| self.0.0.read(|state| state.worker_tasks.contains(&id)));
+        if is_in_handler { self.refuse_to_wait() } else { self.wait().await }
+    }
+
+    fn refuse_to_wait(&self) -> ShutdownReport {
+        let text = "a handler cannot wait for the end of its own consumer, so `stop` returns before the shutdown is complete; \
+                    call `Context::stop_consumer` instead";
+        tracing::warn!(target: LOG, queue = &*self.0.0.queue, "{}", Escaped(text));
+        let error = Error::new(ErrorKind::Invalid, "stop consumer").with_message(text);
+        ShutdownReport { stats: self.stats(), error: Some(error), ..ShutdownReport::default() }
     }
 
     /// Waits until the consumer has ended. Cancel safe.
     pub async fn wait(&self) -> ShutdownReport {
-        self.0.0.until(|view| view.status == Status::Stopped).await;
+        select(
+            pin!(self.0.0.until(|view| view.status == Status::Stopped)),
+            clocked::watch_shutdown(&self.0.0),
+        )
+        .await;
         self.0.0.read(|state| state.report.clone()).unwrap_or_default()
     }
 

@@ -1,14 +1,11 @@
 //! The lines of the log about the results of messages. Consumers and streams share them.
 
-use std::any::type_name;
-
 use crate::error::{Chain, Escaped, Result, catch};
-use crate::handler::Forward;
 use crate::message::Message;
 use crate::source::{MessageSource, Nack, Receipt, Settlement};
 
 /// The target of these lines.
-const LOG: &str = "windlass::consumer::reporter";
+pub(super) const LOG: &str = "windlass::consumer::reporter";
 
 /// Logs a settlement that has ended. If a line about its batch `has_summary`, only a failure needs a separate one.
 pub(crate) fn settled(
@@ -64,23 +61,6 @@ pub(super) fn summarize<'a>(
         );
     }
     true
-}
-
-/// Warns if the default mapping would ack an `Ok` of the type `output` that can stand for unfinished work.
-///
-/// Released programs with such handlers must still compile, so only the name of the type can show it.
-pub(crate) fn warn_about_output(queue: &str, output: &str) {
-    let has = |name: &str| output.contains(name.split('<').next().unwrap_or(name));
-    let fix = if has(type_name::<Forward>()) {
-        "its messages are not published; wrap the handler in `Forward::with`"
-    } else if has(type_name::<Result<()>>()) {
-        "an error inside of it is ignored; return that error with `?`, or handle it in `on_result`"
-    } else if has(type_name::<tokio::task::JoinHandle<()>>()) || output.contains("::Future<") {
-        "its work is not awaited; add `.await`"
-    } else {
-        return;
-    };
-    tracing::warn!(target: LOG, queue, output, "each `Ok` of this type is acked, and {}", Escaped(fix));
 }
 
 /// Warns about a source that has the default of a method on which the consumer depends, as older wrappers have.

@@ -1,3 +1,4 @@
+use super::output::note_default_ack;
 use crate::error::Chain;
 use crate::handler::{Direction, HandlerError};
 use crate::source::{Cause, Nack, Settlement};
@@ -28,7 +29,10 @@ use crate::source::{Cause, Nack, Settlement};
 /// If a consumer [knows the circuit breaker](crate::handler::Handler::circuit_breakers), it requeues the message at once,
 /// and receives nothing until the circuit allows a call.
 pub fn default_on_result<T>(result: &Result<T, HandlerError>) -> Settlement {
-    let Err(error) = result else { return Settlement::Ack };
+    let Err(error) = result else {
+        note_default_ack::<T>();
+        return Settlement::Ack;
+    };
     let cause = |code: String| match error.failure() {
         Some(failure) => Cause::new(code).with_detail(Chain(failure.error()).to_string()),
         None => Cause::new(code),

@@ -50,6 +50,10 @@ pub(super) struct RunningCall {
 }
 
 impl RunningCall {
+    pub(super) fn name(&self) -> String {
+        format!("the handler `{}` with the message {:?}", self.handler, self.message.id())
+    }
+
     pub(super) fn describe(&self, now: Instant) -> String {
         let (seconds, message) = (now.saturating_duration_since(self.since).as_secs(), self.message.id());
         format!("the handler `{}` has run for {seconds} s with the message {message:?}", self.handler)

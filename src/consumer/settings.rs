@@ -7,18 +7,21 @@ use tokio::sync::watch;
 
 use super::call::Caller;
 use super::callee::Callee;
+use super::clocked;
 use super::control::{Control, LOG, prefetch};
 use super::decision::OnResult;
 use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
-use super::log::{warn_about_output, warn_about_source};
+use super::log::warn_about_source;
+use super::output::{is_left_to_on_result, warn_about_output};
 use super::probe::{self, Probed};
 use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
 use super::supervisor;
+use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
 use crate::source::{MessageSource, Prefetch};
@@ -117,20 +120,20 @@ impl Settings {
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
-        if self.on_result.is_none() {
+        if self.on_result.is_none() || !is_left_to_on_result(self.output) {
             warn_about_output(queue, self.output);
         }
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
         let (handler, key_of) = attach_probe(queue, self.handler, key_of, rules.per_key == 1);
         let caller = Caller {
             control: Arc::clone(&control),
-            handler,
+            handler: clocked::attach(&control, handler),
             timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
             on_result: self.on_result,
         };
         let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
-        tokio::spawn(supervisor::run(caller, key_of, reporter, self.drain_timeout));
+        tokio::spawn(tracked(&*control.clock, supervisor::run(caller, key_of, reporter, self.drain_timeout)));
         Ok(ConsumerHandle::new(control))
     }
 

@@ -25,7 +25,7 @@ use super::scheduler::Rules;
 use super::settler::Settler;
 use super::status::{ShutdownReport, Status};
 use super::worker::Workers;
-use crate::clock::Clock;
+use crate::clock::{Clock, tracked};
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
 use crate::handler::CircuitBreaker;
 
@@ -43,12 +43,13 @@ pub(super) fn run(
     let guard = ReportGuard(Arc::clone(&caller.control));
     async move {
         let (control, reporter) = (&guard.0, Arc::new(reporter));
+        let clock = &*control.clock;
         let (settling, started) = mpsc::unbounded_channel();
         let mut tasks = Tasks {
             workers: JoinSet::new(),
-            reporting: JoinSet::from_iter([Arc::clone(&reporter).run(started)]),
-            releasing: JoinSet::from_iter([release::run(Arc::clone(&reporter))]),
-            sweeping: JoinSet::from_iter([losses::run(Arc::clone(control))]),
+            reporting: JoinSet::from_iter([tracked(clock, Arc::clone(&reporter).run(started))]),
+            releasing: JoinSet::from_iter([tracked(clock, release::run(Arc::clone(&reporter)))]),
+            sweeping: JoinSet::from_iter([tracked(clock, losses::run(Arc::clone(control)))]),
         };
         let workers = Arc::new(Workers { caller, key_of, settler: Settler { reporter, settling } });
         if let Err(panic) = catch_async("run consumer", supervise(workers, &mut tasks)).await {
@@ -110,7 +111,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         }
         // Workers beyond a lowered limit stay, and are idle.
         while tasks.workers.len() < concurrency {
-            tasks.workers.spawn(Arc::clone(&workers).run(Duration::ZERO));
+            tasks.workers.spawn(tracked(&*control.clock, Arc::clone(&workers).run(Duration::ZERO)));
         }
         tokio::select! {
             biased;
@@ -120,7 +121,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
                 Ok(Err(failed)) => control.fail(failed),
                 Err(panic) => {
                     note_panic(control, &panic);
-                    tasks.workers.spawn(Arc::clone(&workers).run(RESTART_PAUSE));
+                    tasks.workers.spawn(tracked(&*control.clock, Arc::clone(&workers).run(RESTART_PAUSE)));
                 }
             },
             Some(ended) = tasks.reporting.join_next() => control.fail(died("report results", ended)),

@@ -51,6 +51,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use futures::future::{Either, select};
 use futures::poll;
 use tokio::sync::futures::Notified;
+use tokio::task;
 
 use super::call::Caller;
 use super::callee::each;
@@ -99,6 +100,7 @@ enum Activity {
 
 /// One worker. If it panics or is dropped, its activity ends, and its messages are requeued.
 struct Worker<'a> {
+    task: task::Id,
     shared: &'a Workers,
     control: &'a Control,
     /// One for each worker, because a count of references that all threads change would be slow.
@@ -119,10 +121,14 @@ impl Workers {
         let control = &*self.caller.control;
         let (queue, clock) = (Arc::clone(&control.queue), Arc::clone(&control.clock));
         let (shutdown, has_exact_attempts) = (control.shutdown.clone(), control.rules.has_exact_attempts);
+        let consumer = Some(Arc::downgrade(&self.caller.control) as _);
+        let task = task::id();
+        control.update(|state, _| state.worker_tasks.insert(task));
         let mut worker = Worker {
+            task,
             shared: &self,
             control,
-            origin: Arc::new(Origin { queue, clock, shutdown, has_exact_attempts }),
+            origin: Arc::new(Origin { queue, clock, shutdown, consumer, has_exact_attempts }),
             activity: Activity::None,
             batch: Vec::new(),
             acks: Vec::new(),
@@ -345,6 +351,7 @@ async fn until_held_up(control: &Control) {
 impl Drop for Worker<'_> {
     fn drop(&mut self) {
         self.control.update(|state, now| {
+            state.worker_tasks.remove(&self.task);
             if let Activity::Calling { .. } = self.activity {
                 self.batch.iter_mut().for_each(|in_flight| state.running.end(in_flight));
                 state.scheduler.finish(&self.batch, CallResult::Skipped, now);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::tracker::Tracker;
+use crate::consumer::output::warn_about_output;
 use crate::consumer::{RetryPolicy, default_on_result, log};
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::handler::HandlerError;
@@ -69,7 +70,7 @@ impl StreamDelivery {
         policy: &RetryPolicy,
     ) -> impl Future<Output = Result<Settlement>> + Send + use<T, E> {
         if !self.tracker.has_checked_output.swap(true, Ordering::Relaxed) {
-            log::warn_about_output(self.tracker.source.queue_name(), type_name::<T>());
+            warn_about_output(self.tracker.source.queue_name(), type_name::<T>());
         }
         let settlement = match default_on_result(&result.map_err(HandlerError::from_owned)) {
             Settlement::Ack => Settlement::Ack,

@@ -2,6 +2,7 @@
 
 mod backend;
 mod checks;
+mod clock;
 mod driver;
 mod exchange;
 mod history;
@@ -25,10 +26,11 @@ pub use store::Operation;
 pub use crate::renamed::FaultPoint;
 
 use self::backend::Connection;
+use self::clock::RuntimeClock;
 pub(crate) use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
-use crate::clock::{Clock, SystemClock, until};
+use crate::clock::{Clock, until};
 use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend};
 use crate::drivers::common::driver::AsDriver;
 use crate::drivers::common::endpoint::Endpoint;
@@ -50,7 +52,7 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
     let facts = find_facts(&like)?;
     endpoint.retention.check_broker(Some(facts.feature))?;
     let facts = BrokerFacts { lease: facts.lease.map(|usual| endpoint.lease.unwrap_or(usual)), ..facts };
-    Ok(MemoryBroker::create(Arc::new(SystemClock), facts).broker())
+    Ok(MemoryBroker::create(Arc::new(RuntimeClock::new()), facts).broker())
 }
 
 /// Returns the facts for the name, the scheme or the URL of a broker. The error lacks the text, which can have a password.
@@ -86,10 +88,10 @@ impl Shared {
 }
 
 impl MemoryBroker {
-    /// Creates a broker without queues.
+    /// Creates a broker without queues. It follows the time of tokio, also in a test with `start_paused`.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
-        Self::with_clock(SystemClock)
+        Self::with_clock(RuntimeClock::new())
     }
 
     /// Creates a broker whose delays and leases follow `clock`.

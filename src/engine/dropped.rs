@@ -7,6 +7,7 @@ use tokio::runtime::RuntimeFlavor;
 
 use super::driver::Driver;
 use super::shared::{LOG, Shared};
+use crate::clock::tracked;
 use crate::error::{Chain, Escaped};
 
 /// The longest time for which dropping a source blocks the thread of `main`.
@@ -20,7 +21,10 @@ pub(super) fn close<D: Driver>(shared: &Arc<Shared<D>>) {
     let Some(runtime) = shared.runtime().filter(|_| !shared.closed.initialized()) else { return };
     let (ended, has_ended) = mpsc::sync_channel(0);
     let messages = shared.with(|state| state.buffer.len() + state.batches.settling());
-    runtime.spawn(Closing { shared: Arc::clone(shared), messages, _ended: ended }.run());
+    runtime.spawn(tracked(
+        &*shared.clock,
+        Closing { shared: Arc::clone(shared), messages, _ended: ended }.run(),
+    ));
     let has_received = shared.runtime.get().is_some();
     if has_received
         && runtime.runtime_flavor() == RuntimeFlavor::MultiThread

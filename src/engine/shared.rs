@@ -21,7 +21,7 @@ use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
 use super::state::State;
-use crate::clock::{Clock, after, within};
+use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::source::{Blockage, Capabilities};
 
@@ -124,7 +124,7 @@ impl<D: Driver> Shared<D> {
             if let Some(runtime) = self.runtime() {
                 let _entered = runtime.enter();
                 if (&mut task).now_or_never().is_none() {
-                    runtime.spawn(task);
+                    runtime.spawn(tracked(&*self.clock, task));
                 }
             }
         }

@@ -110,6 +110,11 @@ impl BatchContext {
     pub fn cancellation(&self) -> &CancellationToken {
         &self.cancellation
     }
+
+    /// Begins the shutdown of the consumer, like [`Context::stop_consumer`].
+    pub fn stop_consumer(&self) {
+        self.contexts.iter().take(1).for_each(Context::stop_consumer);
+    }
 }
 
 impl fmt::Debug for BatchContext {

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use super::HandlerError;
+use crate::clock::Asleep;
 
 /// Limits the number of calls at once, and the number of calls that wait.
 pub(super) struct Limit {
@@ -24,6 +25,8 @@ impl Limit {
             return Ok(permit);
         }
         let place = self.join_line(drop_oldest)?;
+        // The calls ahead may need a controlled clock to move.
+        let _asleep = Asleep::begin();
         tokio::select! {
             biased;
             permit = self.permits.acquire() => permit.map_err(|_| HandlerError::NotRunning),

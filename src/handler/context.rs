@@ -1,5 +1,5 @@
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,9 +29,15 @@ pub(crate) struct Origin {
     pub(crate) clock: Arc<dyn Clock>,
     /// The parent of the tokens of these calls.
     pub(crate) shutdown: CancellationToken,
+    pub(crate) consumer: Option<Weak<dyn Stoppable>>,
     /// False if the broker counts each delivery as an attempt.
     #[cfg_attr(not(feature = "json"), allow(dead_code))]
     pub(crate) has_exact_attempts: bool,
+}
+
+/// A consumer, as its handlers see it.
+pub(crate) trait Stoppable: Send + Sync {
+    fn begin_stop(&self);
 }
 
 impl Context {
@@ -51,6 +57,7 @@ impl Context {
             queue: "".into(),
             clock: Arc::new(SystemClock),
             shutdown: token.clone(),
+            consumer: None,
             has_exact_attempts: true,
         };
         Self::for_queue(message, Arc::new(origin), Record::new(transport, Duration::ZERO), Some(token), None)
@@ -176,6 +183,26 @@ impl Context {
     /// except on SQS and NATS.
     pub fn cancellation(&self) -> &CancellationToken {
         self.cancellation.as_ref().unwrap_or_else(|| self.record.token(&self.origin.shutdown))
+    }
+
+    /// Begins the [shutdown](crate::guide::shutdown) of the consumer, and returns at once. Does nothing without a consumer.
+    ///
+    /// No further call starts. This call goes on, and its result settles its message as usual.
+    ///
+    /// ```
+    /// use windlass::{Context, HandlerError};
+    ///
+    /// async fn obey(command: String, context: Context) -> Result<(), HandlerError> {
+    ///     if command == "quit" {
+    ///         context.stop_consumer(); // `run` returns after this message is acked
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn stop_consumer(&self) {
+        if let Some(consumer) = self.origin.consumer.as_ref().and_then(Weak::upgrade) {
+            consumer.begin_stop();
+        }
     }
 }
 

@@ -14,11 +14,15 @@ use crate::error::{BoxError, Chain, Escaped};
 /// Returns a handler that calls a `tower::Service` with the payload.
 ///
 /// ```
-/// # async fn ship(_: u64) -> Result<(), windlass::HandlerError> { Ok(()) }
+/// # async fn ship(_: u64) -> anyhow::Result<()> { Ok(()) }
 /// use std::time::Duration;
-/// use tower::{ServiceBuilder, service_fn};
+/// use tower::ServiceBuilder;
+/// use windlass::HandlerError;
 ///
-/// let ship = ServiceBuilder::new().timeout(Duration::from_secs(5)).service(service_fn(ship));
+/// let ship = ServiceBuilder::new()
+///     .timeout(Duration::from_secs(5))
+///     .map_err(HandlerError::from) // keeps the type inside of an `anyhow::Error`, which the other layers would hide
+///     .service_fn(ship);
 /// let handler = windlass::handler::service::<_, u64>(ship);
 /// # let _ = handler;
 /// ```

@@ -9,6 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::keeper::{DeliveryId, Keeper};
 use super::{MessageSource, Receipt};
+use crate::clock::tracked;
 
 /// Renews leases until it is dropped. Its two locks are never held at once.
 pub(crate) struct BackgroundKeeper {
@@ -52,7 +53,7 @@ impl BackgroundKeeper {
                 while lock(&keeper).poll_losses(context).is_ready() {}
                 Poll::Pending
             });
-            *sweeper = Some(AbortOnDropHandle::new(runtime.spawn(sweep)));
+            *sweeper = Some(AbortOnDropHandle::new(runtime.spawn(tracked(&*self.source.clock(), sweep))));
         }
     }
 }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use windlass::codec::Raw;
+use windlass::consumer::default_on_result;
 use windlass::handler::{Forward, Handler};
-use windlass::source::Settlement;
+use windlass::source::{Nack, Settlement};
 use windlass::{BatchConsumer, BatchContext, Context, HandlerError, Message, QueueConsumer};
 
 use crate::bench::{Bench, bench, secs};
@@ -123,4 +124,26 @@ async fn handlers_that_hang_are_named_within_a_minute() {
         let line = text_of_log.lines().find(|line| line.starts_with("WARN")).unwrap_or_default();
         assert!(line.contains(text) && line.contains("`ship`") && line.contains("\"m-"), "{text_of_log}");
     }
+}
+
+/// Returns the number of warnings about the output, with an `on_result` that leaves results to the default.
+async fn warnings_behind_on_result<O: Send + 'static>(output: fn() -> O) -> usize {
+    let bench = bench(3);
+    let consumer = bench.consumer(move |_: Bytes, _: Context| async move { Ok::<_, HandlerError>(output()) });
+    let consumer = consumer.on_result(|result, _| match result {
+        Err(HandlerError::Timeout { .. }) => Nack::dead_letter("slow").into(),
+        other => default_on_result(other),
+    });
+    let lines = lines(&bench, || consumer.start()).await;
+    lines.iter().filter(|line| line.starts_with("WARN message=each `Ok` of this type is acked")).count()
+}
+
+#[tokio::test]
+async fn unfinished_work_that_on_result_leaves_to_the_default_gets_one_warning() {
+    assert_eq!(warnings_behind_on_result(|| Err::<u8, _>("declined")).await, 1);
+    assert_eq!(warnings_behind_on_result(|| Some(Err::<(), _>("declined"))).await, 1);
+    assert_eq!(warnings_behind_on_result(Forward::new).await, 1);
+    assert_eq!(warnings_behind_on_result(|| tokio::spawn(async {})).await, 1);
+    // Another arm may handle `Ok(Err(..))`.
+    assert_eq!(warnings_behind_on_result(|| Ok::<_, String>(7)).await, 0);
 }

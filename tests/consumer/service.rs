@@ -11,6 +11,8 @@ use windlass::error::BoxError;
 use windlass::handler::{Handler, service, service_with};
 use windlass::{Context, Error, ErrorKind, HandlerError, Message};
 
+use crate::support::{Logs, log_to};
+
 fn context() -> Context {
     Context::new(Message::new("").with_id("order-7"), CancellationToken::new())
 }
@@ -104,4 +106,40 @@ async fn a_timeout_behind_an_error_does_not_change_its_variant() {
     });
     let error = service(charge).handle(7, context()).await.unwrap_err();
     assert_eq!(error.name(), "terminal");
+}
+
+async fn parse(text: &'static str) -> anyhow::Result<u32> {
+    Ok(text.parse()?)
+}
+
+#[tokio::test]
+async fn the_type_of_an_anyhow_error_behind_a_layer_is_found_or_a_warning_has_the_fix() {
+    async fn is_found(handler: impl Handler<&'static str, Output = u32>) -> bool {
+        let error = handler.handle("seven", context()).await.unwrap_err();
+        error.failure().unwrap().downcast_ref::<std::num::ParseIntError>().is_some()
+    }
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let layers = ServiceBuilder::new().load_shed().timeout(Duration::from_secs(5));
+
+    assert!(is_found(service(layers.clone().map_err(HandlerError::from).service_fn(parse))).await);
+    assert!(
+        is_found(service(
+            layers.clone().map_err(|error: anyhow::Error| error.context("parse")).service_fn(parse)
+        ))
+        .await
+    );
+    assert!(
+        !is_found(service(layers.clone().map_err(|_| anyhow::anyhow!("no number")).service_fn(parse))).await
+    );
+    assert!(
+        !is_found(service(layers.clone().map_err(|_| std::io::Error::other("reset")).service_fn(parse)))
+            .await
+    );
+    assert_eq!(logs.text(), "");
+
+    for _ in 0..2 {
+        assert!(!is_found(service(layers.clone().service_fn(parse))).await);
+    }
+    assert_eq!(logs.count("`.map_err(HandlerError::from)`"), 1, "{}", logs.text());
 }

@@ -1,0 +1,126 @@
+//! Shows a controlled clock whether a task of windlass can still run.
+//!
+//! A task is busy from its wake-up to the end of its poll. One task wakes the next within that time, so the count never
+//! falls to 0 while work is passed on, even between threads.
+
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::future::Either;
+use futures::task::AtomicWaker;
+use tokio::task::yield_now;
+
+use super::Clock;
+
+/// Prepares a future for `spawn`, so that a controlled clock waits for it. With any other clock, it runs unchanged.
+pub(crate) fn tracked<F: Future>(clock: &dyn Clock, task: F) -> impl Future<Output = F::Output> + use<F> {
+    match clock.controlled() {
+        None => Either::Left(task),
+        Some(clock) => Either::Right(Tracked::new(clock.tasks(), task)),
+    }
+}
+
+/// The tasks on one clock.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Tasks {
+    busy: Arc<AtomicUsize>,
+}
+
+impl Tasks {
+    pub(super) fn are_busy(&self) -> bool {
+        self.busy.load(SeqCst) > 0
+    }
+
+    fn begin_work(&self) -> Busy {
+        self.busy.fetch_add(1, SeqCst);
+        Busy(self.clone())
+    }
+}
+
+/// Keeps the tasks busy until it is dropped.
+struct Busy(Tasks);
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.busy.fetch_sub(1, SeqCst);
+    }
+}
+
+#[allow(unknown_lints, clippy::manual_noop_waker, reason = "waking drops the value")]
+impl Wake for Busy {
+    fn wake(self: Arc<Self>) {}
+}
+
+enum State {
+    Waiting,
+    Woken { _busy: Busy },
+    Ended,
+}
+
+/// The waker of a tracked future.
+struct TaskWaker {
+    tasks: Tasks,
+    state: Mutex<State>,
+    of_runtime: AtomicWaker,
+}
+
+impl TaskWaker {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        let mut state = self.state();
+        if matches!(*state, State::Waiting) {
+            *state = State::Woken { _busy: self.tasks.begin_work() };
+        }
+        drop(state);
+        self.of_runtime.wake();
+    }
+}
+
+struct Tracked<F> {
+    future: Pin<Box<F>>,
+    task: Arc<TaskWaker>,
+    waker: Waker,
+}
+
+impl<F> Tracked<F> {
+    fn new(tasks: &Tasks, future: F) -> Self {
+        let state = Mutex::new(State::Woken { _busy: tasks.begin_work() });
+        let task = Arc::new(TaskWaker { tasks: tasks.clone(), state, of_runtime: AtomicWaker::new() });
+        Self { future: Box::pin(future), waker: Waker::from(Arc::clone(&task)), task }
+    }
+}
+
+impl<F: Future> Future for Tracked<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let Self { future, task, waker } = self.get_mut();
+        let busy = Waker::from(Arc::new(task.tasks.begin_work()));
+        task.of_runtime.register(context.waker());
+        *task.state() = State::Waiting;
+        // A future that yields, or has used up its budget, is not woken at once: tokio keeps its waker in a list. With
+        // `busy` on both sides of it there, the task stays busy until then, in whichever direction tokio reads the list.
+        defer(&busy);
+        let polled = future.as_mut().poll(&mut Context::from_waker(waker));
+        defer(&busy);
+        polled
+    }
+}
+
+impl<F> Drop for Tracked<F> {
+    fn drop(&mut self) {
+        *self.task.state() = State::Ended;
+    }
+}
+
+/// Adds a waker to those of the tasks that have yielded on this thread.
+fn defer(waker: &Waker) {
+    let _ = pin!(yield_now()).poll(&mut Context::from_waker(waker));
+}
