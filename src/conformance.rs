@@ -2,6 +2,7 @@
 //!
 //! Implement [`Harness`] for your source, and call [`conformance_tests!`](crate::conformance_tests) once. It creates a
 //! `#[tokio::test]` for each case. This needs the feature `conformance`, and tokio with the features `macros` and `rt`.
+//! A case that fails prints the rule that the source has broken.
 //!
 //! ```
 //! # #[cfg(not(test))] fn main() {}
@@ -10,7 +11,6 @@
 //! use windlass::clock::ControlledClock;
 //! use windlass::conformance::Harness;
 //! use windlass::memory::{MemoryBroker, MemoryQueue};
-//! use windlass::source::Capabilities;
 //! use windlass::{Message, MessageSource, Result};
 //!
 //! struct InMemory {
@@ -22,10 +22,6 @@
 //!     async fn set_up(case: &'static str) -> Result<Self> {
 //!         let clock = ControlledClock::new();
 //!         Ok(Self { queue: MemoryBroker::with_clock(clock.clone()).queue(case), clock })
-//!     }
-//!
-//!     fn capabilities(&self) -> Capabilities {
-//!         Capabilities::new()
 //!     }
 //!
 //!     async fn source(&self) -> Result<Arc<dyn MessageSource>> {
@@ -56,8 +52,9 @@
 //!
 //! # Skipped cases
 //!
-//! Some cases do not apply to every broker. A Rust test cannot ignore itself while it runs, so such a case counts as
-//! passed. It prints a line to stderr, which `cargo test` shows without `--nocapture`:
+//! The suite tests what a source declares: leases if its capabilities have one, and closing if it implements `close`.
+//! A Rust test cannot ignore itself while it runs, so a case that does not apply counts as passed.
+//! It prints a line to stderr, which `cargo test` shows without `--nocapture`:
 //!
 //! ```text
 //! skipped: a_message_returns_when_its_lease_ends on jobs::InMemory: the broker has no leases
@@ -88,8 +85,10 @@
 #![allow(clippy::expect_used)]
 
 mod cases;
+mod declared;
 mod lease;
 mod partitions;
+mod rules;
 mod skips;
 mod stale;
 mod steps;
@@ -99,7 +98,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[doc(hidden)]
-pub use cases::run;
+pub use rules::run;
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -113,8 +112,10 @@ pub trait Harness: Sized + Send + Sync + 'static {
     /// If the broker outlives the tests, add something random to the name.
     fn set_up(case: &'static str) -> impl Future<Output = Result<Self>> + Send;
 
-    /// Returns the capabilities that the source must have.
-    fn capabilities(&self) -> Capabilities;
+    /// Returns the capabilities that the source must have. Default: [`Capabilities::new`].
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new()
+    }
 
     /// Opens another source for the queue.
     fn source(&self) -> impl Future<Output = Result<Arc<dyn MessageSource>>> + Send;
@@ -126,7 +127,11 @@ pub trait Harness: Sized + Send + Sync + 'static {
     fn dead_letters(&self) -> impl Future<Output = Result<Vec<Message>>> + Send;
 
     /// Cuts the connections of all sources, as a broken network would. See also [Partitions](self#partitions).
-    fn cut_connections(&self) -> impl Future<Output = Result<()>> + Send;
+    ///
+    /// Default: returns `Unsupported`, which skips the cases that show that a crash loses no message.
+    fn cut_connections(&self) -> impl Future<Output = Result<()>> + Send {
+        async { Err(Error::new(ErrorKind::Unsupported, "cut connections")) }
+    }
 
     /// Ends the leases of all messages in flight, on the broker only. The clock of the sources must not jump.
     ///
@@ -181,7 +186,7 @@ macro_rules! conformance_tests {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_tests {
-    (($harness:ty) $options:tt $($case:ident,)+) => {
+    (($harness:ty) $options:tt $($case:ident: $rule:literal,)+) => {
         $(
             #[::tokio::test $options]
             async fn $case() {

@@ -54,14 +54,28 @@
 //! | concurrent duplicate | A second instance handles a copy at the same time. | The service has replicas. |
 //! | end of a lease | A call stands still at a wait while a second instance handles its message. Then it continues. | A process is slow, or cut off. |
 //! | another order | A message arrives after the others. | A retry, or several publishers. |
+//! | two messages at once | A second instance handles another message: during a wait of a call, or step by step beside it. | The service has replicas. |
+//! | duplicate in a batch | A copy arrives right behind its message, or after its ack together with new messages. | A publisher repeats a request. |
+//! | late duplicate | A copy arrives 30 minutes after the ack. | A backlog, or an outage. |
+//! | used attempt | The first call for a message is attempt 2. | SQS and NATS count each delivery. |
+//! | shutdown | The [token](crate::Context::cancellation) of a call is cancelled during a wait. Its result counts. | A handler outlasts the drain of a deployment. |
+//! | failed publish | A publish returns an error, before or after its message is stored. | The broker is away, or its reply is lost. |
+//! | slow call | A wait takes 30 minutes, so the timeouts on the clock of the broker end. | A database is slow. |
+//! | cut-off call | Like the end of a lease, but after 30 minutes, and the token is cancelled. | A process loses its network. |
+//!
+//! If your service may forget a message sooner than that, or must remember it for longer, set
+//! [`longest_delay`](CrashTest::longest_delay).
 //!
 //! The test assumes that two instances of your service can run at once, as during a deployment. It calls the start function again
-//! for the second one. So a handler that checks and then acts fails even with `max_concurrent(1)`, unless you add
+//! for the second one. So a handler that reads, changes and writes fails even with `max_concurrent(1)`, unless you add
 //! [`single_instance`](CrashTest::single_instance).
 //!
-//! With [`ordered_by`](crate::QueueConsumer::ordered_by), no message arrives before an earlier one of its key. A duplicate of an
-//! earlier message can still arrive after a later one, as in production. The second instance gets only messages that the first one
-//! has, too, because instances that share a queue keep no order.
+//! With [`ordered_by`](crate::QueueConsumer::ordered_by), no message arrives before an earlier one of its key, and two instances
+//! meet only with different keys, or with the same message. In production, that needs a
+//! [broker that keeps this order](crate::guide::prefetch#keys). A duplicate or a retry can still arrive after a later message.
+//!
+//! If a fault ends the start function with an error, as at a failed ack, the service starts again. It also does so after a failed
+//! publish outside of a consumer, which may have ended a task.
 //!
 //! A run also fails if it dead-letters a message, or leaves one unhandled. A failure is reduced to the fewest faults that cause it.
 //! Its last line is a command that repeats it.
@@ -116,20 +130,27 @@
 //! - All instances share one thread. A call that blocks it while it waits for another call fails the run, and
 //!   `block_in_place` panics.
 //! - Sources from `subscribe` and `claim` get no messages from the test, and no faults of the broker.
-//! - Publishes, your fakes and your database never fail by themselves. Test their errors separately.
+//! - Your fakes and your database never fail by themselves. Test their errors separately.
+//! - A duplicate has the id of its original. If your publishers repeat a request with a new id, publish both messages.
+//! - Each message meets the four nearest others on a second instance.
+//! - A failed publish or a timeout causes a retry. So they spare a service that retries even without a fault, and a queue with
+//!   [`keep_order`](CrashTest::keep_order).
 
 mod broker;
 mod calls;
+mod candidates;
 mod clock;
 mod faulty;
 mod gates;
 mod instance;
+mod meetings;
 mod options;
 mod panics;
 mod plan;
 mod queues;
 mod random;
 mod report;
+mod restarts;
 mod run;
 mod scheduler;
 mod search;
@@ -288,6 +309,14 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
     /// Sets the limit of real time for the service in each run, and for each setup and assertion. Default: 10 s.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.options.timeout = limit;
+        self
+    }
+
+    /// Sets how late a duplicate can arrive, and how long a call can stand still. Default: 30 minutes, which take no real time.
+    ///
+    /// Keys and locks that expire earlier do not protect the service.
+    pub fn longest_delay(mut self, delay: Duration) -> Self {
+        self.options.longest_delay = delay;
         self
     }
 

@@ -1,13 +1,15 @@
 //! Deliveries as a `Stream`, for a plain loop without a handler.
 //!
 //! Call [`deliveries`](crate::MessageSource#method.deliveries) on a source, or
-//! [`payloads`](crate::MessageSource#method.payloads) to decode them.
+//! [`payloads`](crate::MessageSource#method.payloads) to decode them. For an `Arc` of your own type of source, import
+//! [`MessageSourceExt`].
 //!
 //! [`StreamDelivery::settle`] acks, retries or dead-letters a message by the result of your work. A message that
 //! [keeps killing the process](crate::guide::failures#messages-that-kill-the-process) is dead-lettered by the stream.
 //! After the loop, [close](MessageSource::close) the source, as in [this guide](crate::guide::from_a_client_loop).
 
 mod delivery;
+mod exit;
 mod receiver;
 mod tracker;
 
@@ -21,7 +23,10 @@ use self::receiver::Receiver;
 use crate::codec::Codec;
 use crate::error::Result;
 use crate::handler::Decoder;
-use crate::source::MessageSource;
+use crate::source::{MessageSource, adapt};
+
+/// The target of the logs of streams.
+const LOG: &str = "windlass::deliveries";
 
 impl dyn MessageSource {
     /// Returns the messages of this source as a stream.
@@ -69,7 +74,9 @@ impl dyn MessageSource {
     /// let mut readings = queue.source().payloads::<f64>();
     /// while let Some((degrees, delivery)) = readings.try_next().await? {
     ///     assert_eq!((degrees, queue.dead_letters().len()), (20.5, 1));
-    ///     delivery.ack().await?;
+    ///     if let Err(error) = delivery.ack().await {
+    ///         eprintln!("{error}"); // the message may arrive again
+    ///     }
     ///     # break;
     /// }
     /// # Ok(())
@@ -89,7 +96,32 @@ impl dyn MessageSource {
     }
 }
 
+/// Gives an `Arc` of [your own source](crate::guide::writing_a_source) the streams that `Arc<dyn MessageSource>` has.
+pub trait MessageSourceExt: MessageSource + Sized {
+    /// Returns the [messages as a stream](MessageSource#method.deliveries).
+    fn deliveries(self: Arc<Self>) -> Deliveries {
+        <dyn MessageSource>::deliveries(self)
+    }
+
+    /// Returns the [JSON payloads as a stream](MessageSource#method.payloads).
+    #[cfg(feature = "json")]
+    fn payloads<T: serde::de::DeserializeOwned + Send + 'static>(self: Arc<Self>) -> Payloads<T> {
+        <dyn MessageSource>::payloads(self)
+    }
+
+    /// Returns the [payloads of another codec as a stream](MessageSource#method.payloads_with_codec).
+    fn payloads_with_codec<T: Send + 'static>(self: Arc<Self>, codec: impl Codec<T>) -> Payloads<T> {
+        <dyn MessageSource>::payloads_with_codec(self, codec)
+    }
+}
+
+impl<S: MessageSource> MessageSourceExt for S {}
+
 fn decoded<T: Send + 'static>(source: Arc<dyn MessageSource>, decoder: Decoder<T>) -> Payloads<T> {
+    let source = match adapt(source) {
+        Ok(source) => source,
+        Err(error) => return stream::iter([Err(error)]).boxed(),
+    };
     let next = |state: Option<(Receiver, _)>| async move {
         let (mut receiver, decoder) = state?;
         let item = receiver.next(&decoder).await;

@@ -9,6 +9,7 @@
 // `fetch`, `settle`, `sweep`, `look` and `release` are the tasks. They share a `State`, whose parts do no I/O and take the time
 // as an argument.
 
+mod allowance;
 mod batches;
 mod budget;
 mod buffer;
@@ -44,6 +45,7 @@ mod sweep;
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -62,7 +64,8 @@ use crate::source::{
 
 /// A [`MessageSource`] on top of a [`Driver`].
 ///
-/// Dropping it closes it in the background. In `main` of a multi-threaded runtime, the drop waits up to 2 s for that.
+/// Dropping it closes it in the background. In `main` of a multi-threaded runtime, the drop waits up to 2 s for that. So
+/// it does in a task whose loop has dropped a delivery.
 ///
 /// Its tasks run on the tokio runtime of the first `receive`, which must not end before the source is closed.
 pub struct Engine<D: Driver>(Arc<Shared<D>>);
@@ -109,6 +112,7 @@ impl<D: Driver> MessageSource for Engine<D> {
 
     fn set_prefetch(&self, limits: Prefetch) -> bool {
         self.0.with(|state| state.budget.limits = limits);
+        self.0.streams.is_ordered.store(limits.ordered, Ordering::SeqCst);
         true
     }
 
@@ -121,7 +125,11 @@ impl<D: Driver> MessageSource for Engine<D> {
     }
 
     fn internals(&self) -> Option<Internals<'_>> {
-        Some(Internals { blockage: &self.0.blockage, lease_changes: &self.0.lease.changes })
+        Some(Internals {
+            blockage: &self.0.blockage,
+            lease_changes: &self.0.lease.changes,
+            streams: &self.0.streams,
+        })
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

@@ -12,7 +12,7 @@
 //! | handlers | [`prefetch`] (concurrency and order), [`limits`], [`batches`], [`once`], [`http`], [`testing`] |
 //! | brokers | [`brokers`], [`connecting`], [`existing_queues`], [`from_a_client_loop`] |
 //! | operation | [`on_call`], [`monitoring`], [`outages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
-//! | windlass itself | [`architecture`], [`writing_a_driver`] |
+//! | windlass itself | [`architecture`], [`writing_a_source`], [`writing_a_driver`] |
 
 #[doc = include_str!("guide/architecture.md")]
 pub mod architecture {}
@@ -60,3 +60,5 @@ pub mod testing {}
 pub mod upgrading {}
 #[doc = include_str!("guide/writing_a_driver.md")]
 pub mod writing_a_driver {}
+#[doc = include_str!("guide/writing_a_source.md")]
+pub mod writing_a_source {}

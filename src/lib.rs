@@ -59,7 +59,7 @@
 //! | [`queue`], [`codec`] | typed queues and their payloads |
 //! | [`memory`], [`clock`] | tests without a broker and without sleeps |
 //! | [`crash_test`] | finding out if a handler survives duplicates and crashes |
-//! | [`source`] | receiving and settling messages without a consumer |
+//! | [`source`] | receiving and settling messages without a consumer, and writing your own source |
 //! | [`engine`] | writing a driver for another broker |
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | the settings and limits of each broker |
 //! | `admin` | creating the queues of a service on RabbitMQ before it connects |
@@ -81,7 +81,7 @@
 //! | `schemars` | no | their JSON schemas; `schema` also turns on `rabbitmq` |
 //! | `dashboard` | no | queues and dead letters in a browser, as a router for axum: `dashboard` |
 //! | `cli` | no | the program `windlass`, for queues and dead letters |
-//! | `conformance` | no | tests for your own driver: `conformance` |
+//! | `conformance` | no | tests for your own source or driver: `conformance` |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(not(feature = "kafka"), forbid(unsafe_code))]
@@ -125,6 +125,7 @@ pub mod source;
 
 pub use broker::Broker;
 pub use consumer::{BatchConsumer, ConsumerHandle, Consumers, QueueConsumer, run, shutdown_signal};
+pub use deliveries::MessageSourceExt;
 #[cfg(feature = "amqp10")]
 pub use drivers::amqp10;
 #[cfg(feature = "bullmq")]

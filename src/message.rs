@@ -6,6 +6,7 @@ pub(crate) mod field;
 mod headers;
 mod id;
 mod recent;
+mod returns;
 mod route;
 pub(crate) mod trace;
 mod waiting;
@@ -51,6 +52,8 @@ pub struct Message {
     ready_at: Option<NonZeroU64>,
     attempt: u32,
     unsettled_deliveries: u32,
+    /// See [`returns`](Self::returns).
+    returns: Option<u8>,
     id_origin: IdOrigin,
 }
 
@@ -121,6 +124,7 @@ impl Message {
             ready_at: None,
             attempt: 1,
             unsettled_deliveries: 0,
+            returns: None,
             id_origin: IdOrigin::Stored,
         }
     }
@@ -332,8 +336,9 @@ impl Message {
         self
     }
 
-    /// Sets the time of the fetch. The engine does this.
-    pub(crate) fn with_received_at(mut self, at: SystemTime) -> Self {
+    /// Sets the time of the fetch. For sources that prefetch; a consumer or a stream sets it for the others.
+    #[must_use]
+    pub fn with_received_at(mut self, at: SystemTime) -> Self {
         self.received_at = at;
         self
     }
@@ -362,6 +367,7 @@ impl Message {
             ready_at: None,
             attempt: 1,
             unsettled_deliveries: 0,
+            returns: None,
             id_origin: IdOrigin::Stored,
         };
         if !sent.is_copy() && sent.last_error().is_none() {

@@ -1,26 +1,29 @@
 //! Receiving and settling messages, the same way on every broker.
 //!
-//! You rarely implement [`MessageSource`]: a new broker needs only a [`Driver`](crate::engine::Driver), and the engine
-//! does the rest.
+//! To connect another queue, [implement three methods](crate::guide::writing_a_source) of [`MessageSource`]. A
+//! [`Driver`](crate::engine::Driver) takes more work, and gets prefetching and batches from the engine.
 
 mod background;
 pub(crate) mod crashes;
+mod custom;
 mod dead_letter;
+pub(crate) mod defaults;
 mod internals;
 mod keeper;
 mod options;
 mod prefetch;
+mod receipt;
 mod settlement;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, ready};
 
 pub use dead_letter::DeadLetter;
 pub use options::{Body, SourceOptions};
 pub use prefetch::Prefetch;
+pub use receipt::Receipt;
 pub use settlement::{Cause, Nack, Settlement};
 
 #[doc(hidden)]
@@ -28,12 +31,14 @@ pub use settlement::{Cause, Nack, Settlement};
 pub use crate::renamed::NackReason;
 
 pub(crate) use background::BackgroundKeeper;
-pub(crate) use internals::{Blockage, Internals};
+pub(crate) use custom::adapt;
+pub(crate) use internals::{BeforeClose, Blockage, Internals, Streams, innermost};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
+use self::defaults::Method;
 use crate::clock::{Clock, SystemClock};
-use crate::error::{Result, catch_started};
+use crate::error::{Error, ErrorKind, Result, catch_started};
 use crate::message::Message;
 
 /// One consumer's access to a queue: receive a message, then settle it once.
@@ -41,9 +46,8 @@ use crate::message::Message;
 /// A message that is never settled is requeued when the source is closed or dropped, and when its connection
 /// or its lease ends.
 ///
-/// A source that wraps another one should also forward the methods that have defaults. Without
-/// [`set_prefetch`](Self::set_prefetch) and [`set_in_use`](Self::set_in_use), keys and rebalances work less well, and a
-/// consumer warns about that.
+/// [Your own source](crate::guide::writing_a_source) needs only [`receive`](Self::receive), [`ack`](Self::ack) and
+/// [`nack`](Self::nack). One that wraps another source also needs [`inner_source`](Self::inner_source).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -60,21 +64,40 @@ use crate::message::Message;
 /// # }
 /// ```
 pub trait MessageSource: Send + Sync + 'static {
-    /// Returns the name of the queue.
-    fn queue_name(&self) -> &str;
+    /// Returns the source that this one wraps. Default: `None`.
+    ///
+    /// The other defaults then delegate to it, so leases are renewed and a shutdown closes it. Only
+    /// [`receive_batch`](Self::receive_batch) and [`ack_batch`](Self::ack_batch) still call the wrapper's own `receive` and `ack`.
+    /// A wrapper must pass the receipts of that source on, and can [add a token](Receipt::with_token) to them.
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        None
+    }
 
-    /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`.
-    fn system(&self) -> &'static str;
+    /// Returns the name of the queue, for logs, metrics and the keys of an inbox. Default: `unnamed`.
+    fn queue_name(&self) -> &str {
+        Method::QueueName.delegate(self).map_or("unnamed", MessageSource::queue_name)
+    }
 
-    /// Returns the abilities of the broker.
-    fn capabilities(&self) -> Capabilities;
+    /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`. Default: `custom`.
+    fn system(&self) -> &'static str {
+        Method::System.delegate(self).map_or("custom", MessageSource::system)
+    }
 
-    /// Returns the state of the source, for health checks.
-    fn health(&self) -> Health;
+    /// Returns the abilities of the broker. Default: [`Capabilities::new`].
+    ///
+    /// A source that declares a lease must implement [`extend`](Self::extend).
+    fn capabilities(&self) -> Capabilities {
+        Method::Capabilities.delegate(self).map_or_else(Capabilities::new, MessageSource::capabilities)
+    }
+
+    /// Returns the state of the source, for health checks. Default: `Ready`.
+    fn health(&self) -> Health {
+        Method::Health.delegate(self).map_or(Health::Ready, MessageSource::health)
+    }
 
     /// Returns the clock that its consumers use. Default: the real time.
     fn clock(&self) -> Arc<dyn Clock> {
-        Arc::new(SystemClock)
+        self.inner_source().map_or_else(|| Arc::new(SystemClock) as _, MessageSource::clock)
     }
 
     /// Sets the limits for fetching messages in advance. Returns false if the source ignores them, as the default does.
@@ -83,8 +106,7 @@ pub trait MessageSource: Send + Sync + 'static {
     /// does not read past busy keys, because the source might requeue its buffer out of order. A source without a buffer
     /// can just return true.
     fn set_prefetch(&self, limits: Prefetch) -> bool {
-        let _ = limits;
-        false
+        self.inner_source().is_some_and(|inner| inner.set_prefetch(limits))
     }
 
     /// Waits for the next message. Cancel safe. Any number of tasks can wait at once.
@@ -122,7 +144,8 @@ pub trait MessageSource: Send + Sync + 'static {
 
     /// Deletes the message from the queue.
     ///
-    /// This call starts the settlement. The returned future only reports the result, and may be dropped.
+    /// On the sources of windlass, this call starts the settlement. The returned future only reports the result, and may be
+    /// dropped. Your own source can also do the work in the future, because consumers and streams run it to its end.
     ///
     /// RabbitMQ does not confirm acks, and Kafka gets them with the next commit. There, an acked message can still be
     /// delivered again if the connection is lost.
@@ -156,12 +179,18 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// A source does not renew the leases of received messages by itself. A [`QueueConsumer`](crate::QueueConsumer)
     /// and the stream of [`deliveries`](crate::deliveries) do. Without leases, this call only checks that the delivery
-    /// is not stale.
+    /// is not stale. Default: succeeds, unless the source declares a lease.
     ///
     /// # Errors
     ///
     /// `Stale` as for [`ack`](Self::ack), or the error of the broker.
-    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>>;
+    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
+        match Method::Extend.delegate(self) {
+            Some(inner) => inner.extend(receipt),
+            None if self.capabilities().lease.is_some() => Box::pin(ready(Err(lease_without_extend()))),
+            None => Box::pin(ready(Ok(()))),
+        }
+    }
 
     /// Marks a received message as waiting, or as in use again. Only messages in use delay the move of a
     /// [partition](Capabilities::partitioned) to another source.
@@ -169,26 +198,33 @@ pub trait MessageSource: Send + Sync + 'static {
     /// Returns false if the partition is moving, or the delivery has ended. Then do not handle the message, because it is
     /// delivered again. A [`QueueConsumer`](crate::QueueConsumer) calls this for each message that has to wait. Default: true.
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
-        let _ = (receipt, in_use);
-        true
+        self.inner_source().is_none_or(|inner| inner.set_in_use(receipt, in_use))
     }
 
     /// Returns prefetched messages to the queue, so that other consumers get them, unless the broker is
     /// [partitioned](Capabilities::partitioned). Completes the settlements that have started. Cancel safe.
     ///
     /// Received messages are not affected. First end all calls of [`receive`](Self::receive), because they fetch again.
+    /// Default: does nothing.
     ///
     /// # Errors
     ///
     /// The first error of the broker. The source keeps trying to return the messages.
-    fn release(&self) -> BoxFuture<'_, Result<()>>;
+    fn release(&self) -> BoxFuture<'_, Result<()>> {
+        Method::Release.delegate(self).map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::release)
+    }
 
     /// Releases the source, and requeues these received messages ahead of the prefetched ones, to keep their order.
+    ///
+    /// A consumer calls this, and not `release`. Default without an inner source: calls `nack` for each message, and then `release`.
     ///
     /// # Errors
     ///
     /// Like [`release`](Self::release).
     fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+        if let Some(inner) = self.inner_source() {
+            return inner.release_with(receipts);
+        }
         Box::pin(async move {
             let requeue = |receipt| self.nack(receipt, Nack::requeue_now("released"));
             let requeued: Result<()> =
@@ -199,12 +235,21 @@ pub trait MessageSource: Send + Sync + 'static {
 
     /// Completes all settlements, returns all other messages to the queue, and stops receiving.
     ///
-    /// Takes at most 8 s. Can be called again, also from several tasks. Cancel safe.
+    /// Takes at most 8 s. Can be called again, also from several tasks. Cancel safe. Default: does nothing.
     ///
     /// # Errors
     ///
     /// The first error on the way. The source is closed anyway.
-    fn close(&self) -> BoxFuture<'_, Result<()>>;
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
+        Method::Close.delegate(self).map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::close)
+    }
+}
+
+fn lease_without_extend() -> Error {
+    Error::new(ErrorKind::Invalid, "renew leases").with_message(
+        "the source declares a lease, but cannot renew it, so a slow message would be handled twice; implement \
+         `MessageSource::extend`, or `inner_source` in a wrapper",
+    )
 }
 
 /// A received message, and the receipt that settles it.
@@ -215,35 +260,6 @@ pub struct Delivery {
     pub message: Message,
     /// The receipt for [`ack`](MessageSource::ack) or [`nack`](MessageSource::nack).
     pub receipt: Receipt,
-}
-
-/// Identifies one delivery. Settling uses it up, so a delivery is settled at most once.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Receipt {
-    number: u64,
-    /// The number of retries that a consumer ran during this delivery. The broker has not counted them.
-    retries: u32,
-}
-
-impl Receipt {
-    /// Creates a receipt that is unique in this process. For authors of a [`MessageSource`].
-    #[allow(clippy::new_without_default)]
-    pub fn new() -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { number: NEXT.fetch_add(1, Ordering::Relaxed), retries: 0 }
-    }
-
-    pub(crate) fn number(&self) -> u64 {
-        self.number
-    }
-
-    pub(crate) fn retries(&self) -> u32 {
-        self.retries
-    }
-
-    pub(crate) fn count_retry(&mut self) {
-        self.retries = self.retries.saturating_add(1);
-    }
 }
 
 /// The abilities of a broker that consumers need to know.

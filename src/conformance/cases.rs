@@ -5,109 +5,29 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::{join, join_all};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
 use super::Harness;
+use super::declared::{NO_CLOSE, NO_CUTS, has_close, has_extend, try_cut};
 use super::lease::Lease;
 use super::partitions::{hand_over, open_two, take_turns};
-use super::skips::{reporting_skips, skip, skip_part};
-use super::stale::{
+use super::skips::{skip, skip_part};
+pub(super) use super::stale::{
     a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
 };
 use super::steps::{
-    Source, ack, arrives, close, cross_off, cut_connections, expect_all, expect_empty, expect_gone,
-    expect_id, expect_lost, expect_nothing, expect_stale, ids, nack, next, only_dead_letter, open,
-    pass_lease, publish, receive, receive_again, release, send, soon,
+    Source, ack, arrives, close, cross_off, expect_all, expect_empty, expect_gone, expect_id, expect_lost,
+    expect_nothing, expect_stale, ids, nack, next, only_dead_letter, open, pass_lease, publish, receive,
+    receive_again, release, send, soon,
 };
 use crate::error::ErrorKind;
 use crate::message::{HeaderValue, Headers, Message};
+use crate::source::defaults::{Method, relies_on_defaults};
 use crate::source::{DeadLetter, Delivery, Health, Nack, Prefetch};
 
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __conformance_cases {
-    ($then:ident $($arguments:tt)*) => {
-        $crate::$then! {
-            $($arguments)*
-            // Content.
-            any_body_arrives_unchanged,
-            every_type_of_header_arrives_unchanged,
-            id_and_properties_arrive,
-            // Delivery.
-            the_capabilities_are_as_declared,
-            an_empty_queue_delivers_nothing,
-            a_new_message_is_the_first_attempt,
-            a_waiting_receive_gets_a_later_message,
-            messages_arrive_in_order,
-            batches_have_their_size_and_the_order_of_the_queue,
-            a_message_in_flight_is_not_delivered_again,
-            a_message_that_is_not_in_use_stays_in_flight,
-            receivers_of_one_source_share_the_messages,
-            two_sources_share_the_messages,
-            a_slow_consumer_leaves_messages_to_a_fast_one,
-            dropping_a_receive_loses_no_message,
-            // Settlement.
-            an_acked_message_never_returns,
-            closing_after_an_ack_does_not_undo_it,
-            settling_one_message_leaves_the_others,
-            a_dropped_settlement_is_carried_out,
-            a_receipt_of_another_source_is_stale,
-            a_requeued_message_returns_as_the_same_attempt,
-            // Retries.
-            a_retry_is_the_next_attempt,
-            a_delayed_retry_returns_after_its_delay,
-            a_long_delay_does_not_hold_up_a_short_one,
-            a_delay_outlives_its_source,
-            a_retried_message_is_unchanged,
-            // Dead letters.
-            a_dead_letter_never_returns,
-            a_dead_letter_has_its_message_and_its_cause,
-            // Leases.
-            a_message_returns_when_its_lease_ends,
-            extending_a_lease_keeps_the_message,
-            a_delivery_is_stale_after_its_lease_and_arrives_again,
-            // Lost connections.
-            a_lost_connection_loses_no_message,
-            a_stale_ack_deletes_nothing,
-            unsettled_deliveries_are_counted_and_lose_no_message,
-            // Deliveries that the broker has taken back.
-            a_delivery_that_arrived_again_is_stale,
-            a_delivery_that_another_source_took_over_is_stale,
-            // Releasing and closing.
-            release_returns_prefetched_messages,
-            a_release_leaves_received_messages_alone,
-            releasing_during_a_fetch_returns_its_message,
-            closing_during_a_fetch_returns_its_message,
-            dropping_a_source_during_a_fetch_returns_its_message,
-            a_closed_source_refuses_everything,
-            a_source_can_be_closed_several_times,
-        }
-    };
-}
-
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __conformance_run {
-    ($($case:ident,)+) => {
-        /// Runs one case. Panics if the source breaks the rule, or if a step of the harness fails.
-        pub async fn run<H: Harness>(case: &'static str) {
-            let harness = soon("setting up", H::set_up(case)).await.expect("set up");
-            let checks = async {
-                match case {
-                    $(stringify!($case) => $case(&harness).await,)+
-                    _ => panic!("there is no case {case}"),
-                }
-            };
-            reporting_skips::<H>(case, Box::pin(checks)).await;
-            soon("tearing down", harness.tear_down()).await.expect("tear down");
-        }
-    };
-}
-
-crate::__conformance_cases!(__conformance_run);
-
-async fn any_body_arrives_unchanged<H: Harness>(harness: &H) {
+pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let bodies = [Vec::new(), (0..=255).collect(), vec![0x61; 200_000]];
     for body in bodies {
@@ -118,7 +38,7 @@ async fn any_body_arrives_unchanged<H: Harness>(harness: &H) {
     }
 }
 
-async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &H) {
+pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let list = vec![HeaderValue::I32(1), HeaderValue::Text("a".into()), HeaderValue::Null];
     let table: Headers = [("inner", HeaderValue::I64(-1))].into_iter().collect();
@@ -165,7 +85,7 @@ async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &H) {
     check(&retry(harness, &source, delivery).await);
 }
 
-async fn id_and_properties_arrive<H: Harness>(harness: &H) {
+pub(super) async fn id_and_properties_arrive<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let sent = Message::new("{}")
         .with_id("order-7")
@@ -179,7 +99,7 @@ async fn id_and_properties_arrive<H: Harness>(harness: &H) {
     assert_eq!(message.correlation_id(), "request-3");
 }
 
-async fn the_capabilities_are_as_declared<H: Harness>(harness: &H) {
+pub(super) async fn the_capabilities_are_as_declared<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let (actual, mut declared) = (source.capabilities(), harness.capabilities());
     // Harnesses that are older than this field cannot declare it.
@@ -192,13 +112,13 @@ async fn the_capabilities_are_as_declared<H: Harness>(harness: &H) {
     assert_eq!(source.health(), Health::Ready);
 }
 
-async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &H) {
+pub(super) async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &H) {
     let source = open(harness).await;
     expect_nothing(harness, &source).await;
     expect_empty(harness, &source).await;
 }
 
-async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) {
     let source = open(harness).await;
     // Publishing a received message again resets its counts.
     send(harness, Message::new("").with_id("a").with_attempt(5).with_unsettled_deliveries(3)).await;
@@ -212,7 +132,7 @@ async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &H) {
     );
 }
 
-async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &H) {
+pub(super) async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &H) {
     let (source, other) = open_two(harness).await;
     let waiting = tokio::spawn({
         let source = Arc::clone(&source);
@@ -225,7 +145,7 @@ async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &H) {
     assert_eq!(waiting.await.expect("receive").id(), "a");
 }
 
-async fn messages_arrive_in_order<H: Harness>(harness: &H) {
+pub(super) async fn messages_arrive_in_order<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let ids = ids("m", 50);
     publish(harness, &ids).await;
@@ -234,7 +154,7 @@ async fn messages_arrive_in_order<H: Harness>(harness: &H) {
     }
 }
 
-async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &H) {
+pub(super) async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &H) {
     let (source, sent) = (open(harness).await, ids("m", 20));
     publish(harness, &sent).await;
     let mut received = Vec::new();
@@ -249,7 +169,7 @@ async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness:
     assert_eq!(received, sent);
 }
 
-async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {
+pub(super) async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {
     let (source, other) = open_two(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -261,7 +181,7 @@ async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &H) {
     ack(&source, delivery).await;
 }
 
-async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &H) {
+pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -273,12 +193,12 @@ async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &H) {
     expect_empty(harness, &open(harness).await).await;
 }
 
-async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &H) {
+pub(super) async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &H) {
     let source = open(harness).await;
     share(harness, vec![source; 8]).await;
 }
 
-async fn two_sources_share_the_messages<H: Harness>(harness: &H) {
+pub(super) async fn two_sources_share_the_messages<H: Harness>(harness: &H) {
     let (source, other) = open_two(harness).await;
     if harness.capabilities().partitioned {
         take_turns(harness, &source, &other).await;
@@ -321,7 +241,7 @@ async fn share<H: Harness>(harness: &H, sources: Vec<Source>) {
     receivers.shutdown().await;
 }
 
-async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &H) {
+pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &H) {
     let slow = open(harness).await;
     // Only the receivers of one source can share a partition.
     let fast = if harness.capabilities().partitioned { Arc::clone(&slow) } else { open(harness).await };
@@ -340,16 +260,14 @@ async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &H) 
     expect_all(&fast, &missing).await;
 }
 
-async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &H) {
+pub(super) async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let lease = Lease::from_now(&source);
     let mut missing = Vec::new();
-    for id in ids("m", 20) {
+    for (round, id) in ids("m", 20).into_iter().enumerate() {
         publish(harness, [&id]).await;
         missing.push(id);
-        // Polled once, and dropped while it fetches.
-        let polled = futures::poll!(source.receive());
-        if let Poll::Ready(received) = polled {
+        if let Some(received) = poll_and_drop(source.receive(), 1 + round % 4).await {
             let delivery = received.expect("receive");
             cross_off(&mut missing, &delivery);
             ack(&source, delivery).await;
@@ -359,33 +277,50 @@ async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &H) {
     lease.expect_all(&source, &missing).await;
 }
 
-async fn an_acked_message_never_returns<H: Harness>(harness: &H) {
+/// Polls a future at most `polls` times, so that it is dropped at one of its first waits.
+async fn poll_and_drop<F: Future + Unpin>(mut future: F, polls: usize) -> Option<F::Output> {
+    for round in 0..polls {
+        if round > 0 {
+            tokio::task::yield_now().await;
+        }
+        if let Poll::Ready(output) = futures::poll!(&mut future) {
+            return Some(output);
+        }
+    }
+    None
+}
+
+pub(super) async fn an_acked_message_never_returns<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     ack(&source, next(&source, "a").await).await;
     expect_gone(harness, &source).await;
 }
 
-async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &H) {
+pub(super) async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     drop(source.ack(next(&source, "a").await.receipt));
     expect_gone(harness, &source).await;
 }
 
-async fn settling_one_message_leaves_the_others<H: Harness>(harness: &H) {
+pub(super) async fn settling_one_message_leaves_the_others<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let lease = Lease::from_now(&source);
     publish(harness, ["a", "b", "c"]).await;
-    let (_a, b, _c) = (next(&source, "a").await, next(&source, "b").await, next(&source, "c").await);
+    let (a, b, c) = (next(&source, "a").await, next(&source, "b").await, next(&source, "c").await);
     ack(&source, b).await;
+    if !has_close(harness, &source).await {
+        nack(&source, a, Nack::requeue_now("test")).await;
+        nack(&source, c, Nack::requeue_now("test")).await;
+    }
     close(&source).await;
     let other = open(harness).await;
     lease.expect_all(&other, &["a".into(), "c".into()]).await;
     expect_empty(harness, &other).await;
 }
 
-async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H) {
+pub(super) async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let lease = Lease::from_now(&source);
     publish(harness, ["a", "b"]).await;
@@ -398,11 +333,14 @@ async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &H) {
     expect_empty(harness, &open(harness).await).await;
 }
 
-async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H) {
+pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H) {
     let (source, other) = open_two(harness).await;
     let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     let a = next(&source, "a").await;
+    if a.receipt.has_token() || relies_on_defaults(&*source) {
+        return skip("the source need not know its own receipts");
+    }
     release(&source).await;
     if harness.capabilities().partitioned {
         expect_stale("an extension", other.extend(&a.receipt)).await;
@@ -422,7 +360,7 @@ async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &H) {
     ack(&other, lease.next(&other, "a").await).await;
 }
 
-async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
@@ -431,15 +369,43 @@ async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &H)
     expect_first_attempt(harness, &delivery);
 }
 
+pub(super) async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harness>(harness: &H) {
+    let source = open(harness).await;
+    publish(harness, ["acked", "acked again", "dead", "requeued", "retried", "postponed"]).await;
+    let acked = next(&source, "acked").await;
+    let first = next(&source, "acked again").await;
+    let mut nacks = Vec::new();
+    for (id, nack) in [
+        ("dead", Nack::dead_letter("test")),
+        ("requeued", Nack::requeue_now("test")),
+        ("retried", Nack::retry_after(Duration::ZERO, "test")),
+        ("postponed", Nack::requeue_after(Duration::ZERO, "test")),
+    ] {
+        nacks.push((next(&source, id).await.receipt, nack));
+    }
+    // A broker may keep a retry in another place, so its ack can take another path.
+    nack(&source, first, Nack::retry("test")).await;
+    let second = next(&source, "acked again").await;
+
+    let acks = source.ack_batch(vec![acked.receipt, second.receipt]);
+    let nacks = join_all(nacks.into_iter().map(|(receipt, nack)| source.nack(receipt, nack)));
+    let (acks, nacks) = soon("settling", join(acks, nacks)).await;
+    assert_eq!(acks.len(), 2, "`ack_batch` must return a result for each receipt");
+    acks.into_iter().chain(nacks).for_each(|result| result.expect("settle"));
+    expect_all(&source, &["requeued", "retried", "postponed"].map(String::from)).await;
+    expect_gone(harness, &source).await;
+    assert_eq!(only_dead_letter(harness).await.id(), "dead");
+}
+
 fn expect_first_attempt<H: Harness>(harness: &H, delivery: &Delivery) {
     if harness.capabilities().exact_attempts {
-        assert_eq!(delivery.message.attempt(), 1);
+        assert_eq!(delivery.message.attempt(), 1, "the attempt has changed");
     } else {
         skip_part("the broker counts each delivery as an attempt");
     }
 }
 
-async fn a_retry_is_the_next_attempt<H: Harness>(harness: &H) {
+pub(super) async fn a_retry_is_the_next_attempt<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let mut lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
@@ -448,11 +414,11 @@ async fn a_retry_is_the_next_attempt<H: Harness>(harness: &H) {
         let next_lease = Lease::from_now(&source);
         nack(&source, delivery, Nack::retry("test")).await;
         (delivery, lease) = (lease.next(&source, "a").await, next_lease);
-        assert_eq!(delivery.message.attempt(), attempt);
+        assert_eq!(delivery.message.attempt(), attempt, "the retry has the wrong attempt");
     }
 }
 
-async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &H) {
+pub(super) async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let mut lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
@@ -462,7 +428,7 @@ async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &H) {
         nack(&source, delivery, Nack::retry_after(harness.delay_unit(), "test")).await;
         delivery = next_at(harness, &source, lease, due).await;
         lease = Lease::from_now(&source);
-        assert_eq!(delivery.message.attempt(), attempt);
+        assert_eq!(delivery.message.attempt(), attempt, "the retry has the wrong attempt");
     }
 }
 
@@ -479,7 +445,7 @@ async fn next_at<H: Harness>(harness: &H, source: &Source, lease: Lease, due: In
     delivery
 }
 
-async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &H) {
+pub(super) async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &H) {
     let (source, unit) = (open(harness).await, harness.delay_unit());
     publish(harness, ["long", "short", "other"]).await;
     let (long, short) = (next(&source, "long").await, next(&source, "short").await);
@@ -492,7 +458,7 @@ async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &H) {
     expect_nothing(harness, &source).await;
 }
 
-async fn a_delay_outlives_its_source<H: Harness>(harness: &H) {
+pub(super) async fn a_delay_outlives_its_source<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
@@ -504,10 +470,30 @@ async fn a_delay_outlives_its_source<H: Harness>(harness: &H) {
     assert_eq!(next_at(harness, &source, lease, due).await.message.attempt(), 2);
 }
 
-async fn a_retried_message_is_unchanged<H: Harness>(harness: &H) {
+pub(super) async fn a_retried_message_is_unchanged<H: Harness>(harness: &H) {
     let source = open(harness).await;
     send(harness, sample()).await;
     expect_sample(&retry(harness, &source, next(&source, "a").await).await);
+}
+
+pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_attempt<H: Harness>(harness: &H) {
+    let mut source = open(harness).await;
+    let mut lease = Lease::from_now(&source);
+    send(harness, sample()).await;
+    let mut delivery = next(&source, "a").await;
+    for changes_source in [false, true] {
+        let due = source.clock().now() + harness.delay_unit();
+        nack(&source, delivery, Nack::requeue_after(harness.delay_unit(), "test")).await;
+        if changes_source {
+            close(&source).await;
+            source = open(harness).await;
+        }
+        delivery = next_at(harness, &source, lease, due).await;
+        lease = Lease::from_now(&source);
+        expect_sample(&delivery.message);
+        expect_first_attempt(harness, &delivery);
+        assert_eq!(delivery.message.unsettled_deliveries(), 0, "the message has returned as after a crash");
+    }
 }
 
 /// Retries a first attempt after a delay, and returns the second one.
@@ -539,7 +525,7 @@ fn expect_sample(message: &Message) {
     assert_eq!(message.correlation_id(), sent.correlation_id());
 }
 
-async fn a_dead_letter_never_returns<H: Harness>(harness: &H) {
+pub(super) async fn a_dead_letter_never_returns<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     nack(&source, next(&source, "a").await, Nack::dead_letter("test")).await;
@@ -547,7 +533,7 @@ async fn a_dead_letter_never_returns<H: Harness>(harness: &H) {
     expect_gone(harness, &source).await;
 }
 
-async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &H) {
+pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &H) {
     let source = open(harness).await;
     send(harness, sample()).await;
     nack(&source, next(&source, "a").await, Nack::retry("first")).await;
@@ -558,12 +544,14 @@ async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &H) {
     expect_sample(&letter);
     let record = DeadLetter::of(&letter).expect("a dead letter has a record");
     assert_eq!((record.cause, record.attempts), (cause, 2));
-    assert_eq!(record.queue, source.queue_name());
+    if !Method::QueueName.is_default(|| source.queue_name()) {
+        assert_eq!(record.queue, source.queue_name());
+    }
 }
 
 const NO_LEASES: &str = "the broker has no leases";
 
-async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
+pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
     let Some(lease) = harness.capabilities().lease else { return skip(NO_LEASES) };
     let source = open(harness).await;
     publish(harness, ["a"]).await;
@@ -575,7 +563,7 @@ async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &H) {
     expect_first_attempt(harness, &delivery);
 }
 
-async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H) {
+pub(super) async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H) {
     if harness.capabilities().lease.is_none() {
         skip_part(NO_LEASES);
     }
@@ -591,7 +579,7 @@ async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &H) {
 }
 
 /// The source knows from its clock that the lease is over. In the cases of [`super::stale`], only the driver knows.
-async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &H) {
+pub(super) async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &H) {
     if harness.capabilities().lease.is_none() {
         return skip(NO_LEASES);
     }
@@ -605,12 +593,14 @@ async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harne
     expect_all(&source, &["a".into(), "b".into()]).await;
 }
 
-async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) {
+pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) {
     let source = open(harness).await;
     let ids = ids("m", 20);
     publish(harness, &ids).await;
     let _held = (receive(&source).await, receive(&source).await);
-    cut_connections(harness).await;
+    if !try_cut(harness).await {
+        return skip(NO_CUTS);
+    }
     pass_lease(harness).await;
     publish(harness, ["later"]).await;
     let mut missing: Vec<_> = ids.into_iter().chain(["later".to_owned()]).collect();
@@ -630,14 +620,16 @@ async fn a_lost_connection_loses_no_message<H: Harness>(harness: &H) {
     assert!(acked > 0, "no ack succeeds after a lost connection");
 }
 
-async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
+pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
     if harness.capabilities().lease.is_some() {
         return skip("a delivery with a lease can outlive its connection");
     }
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
-    cut_connections(harness).await;
+    if !try_cut(harness).await {
+        return skip(NO_CUTS);
+    }
     if harness.capabilities().partitioned {
         assert!(!source.set_in_use(&delivery.receipt, true), "a message of a lost partition may start");
     }
@@ -647,16 +639,20 @@ async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &H) {
     arrives(&open(harness).await, "a").await;
 }
 
+const NOT_COUNTED: &str = "the broker does not count unsettled deliveries";
+
 /// By default, RabbitMQ deletes a message after 20 unsettled deliveries, so its queues need a higher limit.
-async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &H) {
+pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &H) {
     if !harness.counts_unsettled() {
-        skip_part("the broker does not count unsettled deliveries");
+        skip_part(NOT_COUNTED);
     }
     publish(harness, ["a"]).await;
     for round in 0..25 {
         let source = open(harness).await;
         let delivery = next(&source, "a").await;
-        if harness.counts_unsettled() {
+        if round > 0 && delivery.message.unsettled_deliveries() == 0 && relies_on_defaults(&*source) {
+            skip_part(NOT_COUNTED);
+        } else if harness.counts_unsettled() {
             assert_eq!(delivery.message.unsettled_deliveries(), round);
         }
         if harness.capabilities().exact_attempts {
@@ -666,13 +662,15 @@ async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harnes
             nack(&source, delivery, Nack::requeue_now("test")).await;
             continue;
         }
-        cut_connections(harness).await;
+        if !try_cut(harness).await {
+            return skip(NO_CUTS);
+        }
         pass_lease(harness).await;
         hand_over(&source).await;
     }
 }
 
-async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
+pub(super) async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
     // Only the release can return the messages of an ordered source. Others also return after a while.
     for ordered in [false, true] {
         let (source, other) = open_two(harness).await;
@@ -695,7 +693,7 @@ async fn release_returns_prefetched_messages<H: Harness>(harness: &H) {
     }
 }
 
-async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &H) {
+pub(super) async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &H) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     let delivery = next(&source, "a").await;
@@ -705,7 +703,7 @@ async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &H) {
     expect_empty(harness, &source).await;
 }
 
-async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
+pub(super) async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
     let source = open(harness).await;
     for id in ids("m", 10) {
         let lease = Lease::from_now(&source);
@@ -741,11 +739,11 @@ async fn expect_returned<H: Harness>(harness: &H, lease: Lease, id: &str) {
     close(&other).await;
 }
 
-async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
+pub(super) async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
     end_during_a_fetch(harness, async |source| close(&source).await).await;
 }
 
-async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
+pub(super) async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harness: &H) {
     end_during_a_fetch(harness, async |source| drop(source)).await;
 }
 
@@ -753,6 +751,9 @@ async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harnes
 async fn end_during_a_fetch<H: Harness>(harness: &H, end: impl AsyncFn(Source)) {
     for round in 0..10 {
         let source = open(harness).await;
+        if !has_close(harness, &source).await {
+            return skip(NO_CLOSE);
+        }
         let lease = Lease::from_now(&source);
         let id = format!("m{round}");
         let fetching = async {
@@ -775,8 +776,11 @@ async fn end_during_a_fetch<H: Harness>(harness: &H, end: impl AsyncFn(Source)) 
     }
 }
 
-async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) {
+pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    if !has_close(harness, &source).await {
+        return skip(NO_CLOSE);
+    }
     let lease = Lease::from_now(&source);
     publish(harness, ["a", "b"]).await;
     let (a, b) = (next(&source, "a").await, next(&source, "b").await);
@@ -791,15 +795,22 @@ async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) {
     let error =
         soon("a receive on a closed source", source.receive()).await.expect_err("the source is closed");
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Closed, false));
-    expect_stale("an extension", source.extend(&a.receipt)).await;
+    if has_extend(&source) {
+        expect_stale("an extension", source.extend(&a.receipt)).await;
+    }
     expect_stale("an ack", source.ack(a.receipt)).await;
     expect_stale("a nack", source.nack(b.receipt, Nack::dead_letter("test"))).await;
-    assert_eq!(source.health(), Health::Closed);
+    if !Method::Health.is_default(|| source.health()) {
+        assert_eq!(source.health(), Health::Closed);
+    }
     lease.expect_all(&open(harness).await, &["a".into(), "b".into()]).await;
 }
 
-async fn a_source_can_be_closed_several_times<H: Harness>(harness: &H) {
+pub(super) async fn a_source_can_be_closed_several_times<H: Harness>(harness: &H) {
     let source = open(harness).await;
+    if !has_close(harness, &source).await {
+        return skip(NO_CLOSE);
+    }
     let lease = Lease::from_now(&source);
     publish(harness, ["a"]).await;
     let _held = next(&source, "a").await;

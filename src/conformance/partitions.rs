@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::Harness;
+use super::declared::{NO_CUTS, try_cut};
 use super::skips::skip_part;
 use super::steps::{
-    Source, ack, close, cut_connections, expect_empty, expect_id, expect_nothing, ids, nack, next, open,
-    publish, receive_again,
+    Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish,
+    receive_again,
 };
 use crate::source::{Delivery, Nack};
 
@@ -45,7 +46,7 @@ pub(super) async fn take_over<H: Harness>(harness: &H, owner: &Source) -> Source
         return other;
     }
     for _ in 0..10 {
-        cut_connections(harness).await;
+        assert!(try_cut(harness).await, "{NO_CUTS}, which partitions need");
         let (receiver, delivery) = receive_from_owner(harness, [owner, &other]).await;
         nack(receiver, delivery, Nack::requeue_now("test")).await;
         if Arc::ptr_eq(receiver, &other) {

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::Harness;
+use super::declared::{NO_CUTS, has_extend, try_cut};
 use super::lease::Lease;
 use super::partitions::take_over;
 use super::skips::skip;
 use super::steps::{
-    Source, cross_off, cut_connections, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next,
+    Source, cross_off, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next,
     only_dead_letter, open, publish, receive_again, release, soon,
 };
 use crate::error::{ErrorKind, Result};
@@ -20,7 +21,7 @@ use crate::source::{Nack, Receipt};
 
 type Act = fn(&Source, Receipt) -> BoxFuture<'static, Result<()>>;
 
-/// Each action of a driver needs its own check.
+/// Each action of a driver needs its own check. The last one is optional.
 const ACTIONS: [(&str, Act); 5] = [
     ("an ack", |source, receipt| source.ack(receipt)),
     ("a requeue", |source, receipt| source.nack(receipt, Nack::requeue_now("test"))),
@@ -53,7 +54,11 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
     }
     release(&source).await;
     if !take_back(harness).await {
-        return skip("the harness has no `end_leases`");
+        return skip(if harness.capabilities().lease.is_some() {
+            "the harness has no `end_leases`"
+        } else {
+            NO_CUTS
+        });
     }
     let successor = match successor {
         Successor::SameSource => Arc::clone(&source),
@@ -66,7 +71,8 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
         current.push(delivery);
     }
 
-    for (receipt, action) in stale.into_iter().zip(ACTIONS) {
+    let implemented = ACTIONS.len() - usize::from(!has_extend(&source));
+    for (receipt, action) in stale.into_iter().zip(ACTIONS).take(implemented) {
         expect_refused(&source, receipt, action).await;
     }
     lease.report_if_over(&source);
@@ -82,8 +88,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
 /// Lets the broker return all messages in flight to the queue. Returns false if the harness cannot do that.
 async fn take_back<H: Harness>(harness: &H) -> bool {
     if harness.capabilities().lease.is_none() {
-        cut_connections(harness).await;
-        return true;
+        return try_cut(harness).await;
     }
     match soon("ending the leases", harness.end_leases()).await {
         Ok(()) => true,

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Harness;
+use super::declared::{NO_CUTS, has_close, try_cut};
+use super::skips::skip_part;
 use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::{Delivery, MessageSource, Nack};
+use crate::source::{Delivery, MessageSource, Nack, adapt};
 
 pub(super) type Source = Arc<dyn MessageSource>;
 
@@ -18,8 +20,10 @@ pub(super) async fn soon<R>(what: &str, work: impl Future<Output = R>) -> R {
     within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| panic!("{what} takes longer than {LIMIT:?}"))
 }
 
+/// Opens a source as a consumer or a stream sees it.
 pub(super) async fn open<H: Harness>(harness: &H) -> Source {
-    soon("opening a source", harness.source()).await.expect("open a source")
+    let source = soon("opening a source", harness.source()).await.expect("open a source");
+    adapt(source).unwrap_or_else(|refused| panic!("{refused}"))
 }
 
 /// Publishes a message for each id, with the id as its body.
@@ -106,6 +110,11 @@ pub(super) async fn expect_empty<H: Harness>(harness: &H, source: &Source) {
 /// Closes the source, and checks that no message returns, even after a lease.
 pub(super) async fn expect_gone<H: Harness>(harness: &H, source: &Source) {
     close(source).await;
+    let returns_unsettled =
+        harness.capabilities().lease.is_some() || has_close(harness, source).await || try_cut(harness).await;
+    if !returns_unsettled {
+        skip_part(NO_CUTS);
+    }
     pass_lease(harness).await;
     expect_empty(harness, &open(harness).await).await;
 }
@@ -124,10 +133,6 @@ pub(super) fn cross_off(missing: &mut Vec<String>, delivery: &Delivery) {
     let id = delivery.message.id();
     let index = missing.iter().position(|missing| missing == id);
     missing.remove(index.unwrap_or_else(|| panic!("{id} arrived twice, or was never sent")));
-}
-
-pub(super) async fn cut_connections<H: Harness>(harness: &H) {
-    soon("cutting the connections", harness.cut_connections()).await.expect("cut");
 }
 
 /// Receives a message from a source that may report a lost connection while it reconnects.

@@ -26,7 +26,7 @@ use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
 use crate::handler::{CircuitBreaker, Routes, Stoppable};
 use crate::message::RecentMessages;
-use crate::source::{Capabilities, Keeper, MessageSource, Prefetch};
+use crate::source::{Capabilities, Keeper, MessageSource, Prefetch, innermost};
 
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";
@@ -279,7 +279,8 @@ impl Control {
 
     pub(super) fn progress(&self) -> Progress {
         let (calls, now) = (self.calls(), self.update(|_, now| now));
-        let blockage = self.source.internals().and_then(|source| source.blockage.borrow().clone());
+        let blockage =
+            innermost(&*self.source).internals().and_then(|source| source.blockage.borrow().clone());
         self.read(|state| state.watchdog.progress(state.scheduler.obstacle(now), blockage, &calls, now))
     }
 

@@ -70,7 +70,7 @@ pub(super) fn warn_about_source(source: &dyn MessageSource, may_break_order: boo
         tracing::warn!(
             target: LOG, queue,
             "the source ignores `set_prefetch`, so a busy key holds up the others, and a prefetched message can lose its \
-             place; if it wraps another source, forward `set_prefetch` and `release_with`"
+             place; in a wrapper, implement `inner_source`, or forward `set_prefetch` and `release_with`"
         );
     }
     // No source has delivered this receipt, so only the default accepts it.
@@ -80,7 +80,7 @@ pub(super) fn warn_about_source(source: &dyn MessageSource, may_break_order: boo
         tracing::warn!(
             target: LOG, queue,
             "the source ignores `set_in_use`, so waiting messages delay a rebalance, and can be handled here although \
-             their partition is moving; if it wraps another source, forward `set_in_use`"
+             their partition is moving; in a wrapper, implement `inner_source`, or forward `set_in_use`"
         );
     }
 }

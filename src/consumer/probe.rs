@@ -3,12 +3,14 @@
 //! A consumer looks for a probe only when it starts, so other consumers pay nothing for it.
 
 use std::cell::OnceCell;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
 
 use super::callee::{Callee, Failures, Results};
+use super::control::Control;
 use super::in_flight::{Batch, Place};
+use super::scheduler::Mode;
 use crate::handler::Context;
 use crate::message::Message;
 
@@ -22,13 +24,31 @@ pub(crate) const ANY_KEY: u64 = Place::ANY_KEY;
 /// Observes the consumers that start on one thread.
 pub(crate) trait Probe: Send + Sync {
     /// Notes that a consumer has started.
-    fn note_consumer(&self, queue: &str, is_ordered: bool);
+    fn note_consumer(&self, queue: &str, is_ordered: bool, consumer: ProbedConsumer);
 
     /// Notes the hash of the key of a message, in a consumer that keeps the order of each key.
     fn note_key(&self, queue: &str, message: &Message, key: u64);
 
     /// Runs a call of the handler.
-    fn call<'a>(&self, queue: &str, messages: Vec<Message>, call: BoxFuture<'a, ()>) -> BoxFuture<'a, ()>;
+    fn call<'a>(&self, queue: &str, contexts: &[Context], call: BoxFuture<'a, ()>) -> BoxFuture<'a, ()>;
+}
+
+/// Lets a probe stop a consumer, and does not keep it alive.
+#[derive(Clone)]
+pub(crate) struct ProbedConsumer(pub(super) Weak<Control>);
+
+impl ProbedConsumer {
+    /// Begins a shutdown, and cancels the running calls as if they had outlasted the drain.
+    pub(crate) fn cancel(&self) {
+        if let Some(control) = self.0.upgrade() {
+            control.set_mode(Mode::Stopping);
+            control.shutdown.cancel();
+        }
+    }
+
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.0.upgrade().is_none_or(|control| control.read(|state| state.report.is_some()))
+    }
 }
 
 /// Sets the probe for the rest of the life of this thread.
@@ -55,10 +75,10 @@ impl Callee for Probed {
         failures: &'a mut Failures,
     ) -> BoxFuture<'a, Results> {
         Box::pin(async move {
-            let messages = contexts.iter().map(|context| context.message().clone()).collect();
+            let copies = contexts.to_vec();
             let mut results = Results::None;
             let call = Box::pin(async { results = self.handler.call(contexts, failures).await });
-            self.probe.call(&self.queue, messages, call).await;
+            self.probe.call(&self.queue, &copies, call).await;
             results
         })
     }

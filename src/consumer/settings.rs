@@ -16,7 +16,7 @@ use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
 use super::log::warn_about_source;
 use super::output::{is_left_to_on_result, warn_about_output};
-use super::probe::{self, Probed};
+use super::probe::{self, Probed, ProbedConsumer};
 use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
@@ -24,7 +24,7 @@ use super::supervisor;
 use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
-use crate::source::{MessageSource, Prefetch};
+use crate::source::{MessageSource, Prefetch, adapt};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
 /// typically to 30 minutes, and count a longer one against the message.
@@ -103,6 +103,7 @@ impl Settings {
 
     pub(super) fn start(mut self) -> Result<ConsumerHandle> {
         self.check()?;
+        self.source = adapt(self.source)?;
         let mut rules = self.rules();
         let takes_limits = self.source.set_prefetch(prefetch(rules));
         warn_about_source(&*self.source, rules.order != Order::None && !takes_limits);
@@ -124,7 +125,7 @@ impl Settings {
             warn_about_output(queue, self.output);
         }
         let key_of = self.per_key.pop().map(|(_, key_of)| key_of).or(self.ordered_by);
-        let (handler, key_of) = attach_probe(queue, self.handler, key_of, rules.per_key == 1);
+        let (handler, key_of) = attach_probe(&control, self.handler, key_of, rules.per_key == 1);
         let caller = Caller {
             control: Arc::clone(&control),
             handler: clocked::attach(&control, handler),
@@ -197,14 +198,15 @@ impl Settings {
 
 /// Wraps the handler and the function for keys, if a crash test runs the consumer.
 fn attach_probe(
-    queue: &str,
+    control: &Arc<Control>,
     handler: Box<dyn Callee>,
     key_of: Option<KeyOf>,
     has_one_turn_per_key: bool,
 ) -> (Box<dyn Callee>, Option<KeyOf>) {
     let Some(probe) = probe::current() else { return (handler, key_of) };
     let is_ordered = has_one_turn_per_key && key_of.is_some();
-    probe.note_consumer(queue, is_ordered);
+    let queue = &*control.queue;
+    probe.note_consumer(queue, is_ordered, ProbedConsumer(Arc::downgrade(control)));
     let key_of = match key_of {
         Some(key_of) if is_ordered => Some(KeyOf::Probed(Box::new(key_of), Arc::clone(&probe))),
         other => other,

@@ -28,6 +28,7 @@ use super::worker::Workers;
 use crate::clock::{Clock, tracked};
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
 use crate::handler::CircuitBreaker;
+use crate::source::innermost;
 
 /// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -89,7 +90,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue), control.routes.clone()));
     let mut ready = control.readiness.clone();
     let mut circuits: Vec<_> = control.breakers.iter().map(CircuitBreaker::subscribe).collect();
-    let mut blockage = control.source.internals().map(|source| source.blockage.subscribe());
+    let mut blockage = innermost(&*control.source).internals().map(|source| source.blockage.subscribe());
     // The source may have found one while it opened.
     blockage.iter_mut().for_each(watch::Receiver::mark_changed);
     loop {

@@ -46,7 +46,7 @@ use std::mem::{replace, take};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use futures::future::{Either, select};
 use futures::poll;
@@ -267,10 +267,9 @@ impl Worker<'_> {
         for Delivery { message, receipt } in deliveries {
             let mut in_flight = InFlight::new(message, receipt, now);
             if let Some(wall) = wall {
-                // Only an ordered source keeps messages for long. Other sources than the engine do not set the time.
-                let fetched_at = Some(in_flight.message.received_at()).filter(|at| *at > UNIX_EPOCH);
+                // Only an ordered source keeps messages for long.
                 in_flight.place.age =
-                    fetched_at.and_then(|at| wall.duration_since(at).ok()).unwrap_or_default();
+                    wall.duration_since(in_flight.message.received_at()).unwrap_or_default();
                 in_flight.place.key = Some(Place::ANY_KEY);
             }
             if let Some(routes) = routes {

@@ -1,5 +1,6 @@
 //! The faults of the broker: duplicates, lost acks, late messages, and deliveries to a second instance.
 
+use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use super::faulty::{Faulty, Injector};
 use super::gates::{Stop, pass, stop_if_crashed};
 use super::plan::Fault;
 use super::world::{InstanceId, State, World};
-use crate::clock::Clock;
+use crate::clock::{Clock, after};
 use crate::drivers::common::driver::AsDriver;
 use crate::engine::{Action, Driver, Engine};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::memory::{Interceptor, MemoryDriver};
 use crate::message::Message;
 use crate::source::MessageSource;
@@ -31,6 +32,12 @@ pub(super) struct Delivery {
     message: Message,
     /// False while a further delivery waits for its instance.
     is_fetched: bool,
+}
+
+impl Delivery {
+    pub(super) fn new(instance: InstanceId, number: usize, message: Message) -> Self {
+        Self { instance, number, message, is_fetched: true }
+    }
 }
 
 impl State {
@@ -59,9 +66,14 @@ impl World {
         let token = state.find_token(first, number)?;
         let (message, token) = self.memory.queue(queue).deliver_again(token, ends_first)?;
         let instance = InstanceId { is_second: self.options.has_second_instance, ..first };
-        state.deliveries.insert(token, Delivery { instance, number, message, is_fetched: false });
-        self.handed.notify_waiters();
+        self.hand_over(state, token, Delivery::new(instance, number, message));
         Some(token)
+    }
+
+    /// Lets the next fetch of its instance return a delivery.
+    pub(super) fn hand_over(&self, state: &mut State, token: u64, delivery: Delivery) {
+        state.deliveries.insert(token, Delivery { is_fetched: false, ..delivery });
+        self.handed.notify_waiters();
     }
 
     /// Returns the delay of a message that is fetched for the first time, if the plan makes it late.
@@ -96,15 +108,24 @@ impl Interceptor for Interception {
         Arc::new(Engine::new(Faulty::new(driver, Link { world, instance, queue }), clock))
     }
 
-    fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, ()> {
-        Box::pin(pass(|| Stop::BeforePublish(destination.to_owned())))
+    fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(pass_publish(Stop::BeforePublish(destination.to_owned()), ErrorKind::Disconnected))
     }
 
-    fn after_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, ()> {
+    fn after_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>> {
         if let Some(world) = World::current() {
             world.note_traffic(&mut world.lock());
         }
-        Box::pin(pass(|| Stop::AfterPublish(destination.to_owned())))
+        Box::pin(pass_publish(Stop::AfterPublish(destination.to_owned()), ErrorKind::Timeout))
+    }
+}
+
+/// Waits at a gate of a publish. Returns an error of this kind if the plan lets it fail there.
+async fn pass_publish(stop: Stop, kind: ErrorKind) -> Result<()> {
+    if pass(|| stop).await {
+        Ok(())
+    } else {
+        Err(Error::new(kind, "publish").with_message("the crash test has cut the connection"))
     }
 }
 
@@ -138,19 +159,34 @@ impl Link {
 
     /// Keeps the messages that are on time, and returns the actions that delay the others.
     fn admit(&self, fetched: &mut Vec<(Message, u64)>) -> Vec<(u64, Action)> {
-        let (mut state, mut late) = (self.world.lock(), Vec::new());
-        fetched.retain(|(message, token)| {
-            let (number, message) = (state.trace.number(&self.queue, message), message.clone());
-            self.world.note_traffic(&mut state);
-            if let Some(delay) = self.world.lateness(&mut state, number) {
-                late.push((*token, Action::Retry { message, delay }));
-                return false;
+        let state = &mut *self.world.lock();
+        let mut late = Vec::new();
+        for (mut message, token) in take(fetched) {
+            let number = state.trace.number(&self.queue, &message);
+            self.world.note_traffic(state);
+            if let Some(delay) =
+                self.world.lateness(state, number).or_else(|| self.world.withhold(state, number))
+            {
+                late.push((token, Action::Retry { message, delay }));
+                continue;
             }
-            state
-                .deliveries
-                .insert(*token, Delivery { instance: self.instance, number, message, is_fetched: true });
-            true
-        });
+            let name = state.trace.name(number);
+            if state.trace.messages[number].calls == 0 && state.take_fault(Fault::Returned(number)) {
+                message = message.with_attempt(2).with_unsettled_deliveries(1);
+                state.trace.faults.push(format!(
+                    "The first call for {name} is attempt 2, because another process had prefetched it."
+                ));
+            }
+            let mut copy = None;
+            if state.take_fault(Fault::AdjacentDuplicate(number)) {
+                copy = self.world.memory.queue(&self.queue).deliver_again(token, false);
+                state.trace.faults.push(format!("A duplicate of {name} arrives right behind it."));
+            }
+            for (message, token) in [(message, token)].into_iter().chain(copy) {
+                state.deliveries.insert(token, Delivery::new(self.instance, number, message.clone()));
+                fetched.push((message, token));
+            }
+        }
         late
     }
 
@@ -171,6 +207,19 @@ impl Link {
         } else if state.take_fault(Fault::Duplicate(number)) {
             let fault = format!("A duplicate of {} arrives after its ack.", state.trace.name(number));
             (Action::Retry { message, delay: Duration::ZERO }, Some(fault))
+        } else if state.take_fault(Fault::DelayedDuplicate(number)) {
+            let delay = self.world.options.longest_delay;
+            state.duplicate_due = Some(after(self.world.clock.now(), delay));
+            let fault =
+                format!("A duplicate of {} arrives {delay:?} after its ack.", state.trace.name(number));
+            (Action::Retry { message, delay }, Some(fault))
+        } else if state.take_fault(Fault::Early(number)) {
+            let delay = state.withheld_until.saturating_duration_since(self.world.clock.now());
+            let fault = format!(
+                "The broker delivers {} first, and then its duplicate among the others.",
+                state.trace.name(number)
+            );
+            (Action::Retry { message, delay }, Some(fault))
         } else {
             (Action::Remove, None)
         }
@@ -180,6 +229,12 @@ impl Link {
         let mut state = self.world.lock();
         if result.is_ok() {
             state.trace.faults.extend(fault);
+            if let Some(delivery) = state.deliveries.get(&token) {
+                let is_retry = matches!(action, Action::Retry { message, .. } if message.attempt() > delivery.message.attempt());
+                let number = delivery.number;
+                state.trace.messages[number].was_retried |= is_retry;
+                state.trace.messages[number].was_acked |= matches!(action, Action::Remove);
+            }
             if let Action::DeadLetter(letter) = action {
                 state.trace.dead_letters.push((self.queue.clone(), letter.clone()));
             }
@@ -256,7 +311,7 @@ impl<D: Driver<Token = u64>> Injector<D> for Link {
 
     fn note_received(&self, token: &u64) {
         let mut state = self.world.lock();
-        if !state.with_consumer.contains(&self.queue)
+        if !state.trace.with_consumer.contains(&self.queue)
             && self.find_call(&state, *token).is_none()
             && let Some(number) = state.deliveries.get(token).map(|delivery| delivery.number)
         {

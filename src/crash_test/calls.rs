@@ -12,12 +12,14 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 use tokio::task;
+use tokio_util::sync::CancellationToken;
 
 use super::gates::{Stop, Ticket, is_opening, stop_if_crashed};
 use super::plan::{Fault, Site};
 use super::world::{Hold, InstanceId, State, World};
 use crate::clock::{Clock, SystemClock, after};
-use crate::consumer::probe::{ANY_KEY, Probe};
+use crate::consumer::probe::{ANY_KEY, Probe, ProbedConsumer};
+use crate::handler;
 use crate::message::Message;
 
 /// The real time after which a call that waits for I/O is taken to wait for a lock of another call.
@@ -46,6 +48,8 @@ pub(super) struct Call {
     /// The first message, and the number of this call among those for it.
     subject: Option<(usize, usize)>,
     waits: usize,
+    /// `None` outside of a consumer.
+    pub(super) cancellation: Option<CancellationToken>,
     /// The deadlines of its sleeps on the clock of the broker.
     pub(super) sleeps: Vec<Instant>,
     /// The real time of its last step.
@@ -56,6 +60,15 @@ impl Call {
     pub(super) fn next_site(&mut self) -> Option<Site> {
         self.waits += 1;
         self.subject.map(|(message, call)| Site::Call { message, call, wait: self.waits })
+    }
+
+    /// Returns the site of the wait that has begun. Unless it is at a gate, it is counted only at its end.
+    pub(super) fn current_site(&self, is_at_gate: bool) -> Option<Site> {
+        self.subject.map(|(message, call)| Site::Call {
+            message,
+            call,
+            wait: self.waits + usize::from(!is_at_gate),
+        })
     }
 
     /// Returns true if the call has waited for so long that other calls should continue without it.
@@ -112,7 +125,7 @@ impl State {
 }
 
 impl World {
-    /// Adds a call, and starts the concurrent duplicates that the plan has for its messages.
+    /// Adds a call, and starts the calls of a second instance that the plan has for its messages.
     pub(super) fn begin_call(
         &self,
         state: &mut State,
@@ -128,7 +141,15 @@ impl World {
         let subject = messages.first().map(|first| (*first, state.trace.messages[*first].calls));
         state.calls.insert(
             id,
-            Call { instance, caller, subject, waits: 0, sleeps: Vec::new(), last_step: SystemClock.now() },
+            Call {
+                instance,
+                caller,
+                subject,
+                waits: 0,
+                cancellation: None,
+                sleeps: Vec::new(),
+                last_step: SystemClock.now(),
+            },
         );
         state.steps += 1;
         for &message in messages {
@@ -145,6 +166,12 @@ impl World {
                     .faults
                     .push(format!("Two instances of the service handle {name} at the same time."));
                 state.holds.push(Hold { call: id, token, lasts: false });
+            }
+            if let Some(other) = self.meet(state, id, |other| Fault::Together(message, other), false) {
+                let name = state.trace.name(message);
+                state.trace.faults.push(format!(
+                    "Two instances of the service handle {name} and {other} at the same time."
+                ));
             }
         }
         id
@@ -182,9 +209,11 @@ impl World {
 pub(super) struct Calls(pub(super) Arc<World>);
 
 impl Probe for Calls {
-    fn note_consumer(&self, queue: &str, is_ordered: bool) {
+    fn note_consumer(&self, queue: &str, is_ordered: bool, consumer: ProbedConsumer) {
         let mut state = self.0.lock();
-        state.with_consumer.insert(queue.to_owned());
+        let instance = state.current.instance;
+        state.restart.add(instance, consumer);
+        state.trace.with_consumer.insert(queue.to_owned());
         if is_ordered {
             state.trace.ordered.insert(queue.to_owned());
         }
@@ -199,11 +228,20 @@ impl Probe for Calls {
         }
     }
 
-    fn call<'a>(&self, queue: &str, messages: Vec<Message>, call: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
+    fn call<'a>(
+        &self,
+        queue: &str,
+        contexts: &[handler::Context],
+        call: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, ()> {
         let (world, mut state) = (Arc::clone(&self.0), self.0.lock());
-        let messages: Vec<_> = messages.iter().map(|message| state.trace.number(queue, message)).collect();
+        let messages: Vec<_> =
+            contexts.iter().map(|context| state.trace.number(queue, context.message())).collect();
         let instance = state.current.instance;
         let id = world.begin_call(&mut state, instance, Caller::Consumer, &messages);
+        if let Some(call) = state.calls.get_mut(&id) {
+            call.cancellation = contexts.first().map(|first| first.cancellation().clone());
+        }
         drop(state);
         let watched = Watched::new(&world, Some(id), call);
         Box::pin(async move {
@@ -282,7 +320,11 @@ impl<F: Future + Unpin> Future for Watched<F> {
             |current| current.call = call,
             || {
                 ready!(self.poll_turn(context));
-                Pin::new(&mut self.future).poll(&mut Context::from_waker(&waker))
+                let polled = Pin::new(&mut self.future).poll(&mut Context::from_waker(&waker));
+                if let Some(call) = call.filter(|_| polled.is_pending()) {
+                    world.note_wait(call);
+                }
+                polled
             },
         )
     }

@@ -1,12 +1,15 @@
 //! The places at which the service stands still until the scheduler lets it continue, or crashes it.
 
+mod faults;
+
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use super::plan::{Fault, Site};
-use super::world::{Hold, InstanceId, State, World};
+use self::faults::AtGate;
+use super::plan::Site;
+use super::world::{InstanceId, State, World};
 use crate::clock::Clock;
 
 thread_local! {
@@ -32,6 +35,8 @@ pub(super) struct Gate {
     stop: Stop,
     /// `None` if no fault can happen here.
     site: Option<Site>,
+    /// True if the service must first react to a fault that has happened here.
+    pub(super) opens_last: bool,
     waker: Waker,
 }
 
@@ -49,7 +54,7 @@ impl Ticket {
         let (id, instance, call) = (state.new_id(), state.current.instance, state.current_call());
         if !state.has_crashed(instance) {
             let site = if stop == Stop::Start { None } else { next_site(world, &mut state, call, &stop) };
-            state.gates.push(Gate { id, call, stop, site, waker: Waker::noop().clone() });
+            state.gates.push(Gate { id, call, stop, site, opens_last: false, waker: Waker::noop().clone() });
             state.steps += 1;
             world.moved.notify_waiters();
         }
@@ -72,11 +77,14 @@ impl Drop for Ticket {
     }
 }
 
-/// Waits at a gate, if this thread runs a service under test.
-pub(super) async fn pass(stop: impl FnOnce() -> Stop) {
-    let Some(world) = World::current().filter(|world| !world.lock().current.is_condition) else { return };
+/// Waits at a gate, if this thread runs a service under test. Returns false if the publish at this gate must fail.
+pub(super) async fn pass(stop: impl FnOnce() -> Stop) -> bool {
+    let Some(world) = World::current().filter(|world| !world.lock().current.is_condition) else {
+        return true;
+    };
     let ticket = Ticket::new(&world, stop());
     poll_fn(|context| ticket.poll(context)).await;
+    !world.lock().failed_gates.remove(&ticket.id)
 }
 
 /// Never returns if the instance has crashed.
@@ -101,6 +109,11 @@ fn next_site(world: &World, state: &mut State, call: Option<u64>, stop: &Stop) -
     if is_new {
         state.trace.points += 1;
         state.trace.sites.push(site);
+        match stop {
+            Stop::BeforePublish(_) => state.trace.before_publishes.push(site),
+            Stop::AfterPublish(_) => state.trace.after_publishes.push(site),
+            Stop::Start | Stop::Wait | Stop::Point(_) => {}
+        }
     }
     Some(site)
 }
@@ -127,13 +140,13 @@ impl State {
                 && self.gates[..place].iter().any(|other| other.call == gate.call && other.stop == gate.stop)
         };
         let gates = self.gates.iter().enumerate();
-        gates
-            .filter(|(place, gate)| !is_held(gate) && !overtakes(*place, gate))
-            .map(|(place, _)| place)
-            .collect()
+        let free = gates.filter(|(place, gate)| !is_held(gate) && !overtakes(*place, gate));
+        let (last, first): (Vec<_>, Vec<_>) =
+            free.map(|(place, _)| place).partition(|place| self.gates[*place].opens_last);
+        if first.is_empty() { last } else { first }
     }
 
-    fn describe_gate(&self, place: usize) -> String {
+    pub(super) fn describe_gate(&self, place: usize) -> String {
         let gate = &self.gates[place];
         match gate.site {
             Some(Site::Call { message, call, wait }) => {
@@ -151,27 +164,15 @@ impl State {
 
 /// Opens a gate, unless the plan has a fault there.
 pub(super) fn open(world: &World, place: usize) {
-    let mut state = world.lock();
-    if let Gate { site: Some(site), call, .. } = state.gates[place] {
-        if state.take_fault(Fault::Crash(site)) {
-            let moment = state.describe_gate(place);
-            return state.crash(&moment);
-        }
-        if let (Some(call), Site::Call { message, .. }) = (call, site)
-            && state.take_fault(Fault::LeaseEnd(site))
-            && let Some(token) = world.deliver_again(&mut state, call, message, true)
-        {
-            let moment = state.describe_gate(place);
-            let receiver = if world.options.has_second_instance { "A second" } else { "The same" };
-            state.trace.faults.push(format!(
-                "The lease ends {moment}. {receiver} instance gets the message, and the first call continues later."
-            ));
-            if world.options.has_second_instance {
-                state.holds.push(Hold { call, token, lasts: true });
-            }
+    let site = world.lock().gates[place].site;
+    if let Some(site) = site {
+        let at = AtGate { world, place, site };
+        if at.crash() || at.end_lease() || at.interrupt() || at.slow_down() || at.cut_off() {
             return;
         }
+        at.fail_publish();
     }
+    let mut state = world.lock();
     let gate = state.gates.remove(place);
     state.note_step(gate.call);
     drop(state);

@@ -15,6 +15,7 @@ pub(super) struct Options {
     pub(super) seeds: u64,
     pub(super) replay: Option<String>,
     pub(super) timeout: Duration,
+    pub(super) longest_delay: Duration,
     pub(super) allows_dead_letters: bool,
     pub(super) has_second_instance: bool,
 }
@@ -28,6 +29,7 @@ impl Default for Options {
             seeds: 100,
             replay: None,
             timeout: Duration::from_secs(10),
+            longest_delay: Duration::from_secs(30 * 60),
             allows_dead_letters: false,
             has_second_instance: true,
         }

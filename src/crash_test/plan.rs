@@ -18,7 +18,7 @@ impl Site {
     pub(super) const END: usize = 0;
 }
 
-/// One thing that at-least-once delivery allows. A number is the place of a message in the [trace](super::trace::Trace).
+/// One thing that production can do. A number is the place of a message in the [trace](super::trace::Trace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// A copy arrives after the message was acked.
@@ -31,6 +31,52 @@ pub(super) enum Fault {
     /// The call stands still while its message is delivered again.
     LeaseEnd(Site),
     Crash(Site),
+    /// The call stands still while a second instance handles another message.
+    Meanwhile(Site, usize),
+    /// A second instance begins the second message when the first instance begins the first one.
+    Together(usize, usize),
+    /// A copy arrives right behind the message, in the same instance.
+    AdjacentDuplicate(usize),
+    /// The message is handled first, and a copy arrives together with the others.
+    Early(usize),
+    /// A copy arrives long after the ack.
+    DelayedDuplicate(usize),
+    /// The first call is attempt 2.
+    Returned(usize),
+    /// The consumers stop, and the call outlasts their drain.
+    Shutdown(Site),
+    /// The publish at this site stores nothing, and fails.
+    RefusedPublish(Site),
+    /// The publish at this site has stored its message, and fails.
+    UnconfirmedPublish(Site),
+    /// The call stands still for long, and keeps its message.
+    Slow(Site),
+    /// Like `LeaseEnd` after a long time, and the call is cancelled.
+    CutOff(Site),
+}
+
+impl Fault {
+    /// Returns true if a plan must not have both faults.
+    ///
+    /// Together, they could use up the retries of a correct service, or exceed the longest delay.
+    pub(super) fn excludes(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::LostAck(_), fault) | (fault, Self::LostAck(_)) => fault.is_costly(),
+            _ => self.is_costly() && other.is_costly(),
+        }
+    }
+
+    fn is_costly(self) -> bool {
+        matches!(
+            self,
+            Self::DelayedDuplicate(_)
+                | Self::Returned(_)
+                | Self::RefusedPublish(_)
+                | Self::UnconfirmedPublish(_)
+                | Self::Slow(_)
+                | Self::CutOff(_)
+        )
+    }
 }
 
 /// All that decides a run.
@@ -76,10 +122,30 @@ fn parse_fault(text: &str) -> Option<Fault> {
         ("concurrent", &[message]) => Fault::Concurrent(message),
         ("late", &[message]) => Fault::Late(message),
         ("lease", &[message, call, wait]) => Fault::LeaseEnd(Site::Call { message, call, wait }),
-        ("crash", &[message, call, wait]) => Fault::Crash(Site::Call { message, call, wait }),
-        ("crash", &[point]) => Fault::Crash(Site::Task(point)),
+        ("crash", site) => Fault::Crash(parse_site(site)?),
+        ("meanwhile", &[message, call, wait, other]) => {
+            Fault::Meanwhile(Site::Call { message, call, wait }, other)
+        }
+        ("together", &[message, other]) => Fault::Together(message, other),
+        ("adjacent", &[message]) => Fault::AdjacentDuplicate(message),
+        ("early", &[message]) => Fault::Early(message),
+        ("delayed", &[message]) => Fault::DelayedDuplicate(message),
+        ("returned", &[message]) => Fault::Returned(message),
+        ("shutdown", &[message, call, wait]) => Fault::Shutdown(Site::Call { message, call, wait }),
+        ("refused", site) => Fault::RefusedPublish(parse_site(site)?),
+        ("unconfirmed", site) => Fault::UnconfirmedPublish(parse_site(site)?),
+        ("slow", &[message, call, wait]) => Fault::Slow(Site::Call { message, call, wait }),
+        ("cut", &[message, call, wait]) => Fault::CutOff(Site::Call { message, call, wait }),
         _ => return None,
     })
+}
+
+fn parse_site(numbers: &[usize]) -> Option<Site> {
+    match *numbers {
+        [message, call, wait] => Some(Site::Call { message, call, wait }),
+        [point] => Some(Site::Task(point)),
+        _ => None,
+    }
 }
 
 impl fmt::Display for Plan {
@@ -92,6 +158,17 @@ impl fmt::Display for Plan {
             Fault::Late(message) => write!(f, ",late-{message}"),
             Fault::LeaseEnd(site) => write!(f, ",lease-{site}"),
             Fault::Crash(site) => write!(f, ",crash-{site}"),
+            Fault::Meanwhile(site, other) => write!(f, ",meanwhile-{site}.{other}"),
+            Fault::Together(message, other) => write!(f, ",together-{message}.{other}"),
+            Fault::AdjacentDuplicate(message) => write!(f, ",adjacent-{message}"),
+            Fault::Early(message) => write!(f, ",early-{message}"),
+            Fault::DelayedDuplicate(message) => write!(f, ",delayed-{message}"),
+            Fault::Returned(message) => write!(f, ",returned-{message}"),
+            Fault::Shutdown(site) => write!(f, ",shutdown-{site}"),
+            Fault::RefusedPublish(site) => write!(f, ",refused-{site}"),
+            Fault::UnconfirmedPublish(site) => write!(f, ",unconfirmed-{site}"),
+            Fault::Slow(site) => write!(f, ",slow-{site}"),
+            Fault::CutOff(site) => write!(f, ",cut-{site}"),
         })
     }
 }
@@ -111,7 +188,9 @@ mod tests {
 
     #[test]
     fn the_text_of_a_plan_is_read_back() {
-        let text = "seed-7,duplicate-0,ack-1,concurrent-2,late-3,lease-0.1.2,crash-4.2.0,crash-9";
+        let text = "seed-7,duplicate-0,ack-1,concurrent-2,late-3,lease-0.1.2,crash-4.2.0,crash-9,meanwhile-0.1.2.3,\
+                    together-0.1,adjacent-1,early-1,delayed-1,returned-1,shutdown-0.1.1,refused-3,unconfirmed-0.1.2,\
+                    slow-0.1.1,cut-0.1.1";
         assert_eq!(Plan::parse(text).unwrap().to_string(), text);
         for wrong in ["", "7", "seed-x", "seed-1,", "seed-1,crash-1.2", "seed-1,lease-1", "seed-1,fire-1"] {
             assert_eq!(Plan::parse(wrong), None, "{wrong}");

@@ -74,7 +74,17 @@ impl Scheduler {
     fn run_until(&mut self, deadline: Instant) -> Result<(), String> {
         loop {
             self.run_until_idle(deadline)?;
-            match self.next_move() {
+            if self.world.is_restart_due(self.world.clock.now()) {
+                self.world.restart();
+                continue;
+            }
+            let next = self.next_move();
+            let restart = self.world.lock().restart.due;
+            if let (Move::Jump | Move::Finish, Some(restart)) = (&next, restart) {
+                self.world.clock.step(restart);
+                continue;
+            }
+            match next {
                 Move::Finish if self.is_finished()? => return Ok(()),
                 _ if SystemClock.now() >= deadline => return Err(self.explain_timeout()),
                 Move::Finish => {}
@@ -94,7 +104,9 @@ impl Scheduler {
             let before = self.world.lock().steps;
             for instance in &mut self.instances {
                 instance.run_until_idle();
-                if let Some(Err(error)) = &instance.local.started {
+                if let Some(Err(error)) = &instance.local.started
+                    && !self.world.restart_after_error(instance.id)
+                {
                     return Err(explain_start(instance.id, error));
                 }
             }
@@ -192,7 +204,8 @@ impl Scheduler {
         let now = clock.now();
         let stride = (now.saturating_duration_since(state.last_traffic) / 2).min(LONGEST_JUMP);
         let sleeps = state.calls.values().flat_map(|call| &call.sleeps);
-        let end = sleeps.copied().fold(after(now, stride), Instant::min);
+        let duplicate = state.duplicate_due.filter(|due| now < *due);
+        let end = sleeps.copied().chain(duplicate).fold(after(now, stride), Instant::min);
         drop(state);
         if clock.step(after(now, LONGEST_JUMP)) {
             while clock.step(end) {}

@@ -4,12 +4,13 @@ use std::env::{self, VarError};
 use std::sync::Arc;
 use std::thread;
 
+use super::candidates::{draw_plan, possible_faults};
 use super::options::Options;
 use super::panics::QuietHook;
 use super::plan::Plan;
 use super::report::{FailedRun, Report};
 use super::run::{Outcome, Subject, run};
-use super::trace::{Trace, draw_plan};
+use super::trace::Trace;
 use super::world::World;
 use super::{REPLAY_VARIABLE, SEEDS_VARIABLE};
 
@@ -33,7 +34,7 @@ pub(super) async fn search(subject: &Subject<'_>, options: Options) -> Result<Re
         search.check(&plan, false).await?;
         return Ok(search.report);
     }
-    let possible = search.baseline.possible_faults(search.options.has_second_instance);
+    let possible = possible_faults(&search.baseline, search.options.has_second_instance);
     let single = possible.iter().flatten().map(|fault| Plan { seed: 0, faults: vec![*fault] });
     for plan in single.chain((1..=seeds).map(|seed| draw_plan(seed, &possible))) {
         if let Err(failure) = search.check(&plan, false).await {

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::{Fault, Plan, Site};
-use super::random::Random;
+use super::plan::Site;
 use crate::message::Message;
 
 #[derive(Default)]
@@ -14,6 +13,11 @@ pub(super) struct Trace {
     pub(super) given: usize,
     /// The places at which the service can crash.
     pub(super) sites: Vec<Site>,
+    /// The sites before and after each publish.
+    pub(super) before_publishes: Vec<Site>,
+    pub(super) after_publishes: Vec<Site>,
+    /// The queues with a consumer. For any other, a call lasts from `receive` to the settlement.
+    pub(super) with_consumer: BTreeSet<String>,
     /// The number of points and other waits.
     pub(super) points: u64,
     pub(super) crashes: u64,
@@ -29,6 +33,7 @@ pub(super) struct Trace {
 }
 
 /// All messages with one id in one queue.
+#[derive(Default)]
 pub(super) struct Seen {
     pub(super) queue: String,
     pub(super) id: String,
@@ -37,6 +42,10 @@ pub(super) struct Seen {
     pub(super) calls: usize,
     /// The number of messages that were published with this id, and have not been fetched yet.
     pub(super) unfetched: usize,
+    /// The number of times that the test has kept it from the first instance.
+    pub(super) withheld: u32,
+    pub(super) was_retried: bool,
+    pub(super) was_acked: bool,
 }
 
 impl Trace {
@@ -59,7 +68,7 @@ impl Trace {
 
     fn add(&mut self, queue: &str, message: &Message) -> &mut Seen {
         let (queue, id, place) = (queue.to_owned(), message.id().to_owned(), self.messages.len());
-        self.messages.push(Seen { queue, id, key: None, calls: 0, unfetched: 1 });
+        self.messages.push(Seen { queue, id, unfetched: 1, ..Seen::default() });
         &mut self.messages[place]
     }
 
@@ -83,37 +92,12 @@ impl Trace {
         earlier < later && later < self.given && key(earlier).is_some() && key(earlier) == key(later)
     }
 
-    /// Returns each fault that can happen in this run, in one list for each kind. Those that are easy to understand come first.
-    pub(super) fn possible_faults(&self, has_second_instance: bool) -> Vec<Vec<Fault>> {
-        let handled = || self.messages.iter().enumerate().filter(|(_, seen)| seen.calls > 0);
-        let each = |fault: fn(usize) -> Fault| handled().map(|(message, _)| fault(message)).collect();
-        let late = handled().filter(|(message, seen)| self.may_be_late(*message, &seen.queue));
-        let waits = self.sites.iter().filter(|site| matches!(site, Site::Call { wait: 1.., .. }));
-        let kinds: [Vec<Fault>; 6] = [
-            each(Fault::Duplicate),
-            each(Fault::LostAck),
-            self.sites.iter().copied().map(Fault::Crash).collect(),
-            if has_second_instance { each(Fault::Concurrent) } else { Vec::new() },
-            waits.copied().map(Fault::LeaseEnd).collect(),
-            late.map(|(message, _)| Fault::Late(message)).collect(),
-        ];
-        kinds.into_iter().filter(|faults| !faults.is_empty()).collect()
+    /// Returns true if a second instance may handle a message of this or a later run, before or after the others.
+    pub(super) fn may_move(&self, message: usize, queue: &str) -> bool {
+        self.may_be_late(message, queue) && !(0..self.given).any(|later| self.follows(later, message))
     }
-}
 
-/// Returns the plan of a seed, with some of the `possible` faults.
-pub(super) fn draw_plan(seed: u64, possible: &[Vec<Fault>]) -> Plan {
-    // The order of the calls has its own numbers, so that it does not depend on the faults that a reduction removes.
-    let (mut random, mut faults) = (Random::new(!seed), Vec::new());
-    for _ in 0..=random.below(Plan::MAX_FAULTS as u64) {
-        let Some(mut fault) = random.choose(possible).and_then(|kind| random.choose(kind)).copied() else {
-            break;
-        };
-        // The other faults cause further calls for a message, and those can crash, too.
-        if let Fault::Crash(Site::Call { call, .. }) | Fault::LeaseEnd(Site::Call { call, .. }) = &mut fault {
-            *call += random.below(faults.len() as u64 + 1).min(random.below(3)) as usize;
-        }
-        faults.push(fault);
+    pub(super) fn has_order(&self, queue: &str) -> bool {
+        self.serial.contains(queue) || self.ordered.contains(queue)
     }
-    Plan { seed, faults }
 }

@@ -15,8 +15,9 @@ use super::clock::RunClock;
 use super::gates::Gate;
 use super::options::Options;
 use super::plan::{Fault, Plan};
+use super::restarts::Restart;
 use super::trace::Trace;
-use crate::clock::{Clock, ControlledClock};
+use crate::clock::{Clock, ControlledClock, after};
 use crate::consumer::probe;
 use crate::memory::MemoryBroker;
 
@@ -44,7 +45,7 @@ pub(super) struct World {
 pub(super) struct InstanceId {
     /// The number of crashes before the start.
     pub(super) generation: u32,
-    /// True for the instance that gets only messages which the first one also has.
+    /// True for the instance that gets only the messages which a fault hands to it.
     pub(super) is_second: bool,
 }
 
@@ -58,7 +59,7 @@ pub(super) struct Current {
     pub(super) is_condition: bool,
 }
 
-/// Keeps a call at its gates until another delivery of its message has caught up.
+/// Keeps a call at its gates until another delivery has caught up.
 pub(super) struct Hold {
     pub(super) call: u64,
     /// The token of the other delivery.
@@ -67,12 +68,12 @@ pub(super) struct Hold {
     pub(super) lasts: bool,
 }
 
-/// `calls`, `gates`, `holds` and `deliveries` belong to the current generation, because a crash clears them.
+/// `calls`, `gates`, `holds`, `deliveries` and `restart` belong to the current generation, because a crash clears them.
 pub(super) struct State {
     pub(super) current: Current,
     pub(super) generation: u32,
     /// The faults that have not happened yet.
-    faults: Vec<Fault>,
+    pub(super) faults: Vec<Fault>,
     pub(super) trace: Trace,
     pub(super) calls: BTreeMap<u64, Call>,
     /// The closed gates, oldest first.
@@ -82,8 +83,13 @@ pub(super) struct State {
     pub(super) deliveries: BTreeMap<u64, Delivery>,
     /// The queues that must become empty: those with messages of the test, and those with a source.
     pub(super) consumed: BTreeSet<String>,
-    /// The queues with a consumer. For any other, a call lasts from `receive` to the settlement.
-    pub(super) with_consumer: BTreeSet<String>,
+    pub(super) restart: Restart,
+    /// The gates whose publish must fail.
+    pub(super) failed_gates: BTreeSet<u64>,
+    /// The time at which the withheld messages arrive.
+    pub(super) withheld_until: Instant,
+    /// The time at which a delayed duplicate arrives.
+    pub(super) duplicate_due: Option<Instant>,
     /// The number of points outside of calls.
     pub(super) task_points: usize,
     /// The time at which a message was last published, fetched or settled.
@@ -118,7 +124,10 @@ impl World {
             holds: Vec::new(),
             deliveries: BTreeMap::new(),
             consumed,
-            with_consumer: BTreeSet::new(),
+            restart: Restart::default(),
+            failed_gates: BTreeSet::new(),
+            withheld_until: clock.now(),
+            duplicate_due: None,
             task_points: 0,
             last_traffic: clock.now(),
             polled: BTreeSet::new(),
@@ -164,6 +173,13 @@ impl World {
         work()
     }
 
+    /// Moves the clock by the longest delay. No task runs meanwhile, so none uses up its retries.
+    pub(super) fn stand_still(&self) {
+        let end = after(self.clock.now(), self.options.longest_delay);
+        while self.clock.step(end) {}
+        self.note_traffic(&mut self.lock());
+    }
+
     pub(super) fn note_traffic(&self, state: &mut State) {
         state.last_traffic = self.clock.now();
         state.polled.clear();
@@ -201,5 +217,6 @@ impl State {
         self.gates.clear();
         self.holds.clear();
         self.deliveries.clear();
+        self.restart = Restart::default();
     }
 }

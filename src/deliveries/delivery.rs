@@ -17,17 +17,26 @@ use crate::source::{DeliveryId, Nack, Receipt, Settlement, settle};
 ///
 /// If it is dropped without a settlement, the message is requeued. The first time, that happens at once. Then the
 /// message waits for 1 s, 2 s, 4 s and so on, up to a minute.
+///
+/// If the loop ends there, as with `?`, and the message has returned before, it is
+/// [postponed](crate::guide::from_a_client_loop#when-the-loop-ends), so that the next run gets past it.
 #[must_use = "a delivery that is dropped is requeued"]
 pub struct StreamDelivery {
     message: Message,
     id: DeliveryId,
+    has_reached_loop: bool,
     tracker: Arc<Tracker>,
 }
 
 impl StreamDelivery {
     pub(super) fn new(message: Message, receipt: Receipt, tracker: Arc<Tracker>) -> Self {
         tracker.begin_holding();
-        Self { message, id: tracker.keeper.add(receipt), tracker }
+        Self { message, id: tracker.keeper.add(receipt), has_reached_loop: false, tracker }
+    }
+
+    pub(super) fn pass_to_loop(mut self) -> Self {
+        self.has_reached_loop = true;
+        self
     }
 
     /// Returns the message.
@@ -147,9 +156,13 @@ impl StreamDelivery {
 
 impl Drop for StreamDelivery {
     fn drop(&mut self) {
-        if let receipt @ Some(_) = self.take_receipt() {
-            let requeue = self.tracker.pace_requeue(&self.message, Nack::requeue_now("dropped"));
-            drop(settle(&*self.tracker.source, receipt, &requeue.into()));
+        if let Some(receipt) = self.take_receipt() {
+            let requeue = self.tracker.pace_requeue(&self.message, Nack::requeue_now(Message::DROPPED));
+            if self.has_reached_loop && requeue.is_immediate() {
+                self.tracker.exit.note_drop(&self.message, receipt);
+            } else {
+                drop(settle(&*self.tracker.source, Some(receipt), &requeue.into()));
+            }
         }
         self.tracker.end_holding();
     }

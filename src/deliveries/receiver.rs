@@ -1,6 +1,8 @@
 //! Receives the next message for a stream, and keeps those from the loop that cannot be handled.
 
+use std::future::poll_fn;
 use std::mem::take;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +10,9 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
+use super::LOG;
 use super::delivery::StreamDelivery;
-use super::tracker::{LOG, Tracker};
+use super::tracker::Tracker;
 use crate::clock::within;
 use crate::consumer::outage::{Outage, RetryPosition, postponed};
 use crate::consumer::{RetryPolicy, default_on_result};
@@ -46,13 +49,27 @@ impl Receiver {
 
     /// Returns the next message that can be decoded, or an error that is not transient.
     pub(super) async fn next<T: 'static>(&mut self, decoder: &Decoder<T>) -> Result<(T, StreamDelivery)> {
+        let exit = Arc::clone(&self.tracker.exit);
+        let mut next = pin!(self.next_decoded(decoder));
+        poll_fn(|context| {
+            exit.note_poll();
+            let polled = next.poll_unpin(context);
+            if polled.is_pending() {
+                exit.note_wait(context.waker());
+            }
+            polled
+        })
+        .await
+    }
+
+    async fn next_decoded<T: 'static>(&mut self, decoder: &Decoder<T>) -> Result<(T, StreamDelivery)> {
         loop {
             self.wait_for_turn().await;
             let delivery = self.next_delivery().await?;
             let error = match decoder.decode(delivery.message()).await {
                 Ok(payload) => {
                     self.outage.succeed();
-                    return Ok((payload, delivery));
+                    return Ok((payload, delivery.pass_to_loop()));
                 }
                 Err(error) => error,
             };
@@ -156,5 +173,11 @@ impl Receiver {
             let queue = source.queue_name();
             tracing::warn!(target: LOG, queue, error = %Escaped(Chain(&error)), "could not return prefetched messages");
         }
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.tracker.exit.note_end();
     }
 }

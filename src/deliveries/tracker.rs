@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::LOG;
+use super::exit::Exit;
 use crate::backoff::Backoff;
 use crate::message::{Message, RecentMessages};
 use crate::source::{BackgroundKeeper, FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES};
-
-/// The target of the logs of streams.
-pub(super) const LOG: &str = "windlass::deliveries";
 
 /// The delays of a message that returns again and again. They are few, because RabbitMQ needs a queue for each.
 const DELAYS: Backoff =
@@ -21,6 +20,7 @@ const DELAYS: Backoff =
 pub(super) struct Tracker {
     pub(super) source: Arc<dyn MessageSource>,
     pub(super) keeper: BackgroundKeeper,
+    pub(super) exit: Arc<Exit>,
     counts: Mutex<RecentMessages<Counts>>,
     /// The number of deliveries that the loop or the stream holds.
     held: AtomicUsize,
@@ -45,6 +45,7 @@ impl Tracker {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
         Self {
             keeper: BackgroundKeeper::new(Arc::clone(&source)),
+            exit: Exit::new(Arc::clone(&source)),
             source,
             counts: Mutex::default(),
             held: AtomicUsize::new(0),

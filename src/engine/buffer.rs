@@ -30,7 +30,7 @@ pub(super) struct Held<T> {
     pub(super) claim: Claim<T>,
     size: usize,
     /// The time of the fetch, or of the last call of [`Buffer::keep`].
-    since: Instant,
+    pub(super) since: Instant,
     /// True if the broker has an earlier attempt of the message.
     is_retry: bool,
 }
@@ -75,15 +75,21 @@ impl<T> Buffer<T> {
         self.ready.front().map(|(_, held)| &held.claim)
     }
 
+    /// Returns the messages that [`take_prefetched`](Self::take_prefetched) would take.
+    pub(super) fn prefetched(&self) -> impl Iterator<Item = &Message> {
+        self.ready.iter().filter(|(_, held)| !held.is_retry).map(|(_, held)| &held.message)
+    }
+
     pub(super) fn push(&mut self, message: Message, claim: Claim<T>, now: Instant) {
         let size = message.size();
         self.bytes += size;
-        self.ready.push_back((Receipt::new(), Held { message, claim, size, since: now, is_retry: false }));
+        self.ready
+            .push_back((Receipt::of_engine(), Held { message, claim, size, since: now, is_retry: false }));
     }
 
     /// Puts a message in flight that is [restored](Self::restore) when it is `due`.
     pub(super) fn hold(&mut self, message: Message, claim: Claim<T>, due: Instant) -> Receipt {
-        let (receipt, size) = (Receipt::new(), message.size());
+        let (receipt, size) = (Receipt::of_engine(), message.size());
         self.bytes += size;
         self.in_flight.insert(receipt.number(), Held { message, claim, size, since: due, is_retry: true });
         receipt

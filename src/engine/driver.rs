@@ -179,6 +179,10 @@ pub trait Driver: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Notes that a loop has dropped a delivery. If a requeue follows, a built-in driver stores the mark of this copy.
+    #[doc(hidden)]
+    fn note_drop(&self, _token: &Self::Token, _marked: &Message) {}
+
     #[doc(hidden)]
     fn lookout(&self) -> Option<Lookout<'_>> {
         None

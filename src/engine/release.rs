@@ -84,6 +84,7 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn close_once(self: &Arc<Self>) -> Result<()> {
+        self.streams.announce_close();
         self.with(|state| {
             if !state.is_closing() {
                 state.phase = Phase::Closing { error: None };

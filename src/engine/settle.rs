@@ -40,12 +40,22 @@ impl<D: Driver> Shared<D> {
         let started = self.with(|state| {
             let owns = self.ownership();
             for (place, receipt) in receipts.iter().enumerate() {
-                let Some(Held { message, claim, .. }) =
+                let Some(Held { message, claim, since, .. }) =
                     state.buffer.remove(receipt).filter(|held| owns(&held.claim))
                 else {
                     stale.push((place, self.error(ErrorKind::Stale, operation)));
                     continue;
                 };
+                if let Some(allowance) = &mut state.allowance {
+                    allowance.note_settlement(self.clock.now() < after(since, self.patience() / 2));
+                }
+                if let Settlement::Nack(nack) = settlement
+                    && nack.cause().code() == Message::DROPPED
+                {
+                    state.has_dropped_delivery = true;
+                    self.driver
+                        .note_drop(&claim.token, &message.clone().marked_as_dropped().with_id_origin());
+                }
                 let attempt = message.attempt().saturating_add(receipt.retries());
                 self.driver.note_settlement(&claim.token, attempt, settlement);
                 live.push((claim, self.action(state, message.with_attempt(attempt), settlement)));

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::allowance::Allowance;
 use super::buffer::Claim;
 use super::driver::Driver;
 use super::lease::LeaseLength;
@@ -23,7 +24,8 @@ use super::recovery::{Call, is_unreachable};
 use super::state::State;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
-use crate::source::{Blockage, Capabilities};
+use crate::queue::is_dead_letter_queue;
+use crate::source::{Blockage, Capabilities, Streams};
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -51,6 +53,7 @@ pub(super) struct Shared<D: Driver> {
     pub(super) closed: OnceCell<Result<()>>,
     /// Set by a look, until the next one or until messages arrive.
     pub(super) blockage: watch::Sender<Option<Blockage>>,
+    pub(super) streams: Streams,
     this: Weak<Self>,
 }
 
@@ -94,10 +97,13 @@ impl<D: Driver> Shared<D> {
     pub(super) fn new(driver: D, clock: Arc<dyn Clock>) -> Arc<Self> {
         let parallel = Parallel::new(driver.largest_fetch(), driver.concurrent_fetches(true));
         let capabilities = driver.capabilities();
+        // The attempts of a dead letter are in its record.
+        let is_requeue_free = capabilities.exact_attempts || is_dead_letter_queue(driver.queue_name());
+        let allowance = (!is_requeue_free).then(Allowance::default);
         Arc::new_cyclic(|this| Self {
             capabilities,
             lease: LeaseLength::new(capabilities.lease),
-            state: Mutex::new(State::new(driver.prefetch_time(), parallel, clock.now())),
+            state: Mutex::new(State::new(driver.prefetch_time(), parallel, allowance, clock.now())),
             driver,
             clock,
             arrived: Notify::new(),
@@ -109,6 +115,7 @@ impl<D: Driver> Shared<D> {
             tasks: TaskTracker::new(),
             blockage: watch::Sender::default(),
             closed: OnceCell::new(),
+            streams: Streams::default(),
             this: Weak::clone(this),
         })
     }

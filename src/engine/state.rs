@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::allowance::Allowance;
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
@@ -28,14 +29,18 @@ pub(super) struct State<T> {
     pub(super) phase: Phase,
     pub(super) receivers: Receivers,
     pub(super) pace: Pace,
+    /// `None` if a requeue costs no attempt.
+    pub(super) allowance: Option<Allowance>,
     pub(super) budget: Budget,
     pub(super) buffer: Buffer<T>,
     pub(super) batches: Batches<T, Pending>,
     pub(super) delayed: Delayed<T>,
     pub(super) recovery: Recovery,
     pub(super) looks: Looks,
-    /// The number of deliveries of each delayed message that were no attempts, on brokers that count each as one.
+    /// The number of deliveries of each message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
+    /// True once a loop has dropped a delivery.
+    pub(super) has_dropped_delivery: bool,
     /// The error that ends all receiving, after a task has died and left this state incomplete.
     pub(super) fatal: Option<Error>,
     pub(super) fetch_size: BatchSize,
@@ -90,11 +95,17 @@ impl Plan {
 }
 
 impl<T> State<T> {
-    pub(super) fn new(prefetch_time: Duration, parallel: Parallel, now: Instant) -> Self {
+    pub(super) fn new(
+        prefetch_time: Duration,
+        parallel: Parallel,
+        allowance: Option<Allowance>,
+        now: Instant,
+    ) -> Self {
         Self {
             phase: Phase::Open,
             receivers: Receivers { count: 0, wanted: 0, left_at: now, have_overlapped: false },
             pace: Pace::new(prefetch_time, now),
+            allowance,
             budget: Budget::default(),
             buffer: Buffer::new(),
             batches: Batches::new(),
@@ -102,6 +113,7 @@ impl<T> State<T> {
             recovery: Recovery::default(),
             looks: Looks::new(now),
             postponements: RecentMessages::default(),
+            has_dropped_delivery: false,
             fatal: None,
             fetch_size: BatchSize::Unlimited,
             parallel,
@@ -129,10 +141,27 @@ impl<T> State<T> {
         self.buffer.ready() + self.budget.room_beside(self.buffer.len(), self.buffer.bytes())
     }
 
+    /// Returns the number of messages to buffer. An ordered source keeps them, so they lose no attempt.
+    fn reserve(&self) -> usize {
+        match &self.allowance {
+            Some(allowance) if !self.budget.limits.ordered => {
+                self.pace.ahead().min(allowance.get(self.buffer.in_flight()))
+            }
+            _ => self.pace.ahead(),
+        }
+    }
+
+    /// Notes that the deliveries of the prefetched messages end without a call.
+    pub(super) fn discount_prefetched(&mut self) {
+        for message in self.buffer.prefetched() {
+            self.postponements.update(message, |count| *count = count.saturating_add(1));
+        }
+    }
+
     /// Returns true if half of the buffer is used up. Refilling it earlier would need more calls.
     pub(super) fn runs_low(&self) -> bool {
         let twice = self.buffer.ready() * 2;
-        twice <= self.pace.ahead() && twice <= self.capacity()
+        twice <= self.reserve() && twice <= self.capacity()
     }
 
     /// Returns the number of messages that can be fetched now.
@@ -151,7 +180,7 @@ impl<T> State<T> {
         if !self.may_fetch() || self.delayed.held_bytes() > self.budget.limits.bytes {
             return 0;
         }
-        let (capacity, reserve) = (self.capacity(), self.pace.ahead());
+        let (capacity, reserve) = (self.capacity(), self.reserve());
         let within_limits = |goal: usize| goal.min(capacity).max(self.receivers.count);
         let goal = self.receivers.wanted + reserve;
         let beside_settlements = within_limits(goal + reserve).saturating_sub(self.batches.settling());

@@ -78,7 +78,7 @@ impl<D: Driver> Shared<D> {
         due.filter(|_| matches!(state.phase, Phase::Open) && self.driver.lookout().is_some())
     }
 
-    fn patience(&self) -> Duration {
+    pub(super) fn patience(&self) -> Duration {
         self.lease.get().map_or(MAX_BUFFERED, |lease| MAX_BUFFERED.min(lease / 4))
     }
 
@@ -173,6 +173,9 @@ impl<D: Driver> Shared<D> {
 
     /// Requeues all prefetched messages, or the later ones would overtake the old ones.
     fn requeue_prefetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+        if !self.capabilities.exact_attempts {
+            state.discount_prefetched();
+        }
         for claim in state.buffer.take_prefetched().into_iter().filter(self.ownership()) {
             self.start(state, claim, Action::Requeue);
         }

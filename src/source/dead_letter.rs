@@ -44,6 +44,11 @@ impl DeadLetter {
     #[cfg(any(feature = "amqp10", feature = "sqs"))]
     pub(crate) const KIND: &str = KIND;
 
+    /// Creates a record. For authors of a [source](crate::guide::writing_a_source).
+    pub fn new(cause: Cause, attempts: u32, queue: impl Into<String>, at: SystemTime) -> Self {
+        Self { cause, attempts, queue: queue.into(), at }
+    }
+
     /// Returns the record on `message`. `None` if it is no dead letter.
     ///
     /// If the broker itself has dead-lettered a message, it gets a record when it is read from a dead-letter queue.
@@ -70,7 +75,8 @@ impl DeadLetter {
     }
 
     /// Returns a copy of `message` with this record in its headers.
-    pub(crate) fn write_to(&self, message: &Message) -> Message {
+    #[must_use]
+    pub fn write_to(&self, message: &Message) -> Message {
         let seconds = self.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut headers = Self::remove_from(message.headers());
         headers.insert(CAUSE, self.cause.code());

@@ -14,7 +14,7 @@ use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use slab::Slab;
 
-use super::{Capabilities, MessageSource, Nack, Receipt, Settlement};
+use super::{Capabilities, MessageSource, Nack, Receipt, Settlement, innermost};
 use crate::clock::{Clock, Sleep, after};
 use crate::error::{Caught, Chain, Error, ErrorKind, Escaped, Result, catch, catch_started};
 
@@ -93,7 +93,7 @@ pub(crate) struct Keeper {
     clock: Arc<dyn Clock>,
     /// Has the length of the lease at the last sweep, or at the last of the `lease_changes`.
     capabilities: Capabilities,
-    /// Empty if the program has wrapped the source.
+    /// Empty unless the source is an engine, or leads to one.
     lease_changes: BoxStream<'static, ()>,
     entries: Slab<Entry>,
     /// The deliveries since the last call of [`park_new`](Self::park_new).
@@ -109,7 +109,7 @@ pub(crate) struct Keeper {
 /// Follows each delivery.
 impl Keeper {
     pub(crate) fn new(source: Arc<dyn MessageSource>) -> Self {
-        let changes = source.internals().map(|source| source.lease_changes.subscribe());
+        let changes = innermost(&*source).internals().map(|source| source.lease_changes.subscribe());
         let changes = stream::unfold(changes, |mut changes| async {
             changes.as_mut()?.changed().await.ok()?;
             Some(((), changes))

@@ -96,14 +96,18 @@ impl Nack {
         Self::RequeueAfter { delay, cause: cause.into() }
     }
 
+    /// Returns the time for which a source must hide the message. Zero for a nack without a delay.
+    pub fn delay(&self) -> Duration {
+        match self {
+            Self::Retry { delay, .. } => delay.unwrap_or_default(),
+            Self::RequeueAfter { delay, .. } => *delay,
+            Self::RequeueNow { .. } | Self::DeadLetter { .. } => Duration::ZERO,
+        }
+    }
+
     /// Returns true if the message returns to the queue without a delay.
     pub(crate) fn is_immediate(&self) -> bool {
-        match self {
-            Self::Retry { delay, .. } => delay.is_none_or(|delay| delay.is_zero()),
-            Self::RequeueAfter { delay, .. } => delay.is_zero(),
-            Self::RequeueNow { .. } => true,
-            Self::DeadLetter { .. } => false,
-        }
+        self.delay().is_zero() && !matches!(self, Self::DeadLetter { .. })
     }
 
     /// Returns the reason.

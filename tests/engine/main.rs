@@ -12,6 +12,7 @@ mod hooked;
 mod leases;
 mod order;
 mod outages;
+mod own_source;
 mod parallel;
 mod prefetch;
 mod refusals;

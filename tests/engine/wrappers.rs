@@ -1,6 +1,8 @@
-//! Sources that wrap another one, and know only the methods of 0.1.0.
+//! Sources that wrap another one.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -21,7 +23,7 @@ fn backlog(messages: usize) -> (ControlledClock, MemoryQueue) {
     (clock, queue)
 }
 
-/// A source of a user, with only the required methods.
+/// A source of a user, with only the methods that 0.1.0 required.
 struct Wrapper(Arc<dyn MessageSource>);
 
 impl MessageSource for Wrapper {
@@ -114,4 +116,72 @@ async fn a_batch_of_acks_passes_a_wrapper_one_by_one_and_starts_at_once() {
     clock.until_idle().await;
     assert_eq!(queue.acked(), 2);
     assert_eq!(Vec::from_iter(results.await.iter().map(Result::is_ok)), [true, false, true]);
+}
+
+/// A wrapper with three methods, which counts its acks. It may have `inner_source`, too.
+struct Counting {
+    inner: Arc<dyn MessageSource>,
+    shows_inner: bool,
+    acks: AtomicUsize,
+}
+
+impl Counting {
+    fn new(queue: &MemoryQueue, shows_inner: bool) -> Arc<Self> {
+        Arc::new(Self { inner: queue.source(), shows_inner, acks: AtomicUsize::new(0) })
+    }
+}
+
+impl MessageSource for Counting {
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        self.shows_inner.then_some(&*self.inner)
+    }
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        Box::pin(async {
+            let delivery = self.inner.receive().await?;
+            Ok(Delivery { receipt: delivery.receipt.with_token(1_usize), ..delivery })
+        })
+    }
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
+        self.acks.fetch_add(*receipt.token().unwrap(), SeqCst);
+        self.inner.ack(receipt)
+    }
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
+        self.inner.nack(receipt, nack)
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_with_an_inner_source_keeps_its_leases_and_closes() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (clock, queue) = backlog(3);
+    queue.set_lease(Duration::from_secs(3));
+    let source = Counting::new(&queue, true);
+    let slow = async |_: Bytes, context: Context| {
+        context.clock().sleep(Duration::from_secs(10)).await;
+        Ok::<_, HandlerError>(())
+    };
+    let consumer = QueueConsumer::with_codec(source.clone(), Raw, slow).max_concurrent(4);
+    let consumer = consumer.ordered_by(|_| Some("key")).start().unwrap();
+    clock.advance(Duration::from_secs(30)).await;
+    consumer.stop().await;
+    assert_eq!((queue.acked(), source.acks.load(SeqCst)), (3, 3));
+    assert_eq!((source.queue_name(), source.inner.health()), ("work", Health::Closed));
+    assert_eq!(logs.count("WARN"), 0, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn only_a_wrapper_that_neither_shows_its_source_nor_forwards_gets_a_warning() {
+    for forwards in [false, true] {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let (_clock, queue) = backlog(3);
+        let source: Arc<dyn MessageSource> =
+            if forwards { Arc::new(Wrapper(queue.source())) } else { Counting::new(&queue, false) };
+        let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+        let consumer = QueueConsumer::with_codec(source, Raw, succeed).start().unwrap();
+        queue.until(|queue| queue.acked() == 3).await.unwrap();
+        consumer.stop().await;
+        assert_eq!(logs.count("`MessageSource::inner_source`"), usize::from(!forwards), "{}", logs.text());
+    }
 }

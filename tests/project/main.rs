@@ -7,6 +7,9 @@ mod cli;
 mod layers;
 mod logs;
 mod manual;
+#[path = "../../examples/on_result.rs"]
+#[allow(dead_code)]
+mod on_result;
 mod orders;
 #[cfg(feature = "cli")]
 mod passwords;
@@ -17,4 +20,7 @@ mod renamed;
 mod service;
 #[path = "../support/mod.rs"]
 mod support;
+#[path = "../../examples/testing.rs"]
+#[allow(dead_code)]
+mod testing;
 mod webhooks;

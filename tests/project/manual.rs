@@ -54,3 +54,10 @@ fn the_test_in_the_readme_is_one_of_these_tests() {
         "update tests/project/readme.rs"
     );
 }
+
+#[test]
+fn the_source_in_the_readme_is_that_of_the_example() {
+    let readme = read("README.md");
+    let source = readme.split_once("```rust,ignore").unwrap().1.split_once("```").unwrap().0;
+    assert!(source.contains("impl MessageSource") && read("examples/own_source/main.rs").contains(source));
+}

@@ -7,7 +7,7 @@ async fn always_fail(_: u32, _: Context) -> Result<(), HandlerError> {
 
 #[tokio::test]
 async fn failing_orders_are_dead_lettered() -> windlass::Result<()> {
-    let clock = ControlledClock::new();
+    let clock = ControlledClock::new().wait_for_handlers();
     let orders = MemoryBroker::with_clock(clock.clone()).queue("orders");
     (0..10).for_each(|order| orders.publish(order.to_string()));
 

@@ -29,3 +29,9 @@ async fn killers_at_the_front_are_dead_lettered_once() {
     let (file, broker) = set_up().await;
     crashes::check(&broker, &file.url(), "killers", FIRST).await;
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    let (file, _broker) = set_up().await;
+    crate::support::exits::check_gets_past(&file.url()).await;
+}

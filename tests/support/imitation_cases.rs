@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use windlass::broker::Once;
 use windlass::memory::MemoryBroker;
-use windlass::source::{Body, Nack, SourceOptions};
-use windlass::{Broker, Result};
+use windlass::message::HeaderValue;
+use windlass::source::{Body, Nack, Prefetch, SourceOptions};
+use windlass::{Broker, Message, Result};
 
 use super::wait::receive;
 
@@ -46,6 +47,11 @@ async fn observe(name: &str, broker: &Broker) -> String {
     let mut outcomes = Outcomes::default();
     broker.create_queues([QUEUE, "imitated_sink", "imitated_failed"]).await.unwrap();
     count_attempts(broker, &mut outcomes).await;
+    carry_headers(broker, &mut outcomes).await;
+    // A standard SQS queue has no order.
+    if name != "sqs" {
+        requeue(broker, &mut outcomes).await;
+    }
     use_options(broker, &mut outcomes).await;
     route(broker, &mut outcomes).await;
     create_queues(broker, &mut outcomes).await;
@@ -83,12 +89,55 @@ async fn count_attempts(broker: &Broker, outcomes: &mut Outcomes) {
     let capabilities = source.capabilities();
     writeln!(outcomes.0, "lease: {}, exact: {}", capabilities.lease.is_some(), capabilities.exact_attempts)
         .unwrap();
+    writeln!(outcomes.0, "retries overtake: {}", capabilities.retries_overtake).unwrap();
     let postpone = Nack::requeue_after(Duration::ZERO, "test");
     for nack in [Nack::requeue_now("test"), Nack::retry("test"), postpone, Nack::dead_letter("test")] {
         let delivery = receive(&source).await;
         writeln!(outcomes.0, "attempt {} before {nack:?}", delivery.message.attempt()).unwrap();
         source.nack(delivery.receipt, nack).await.unwrap();
     }
+    source.close().await.unwrap();
+}
+
+async fn carry_headers(broker: &Broker, outcomes: &mut Outcomes) {
+    use HeaderValue::{
+        Bool, Bytes, Decimal, F32, F64, I8, I16, I32, List, Null, RawText, Table, Timestamp, U8, U16, U32,
+    };
+    let numbers =
+        [I8(-1), U8(1), I16(-1), U16(1), I32(7), U32(7), F32(0.1), F64(2.0), Decimal { scale: 1, value: 15 }];
+    let texts = ["7".into(), RawText(vec![0xff].into()), Bytes(vec![0xff].into()), Bytes("text".into())];
+    let others =
+        [Null, Bool(true), Timestamp(7), List(vec![I32(1)]), Table([("inner", U8(1))].into_iter().collect())];
+    let values = numbers.into_iter().chain(texts).chain(others);
+    let sent = Message::new("{}")
+        .with_headers(values.enumerate().map(|(place, value)| (format!("h{place}"), value)).collect());
+    broker.publish(QUEUE, sent.clone()).await.unwrap();
+
+    let source = broker.source(QUEUE).await.unwrap();
+    let delivery = receive(&source).await;
+    for (name, value) in sent.headers().iter() {
+        writeln!(outcomes.0, "{value:?} arrives as {:?}", delivery.message.headers().get(name)).unwrap();
+    }
+    source.ack(delivery.receipt).await.unwrap();
+    source.close().await.unwrap();
+    let not_a_number = Message::new("{}").with_header("rate", List(vec![F64(f64::NAN)]));
+    outcomes.add("a header that is not a number", broker.publish("imitated_sink", not_a_number).await);
+}
+
+async fn requeue(broker: &Broker, outcomes: &mut Outcomes) {
+    for number in 0..20 {
+        broker.publish(QUEUE, number.to_string()).await.unwrap();
+    }
+    let source = broker.source(QUEUE).await.unwrap();
+    source.set_prefetch(Prefetch::default().with_messages(1));
+    source.nack(receive(&source).await.receipt, Nack::requeue_now("test")).await.unwrap();
+    let mut is_last = false;
+    for _ in 0..20 {
+        let delivery = receive(&source).await;
+        is_last = delivery.message.body() == "0";
+        source.ack(delivery.receipt).await.unwrap();
+    }
+    writeln!(outcomes.0, "a requeued message goes to the end: {is_last}").unwrap();
     source.close().await.unwrap();
 }
 

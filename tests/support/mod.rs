@@ -12,6 +12,7 @@ pub mod cases;
 pub mod child;
 pub mod copy_cases;
 pub mod crashes;
+pub mod exits;
 mod folders;
 pub mod handler_cases;
 mod http;

@@ -80,6 +80,11 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
         None => Message::without_id(body, !header.first_acquirer),
     };
     message = take_properties(message, &mut own, &mut properties);
+    let acquired =
+        headers.get("x-acquired-count").and_then(HeaderValue::as_i64).and_then(|count| count.try_into().ok());
+    let returns: u32 = if header.first_acquirer { 0 } else { acquired.unwrap_or(1) };
+    // A retry stays in its queue, so the broker counts it, too.
+    message = message.with_returns(returns.saturating_sub(attempt.saturating_sub(1)));
     message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
     if let Some(route) = take_route(&mut headers, &own.exchange, &own.routing_key, &deaths) {
         (own.exchange, own.routing_key) = (route.exchange.clone(), route.key.clone());

@@ -41,6 +41,8 @@ pub(super) struct Stored {
     pub(super) options: Value,
     options_text: Field,
     attempts_made: u32,
+    /// The number of times that a worker took the job before.
+    starts: u32,
     stalls: u32,
     pub(super) scheduler: Field,
     /// The reason for which the job must fail without a call of its handler.
@@ -85,7 +87,7 @@ impl FromRedisValue for Stored {
     fn from_redis_value(reply: redis::Value) -> Result<Self, ParsingError> {
         let mut next = fields(reply)?;
         let (id, name, data, options_text) = (next().unwrap_or_default(), next(), next(), next());
-        let (attempts_made, _starts, stalls) = (next(), next(), next());
+        let (attempts_made, starts, stalls) = (next(), next(), next());
         Ok(Self {
             id,
             name,
@@ -93,6 +95,7 @@ impl FromRedisValue for Stored {
             options: parse_json(&options_text),
             options_text,
             attempts_made: parse(&attempts_made).unwrap_or(0),
+            starts: parse(&starts).unwrap_or(0),
             stalls: parse(&stalls).unwrap_or(0),
             scheduler: next(),
             doom: next(),
@@ -134,6 +137,7 @@ impl Stored {
     pub(super) fn into_message(self, queue: &Arc<Queue>, token: Arc<str>) -> (Message, Job) {
         let job = self.job(queue, token);
         let message = self.bare().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
+        let message = message.with_returns(self.starts.saturating_sub(self.attempts_made));
         let delay = self.options["delay"].as_u64().unwrap_or(0);
         let message = message.with_ready_at_millis(self.added_at.map(|time| time.saturating_add(delay)));
         let message = json::received(message, self.properties.as_deref().map(text).as_deref(), &queue.name);

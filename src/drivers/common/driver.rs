@@ -97,6 +97,8 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
 
     fn note_settlement(&self, _: &Self::Token, _attempt: u32, _: &Settlement) {}
 
+    fn note_drop(&self, _: &Self::Token, _marked: &Message) {}
+
     fn is_lost(&self, _: &Self::Token) -> bool {
         false
     }
@@ -173,6 +175,10 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn note_settlement(&self, token: &D::Token, attempt: u32, settlement: &Settlement) {
         self.0.note_settlement(token, attempt, settlement);
+    }
+
+    fn note_drop(&self, token: &D::Token, marked: &Message) {
+        self.0.note_drop(token, marked);
     }
 
     fn is_worth_repeating(&self, error: &Error) -> bool {

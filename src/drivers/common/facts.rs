@@ -5,6 +5,7 @@
 
 mod amqp;
 mod bullmq;
+mod headers;
 mod kafka;
 mod live;
 pub(crate) mod nats;
@@ -14,6 +15,7 @@ mod tests;
 
 use std::time::Duration;
 
+pub(crate) use self::headers::HeaderFormat;
 use super::size::check_size;
 use crate::broker::{FindCaveats, LiveFacts, MAX_UNCONFIRMED, cannot_deduplicate};
 use crate::error::Result;
@@ -46,6 +48,22 @@ pub(crate) enum Groups {
     Existing,
 }
 
+/// The way in which messages return to their queue.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Returning {
+    /// True if a requeued message loses its place.
+    pub(crate) requeues_at_end: bool,
+    /// See [`Capabilities::retries_overtake`](crate::source::Capabilities::retries_overtake).
+    pub(crate) retries_overtake: bool,
+    /// True if a delivery cannot show that its message has [returned before](Message::returns).
+    pub(crate) leaves_no_mark: bool,
+}
+
+impl Returning {
+    const USUAL: Self = Self { requeues_at_end: false, retries_overtake: false, leaves_no_mark: false };
+    const OVERTAKING: Self = Self { retries_overtake: true, ..Self::USUAL };
+}
+
 /// The facts about a kind of broker.
 ///
 /// A limit belongs here only if no setting can raise it.
@@ -69,6 +87,8 @@ pub(crate) struct BrokerFacts {
     pub(crate) has_body: fn(&Body) -> bool,
     /// See [`Capabilities::exact_attempts`](crate::source::Capabilities::exact_attempts).
     pub(crate) has_exact_attempts: bool,
+    pub(crate) returning: Returning,
+    pub(crate) header_format: HeaderFormat,
     /// The default lease. `None` if the broker has no leases.
     pub(crate) lease: Option<Duration>,
     /// Refuses a name that no queue can have.
@@ -107,6 +127,7 @@ impl BrokerFacts {
         has_native_dead_letters: true,
         has_body: |_| true,
         check_window: |_, _| Ok(()),
+        header_format: HeaderFormat::Native,
         live: LiveFacts::ALL,
         ..Self::new("memory")
     };
@@ -123,17 +144,26 @@ impl BrokerFacts {
             let fix = "send less, because no setting of RabbitMQ allows more";
             check_size("publish", message.body().len(), 512 << 20, fix)
         },
+        returning: Returning::OVERTAKING,
+        header_format: HeaderFormat::Amqp10,
         live: live::RABBITMQ,
         ..Self::new("rabbitmq")
     };
 
-    pub(crate) const RABBITMQ: Self =
-        Self { feature: "rabbitmq", has_delays: true, check_name: amqp::check_name, ..Self::AMQP10 };
+    pub(crate) const RABBITMQ: Self = Self {
+        feature: "rabbitmq",
+        has_delays: true,
+        check_name: amqp::check_name,
+        returning: Returning::USUAL,
+        header_format: HeaderFormat::Amqp,
+        ..Self::AMQP10
+    };
 
     pub(crate) const KAFKA: Self = Self {
         groups: Groups::OnDemand,
         has_dead_letter_brokers: true,
         check_name: kafka::check_name,
+        returning: Returning { leaves_no_mark: true, ..Returning::OVERTAKING },
         live: live::KAFKA,
         ..Self::new("kafka")
     };
@@ -150,6 +180,7 @@ impl BrokerFacts {
         check_key: nats::check_subject,
         check_window: |_, _| Ok(()),
         initial_window: Some(nats::DEFAULT_WINDOW),
+        returning: Returning::OVERTAKING,
         live: live::NATS,
         ..Self::new("nats")
     };
@@ -190,6 +221,7 @@ impl BrokerFacts {
             let fix = "send less, because a stream has no larger entries";
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
+        returning: Returning { requeues_at_end: true, ..Returning::USUAL },
         live: live::REDIS,
         ..Self::new("redis")
     };
@@ -216,6 +248,7 @@ impl BrokerFacts {
         check_window: sqs::check_window,
         reports_duplicates: false,
         check_size: sqs::check_size,
+        returning: Returning::OVERTAKING,
         live: live::SQS,
         ..Self::new("aws_sqs")
     };
@@ -235,6 +268,8 @@ impl BrokerFacts {
             has_dead_letter_brokers: false,
             has_body: |body| *body == Body::Standard,
             has_exact_attempts: true,
+            returning: Returning::USUAL,
+            header_format: HeaderFormat::Json,
             lease: None,
             check_name: |_, _| Ok(()),
             check_new_name: |_, _| Ok(()),

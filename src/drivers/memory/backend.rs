@@ -101,11 +101,13 @@ impl BuiltinBackend for Connection {
 
     async fn publish(&self, request: Publish<'_>) -> Result<()> {
         checks::destination(self.facts(), request.queue)?;
+        self.facts().header_format.check(&request.message)?;
         self.memory.publishing(request.queue, || self.store(request)).await
     }
 
     async fn publish_once(&self, request: PublishOnce<'_>) -> Result<Published> {
         checks::destination(self.facts(), request.queue)?;
+        self.facts().header_format.check(&request.message)?;
         let queue = request.queue;
         let publish = |store: &mut Store| once::publish(self.facts(), store, request, self.clock().now());
         self.memory.publishing(queue, || self.with(publish)).await
@@ -196,6 +198,7 @@ impl BuiltinBackend for Connection {
 
     async fn publish_to(&self, Routed { exchange, key, message }: Routed<'_>) -> Result<()> {
         (self.facts().check_key)("publish", key)?;
+        self.facts().header_format.check(&message)?;
         if self.facts().routing == Routing::Subjects {
             checks::subject(&mut self.memory.0.lock(), exchange, key)?;
             let request = Publish { queue: exchange, message, delay: None };
@@ -242,6 +245,7 @@ impl BuiltinBackend for Connection {
 
     async fn broadcast(&self, topic: &str, message: Message) -> Result<()> {
         (self.facts().check_name)("broadcast", topic)?;
+        self.facts().header_format.check(&message)?;
         let now = self.clock().now();
         let spread = move |store: &mut Store| {
             for queue in store.exchanges.get(topic).map(|exchange| exchange.queues("")).unwrap_or_default() {

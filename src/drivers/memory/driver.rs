@@ -122,7 +122,8 @@ impl BuiltinDriver for MemoryDriver {
                 "memory",
                 Capabilities::new()
                     .with_lease(self.lease)
-                    .with_exact_attempts(self.shared.facts.has_exact_attempts),
+                    .with_exact_attempts(self.shared.facts.has_exact_attempts)
+                    .with_retries_overtake(self.shared.facts.returning.retries_overtake),
             )
         }
     }

@@ -18,11 +18,11 @@ pub(crate) trait Interceptor: Send + Sync {
     /// Creates the source for a driver.
     fn source(&self, driver: AsDriver<MemoryDriver>, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource>;
 
-    /// Waits before a message is stored.
-    fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, ()>;
+    /// Waits before a message is stored. After an error, it is not.
+    fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>>;
 
-    /// Waits before the publisher gets the result.
-    fn after_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, ()>;
+    /// Waits before the publisher gets the result. An error replaces that.
+    fn after_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>>;
 }
 
 impl MemoryBroker {
@@ -54,14 +54,20 @@ impl MemoryBroker {
         store: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let Some(interceptor) = self.0.interceptor.get() else { return store() };
-        interceptor.before_publish(destination).await;
+        interceptor.before_publish(destination).await?;
         let result = store();
-        interceptor.after_publish(destination).await;
+        interceptor.after_publish(destination).await?;
         result
     }
 }
 
 impl MemoryQueue {
+    /// Starts a delivery of the waiting message with this id, even if it is delayed.
+    pub(crate) fn deliver_now(&self, id: &str) -> Option<(Message, u64)> {
+        let now = self.shared.clock.now();
+        self.with(|queue| queue.deliver_now(id, now))
+    }
+
     /// Starts another delivery of a message in flight, and returns it with its token. `ends_first` ends the first one.
     pub(crate) fn deliver_again(&self, token: u64, ends_first: bool) -> Option<(Message, u64)> {
         self.with(|queue| queue.deliver_again(token, ends_first))

@@ -11,7 +11,7 @@ use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::clock::after;
-use crate::drivers::common::facts::BrokerFacts;
+use crate::drivers::common::facts::{BrokerFacts, HeaderFormat, Returning};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -33,9 +33,8 @@ pub enum Operation {
 }
 
 pub(super) struct Store {
-    /// The settings of new queues.
-    lease: Option<Duration>,
-    counts_deliveries: bool,
+    /// Has the settings of new queues.
+    facts: BrokerFacts,
     queues: BTreeMap<String, Queue>,
     pub(super) exchanges: BTreeMap<String, Exchange>,
 }
@@ -44,13 +43,15 @@ pub(super) struct Store {
 pub(super) struct Queue {
     /// Sorted by position, so that requeued messages keep their place.
     ready: VecDeque<Stored>,
-    delayed: BTreeMap<(Instant, u64), Message>,
+    delayed: BTreeMap<(Instant, u64), Delayed>,
     in_flight: BTreeMap<u64, InFlight>,
     /// The deliveries in `in_flight` that have a lease, by its end.
     lease_ends: BTreeSet<(Instant, u64)>,
     pub(super) lease: Option<Duration>,
     /// True if each delivery adds to the attempt, and not only a retry.
     counts_deliveries: bool,
+    returning: Returning,
+    header_format: HeaderFormat,
     /// True if the queue is from `create_queue`. One from a test stands for any queue that production has.
     pub(super) is_own: bool,
     /// The group of the first source, if the broker imitates another.
@@ -82,6 +83,12 @@ impl Stored {
     }
 }
 
+struct Delayed {
+    message: Message,
+    /// The position to which it returns. `None` for the end of the queue.
+    position: Option<u64>,
+}
+
 struct InFlight {
     stored: Stored,
     /// The source that fetched it.
@@ -98,8 +105,7 @@ pub(super) fn next_number() -> u64 {
 
 impl Store {
     pub(super) fn new(facts: &BrokerFacts) -> Self {
-        let (lease, counts_deliveries) = (facts.lease, !facts.has_exact_attempts);
-        Self { lease, counts_deliveries, queues: BTreeMap::new(), exchanges: BTreeMap::new() }
+        Self { facts: *facts, queues: BTreeMap::new(), exchanges: BTreeMap::new() }
     }
 
     pub(super) fn names(&self) -> Vec<&String> {
@@ -139,8 +145,10 @@ impl Store {
             if !self.queues.contains_key(name) {
                 let queue = Queue {
                     dead_letters: dead_letters.clone(),
-                    lease: self.lease,
-                    counts_deliveries: self.counts_deliveries,
+                    lease: self.facts.lease,
+                    counts_deliveries: !self.facts.has_exact_attempts,
+                    returning: self.facts.returning,
+                    header_format: self.facts.header_format,
                     ..Queue::default()
                 };
                 self.queues.insert(name.to_owned(), queue);
@@ -192,21 +200,24 @@ impl Store {
             }
             return Ok(());
         }
-        queue.notes.remove(&delivery);
+        let note = queue.notes.remove(&delivery);
         let settled = queue.end_delivery(delivery);
         match action {
             Action::Remove => queue.acked += 1,
-            Action::Requeue => settled.into_iter().for_each(|entry| queue.put_back(entry.stored)),
+            Action::Requeue => {
+                settled.into_iter().for_each(|entry| queue.requeue(entry.stored, note.as_ref()))
+            }
             Action::Retry { message, delay } => {
+                let position = settled
+                    .as_ref()
+                    .filter(|_| queue.returning.retries_overtake)
+                    .map(|entry| entry.stored.position);
                 let attempt = match settled.filter(|_| queue.counts_deliveries) {
                     Some(entry) => entry.stored.message.attempt().saturating_add(1),
                     None => message.attempt(),
                 };
-                queue.publish_after(
-                    message.clone().with_attempt(attempt).with_unsettled_deliveries(0),
-                    *delay,
-                    now,
-                );
+                let message = message.clone().with_attempt(attempt).with_unsettled_deliveries(0);
+                queue.delay(Delayed { message, position }, *delay, now);
             }
             Action::DeadLetter(_) | Action::Extend => {}
         }
@@ -216,12 +227,24 @@ impl Store {
 
 impl Queue {
     pub(super) fn publish(&mut self, message: Message, ready_at: Instant) {
-        self.ready.push_back(Stored { position: next_number(), ready_at, message });
+        self.make_ready(Delayed { message: self.header_format.convert(message), position: None }, ready_at);
     }
 
     pub(super) fn publish_after(&mut self, message: Message, delay: Duration, now: Instant) {
-        self.delayed.insert((after(now, delay), next_number()), message);
+        self.delay(Delayed { message: self.header_format.convert(message), position: None }, delay, now);
+    }
+
+    fn delay(&mut self, delayed: Delayed, delay: Duration, now: Instant) {
+        self.delayed.insert((after(now, delay), next_number()), delayed);
         self.advance(now);
+    }
+
+    fn make_ready(&mut self, Delayed { message, position }: Delayed, ready_at: Instant) {
+        let message = if self.returning.leaves_no_mark { message } else { message.with_returns(0) };
+        match position {
+            Some(position) => self.insert(Stored { position, ready_at, message }),
+            None => self.ready.push_back(Stored { position: next_number(), ready_at, message }),
+        }
     }
 
     pub(super) fn fetch(
@@ -268,12 +291,27 @@ impl Queue {
         if ends_first {
             self.end_delivery(delivery);
         }
-        let (stored, second) = (Stored { position, ready_at, message: message.clone() }, next_number());
+        Some(self.deliver_to_nobody(Stored { position, ready_at, message }))
+    }
+
+    /// Starts a delivery of a ready or delayed message, which belongs to no source.
+    pub(super) fn deliver_now(&mut self, id: &str, now: Instant) -> Option<(Message, u64)> {
+        let key = self.delayed.iter().find(|(_, delayed)| delayed.message.id() == id).map(|(key, _)| *key);
+        if let Some(delayed) = key.and_then(|key| self.delayed.remove(&key)) {
+            self.make_ready(delayed, now);
+        }
+        let place = self.ready.iter().position(|stored| stored.message.id() == id)?;
+        self.ready.remove(place).map(|stored| self.deliver_to_nobody(stored))
+    }
+
+    fn deliver_to_nobody(&mut self, stored: Stored) -> (Message, u64) {
+        let message = stored.message.clone();
+        let delivery = next_number();
         self.start_delivery(
-            second,
+            delivery,
             InFlight { stored, source: next_number(), lease: None, leased_until: None },
         );
-        Some((message, second))
+        (message, delivery)
     }
 
     /// Keeps an ack or a nack until its action arrives.
@@ -321,8 +359,8 @@ impl Queue {
     /// Makes messages available whose delay or lease is over.
     pub(super) fn advance(&mut self, now: Instant) {
         while let Some(entry) = self.delayed.first_entry().filter(|entry| entry.key().0 <= now) {
-            let ((due, _), message) = entry.remove_entry();
-            self.publish(message, due);
+            let ((due, _), delayed) = entry.remove_entry();
+            self.make_ready(delayed, due);
         }
         while let Some(&(end, delivery)) = self.lease_ends.first().filter(|(end, _)| *end <= now) {
             self.take_back(delivery, Ending::LeaseExpired, end);
@@ -361,6 +399,18 @@ impl Queue {
         self.put_back(Stored { position, ready_at, message: message.with_unsettled_deliveries(unsettled) });
     }
 
+    fn requeue(&mut self, mut stored: Stored, note: Option<&Note>) {
+        if let Some(Note { settlement: Settlement::Nack(nack), .. }) = note
+            && nack.cause().code() == Message::DROPPED
+        {
+            stored.message = stored.message.marked_as_dropped();
+        }
+        if self.returning.requeues_at_end {
+            stored.position = next_number();
+        }
+        self.put_back(stored);
+    }
+
     /// Returns a delivered message to its place.
     fn put_back(&mut self, mut stored: Stored) {
         if self.counts_deliveries {
@@ -368,6 +418,10 @@ impl Queue {
             let attempt = stored.message.attempt().saturating_add(1);
             stored.message = stored.message.with_attempt(attempt).with_unsettled_deliveries(0);
         }
+        self.insert(stored);
+    }
+
+    fn insert(&mut self, stored: Stored) {
         let index = self.ready.partition_point(|other| other.position < stored.position);
         self.ready.insert(index, stored);
     }

@@ -139,7 +139,7 @@ impl PostgresDriver {
                 json!({ "delay": UNCOMMITTED.delay(token.attempt, 0).as_secs_f64(), "attempt": token.attempt + 1 })
             }
             Action::Remove => json!({ "remove": true }),
-            Action::Requeue => json!({}),
+            Action::Requeue => json!({ "properties": token.marked_properties()? }),
             Action::Extend => json!({ "lease": self.lease.as_secs_f64() }),
             // The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
             Action::Retry { message, delay } => json!({
@@ -318,6 +318,10 @@ impl BuiltinDriver for PostgresDriver {
             self.trimmer.wake();
         }
         settled
+    }
+
+    fn note_drop(&self, token: &Token, marked: &Message) {
+        token.mark(marked);
     }
 
     async fn wait(&self) {

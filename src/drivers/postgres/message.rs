@@ -3,8 +3,8 @@
 //! A retry updates the row, a dead letter also changes its `queue`, and an ack deletes the row. A retry has its cause in the
 //! header `windlass-last-error`, which handlers do not see.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio_postgres::Row;
@@ -21,18 +21,35 @@ pub(super) struct Token {
     pub(super) number: i64,
     pub(super) delivery: i32,
     pub(super) attempt: u32,
+    notes: Arc<Notes>,
+}
+
+/// The state that the clones of a token share.
+#[derive(Default)]
+struct Notes {
     /// True if the handler may ack the message in its own transaction. The driver must then never delete it.
-    claimed: Arc<AtomicBool>,
+    claimed: AtomicBool,
+    /// The properties with the mark of a dropped message, for its requeue.
+    marked: OnceLock<Result<Option<String>>>,
 }
 
 impl Token {
+    pub(super) fn mark(&self, marked: &Message) {
+        self.notes.marked.get_or_init(|| properties(&marked.with_error_header()));
+    }
+
+    /// Returns the new properties for a requeue, if they change.
+    pub(super) fn marked_properties(&self) -> Result<Option<String>> {
+        self.notes.marked.get().cloned().unwrap_or(Ok(None))
+    }
+
     pub(super) fn is_claimed(&self) -> bool {
-        self.claimed.load(Ordering::Relaxed)
+        self.notes.claimed.load(Ordering::Relaxed)
     }
 
     /// Returns the argument for `windlass.ack`.
     pub(super) fn claim(&self) -> String {
-        self.claimed.store(true, Ordering::Relaxed);
+        self.notes.claimed.store(true, Ordering::Relaxed);
         format!("{}.{}", self.number, self.delivery)
     }
 }
@@ -48,10 +65,11 @@ pub(super) fn read(operation: &'static str, rows: &[Row], queue: &str) -> Result
         let message = Message::identified(row.try_get("id")?, row.try_get::<_, Vec<u8>>("body")?.into())
             .with_attempt(count("attempt")?)
             .with_unsettled_deliveries(count("unsettled")?)
+            .with_returns(0)
             .with_ready_at_millis(millis(row.try_get("ready_at")?));
         let message = json::received(message, row.try_get("properties")?, queue);
         let (delivery, attempt) = (row.try_get("delivery")?, message.attempt());
-        Ok(Some((message, Token { number, delivery, attempt, claimed: Arc::default() })))
+        Ok(Some((message, Token { number, delivery, attempt, notes: Arc::default() })))
     };
     let messages = rows.iter().filter_map(|row| read(row).transpose());
     messages.collect::<Result<_, _>>().map_err(|error| classify(operation, error))

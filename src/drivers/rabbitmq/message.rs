@@ -49,7 +49,8 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
     if let Some(route) = &route {
         message = message.with_route(route.clone());
     }
-    message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
+    message =
+        message.with_attempt(attempt).with_unsettled_deliveries(unsettled).with_returns(redelivered.into());
     message =
         message.with_ready_at_millis(properties.timestamp().map(|seconds| seconds.saturating_mul(1_000)));
     if is_dead_letter {

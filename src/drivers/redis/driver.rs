@@ -139,7 +139,7 @@ impl RedisDriver {
                 );
             });
         }
-        let message = message::read(&entry, fields, body, name);
+        let message = message::read(&entry, fields, body, name).with_returns(0);
         (message.clone(), Arc::new(Token::new(entry, is_retry, message)))
     }
 
@@ -207,7 +207,12 @@ impl RedisDriver {
         let (name, delay, changes) = match action {
             Action::Remove => ("remove", 0, Vec::new()),
             Action::Extend => ("extend", 0, Vec::new()),
-            Action::Requeue => ("requeue", 0, if with_copy { copy(0)? } else { Vec::new() }),
+            Action::Requeue => match token.marked.get() {
+                Some(marked) => {
+                    ("requeue", 0, message::pack(entry, marked, held.attempt(), held.unsettled_deliveries())?)
+                }
+                None => ("requeue", 0, if with_copy { copy(0)? } else { Vec::new() }),
+            },
             Action::Retry { message, delay } => (
                 "retry",
                 milliseconds(*delay),
@@ -328,6 +333,10 @@ impl BuiltinDriver for RedisDriver {
         let findings = self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.group).await?;
         self.trimmer.wake();
         Ok(findings)
+    }
+
+    fn note_drop(&self, token: &Self::Token, marked: &Message) {
+        token.marked.get_or_init(|| Box::new(marked.with_error_header()));
     }
 
     async fn wait(&self) {

@@ -1,5 +1,6 @@
 //! Identifies a delivery, and knows if its source can have ended it.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::engine::Action;
@@ -12,13 +13,15 @@ pub(super) struct Token {
     pub(super) is_retry: bool,
     /// Replaces the entry if the stream is trimmed.
     pub(super) message: Message,
+    /// The copy with the mark of a dropped message, for its requeue.
+    pub(super) marked: OnceLock<Box<Message>>,
     /// The number of calls that were meant to end the delivery. One without a reply may have done so.
     settlements: AtomicU32,
 }
 
 impl Token {
     pub(super) fn new(entry: String, is_retry: bool, message: Message) -> Self {
-        Self { entry, is_retry, message, settlements: AtomicU32::new(0) }
+        Self { entry, is_retry, message, marked: OnceLock::new(), settlements: AtomicU32::new(0) }
     }
 
     /// Notes that an action is about to be sent.

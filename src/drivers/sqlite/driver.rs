@@ -103,6 +103,10 @@ impl BuiltinDriver for SqliteDriver {
         Ok(results)
     }
 
+    fn note_drop(&self, token: &Token, marked: &Message) {
+        token.mark(marked);
+    }
+
     async fn wait(&self) {
         self.source.woken.notified().await;
     }

@@ -25,6 +25,7 @@ const LEASE: &str =
     "INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled) VALUES (?1, ?2, ?3, ?4)";
 const EXTEND: &str = "UPDATE windlass_leases SET ends_at = ?3 WHERE number = ?1 AND delivery = ?2";
 const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND delivery = ?2";
+const MARK: &str = "UPDATE windlass_messages SET properties = ?2 WHERE number = ?1";
 const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
 
 /// A requeue within the lease does not count as an unsettled delivery.
@@ -51,7 +52,9 @@ pub(super) struct Source {
 /// An action in the form in which the worker carries it out.
 pub(super) enum Change {
     Remove,
-    Requeue,
+    Requeue {
+        properties: Option<String>,
+    },
     Extend,
     /// The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
     Retry {
@@ -71,7 +74,7 @@ impl Change {
         Ok(match action {
             Action::Remove if token.is_claimed() => Self::RetryUncommitted,
             Action::Remove => Self::Remove,
-            Action::Requeue => Self::Requeue,
+            Action::Requeue => Self::Requeue { properties: token.marked_properties()? },
             Action::Extend => Self::Extend,
             Action::Retry { message, delay } => {
                 let properties = json::write(&message.with_error_header())?;
@@ -160,7 +163,7 @@ impl Source {
         }
         let leases = match change {
             Change::Extend => transaction.execute(EXTEND, (number, delivery, now + millis(self.lease)))?,
-            Change::Requeue => transaction.execute(REQUEUE, (number, delivery, now))?,
+            Change::Requeue { .. } => transaction.execute(REQUEUE, (number, delivery, now))?,
             _ => transaction.execute(END_LEASE, (number, delivery))?,
         };
         let stale = || Error::new(ErrorKind::Stale, "settle");
@@ -192,7 +195,12 @@ impl Source {
                 let text = "the handler claimed the message, and did not commit `windlass_ack`";
                 return Ok(Err(stale().with_message(text)));
             }
-            Change::Requeue => transaction.waiters.expect(&self.queue, now),
+            Change::Requeue { properties } => {
+                if let Some(properties) = properties {
+                    transaction.execute(MARK, (number, properties))?;
+                }
+                transaction.waiters.expect(&self.queue, now);
+            }
             Change::Remove => _ = transaction.execute(DELETE, [number])?,
         }
         Ok(Ok(()))

@@ -1,7 +1,7 @@
 //! Converts rows to messages.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use rusqlite::Row;
@@ -9,6 +9,7 @@ use rusqlite::types::ValueRef;
 
 use super::errors::Outcome;
 use crate::engine::json;
+use crate::error::Result;
 use crate::message::Message;
 
 /// Selects the ready messages of the queue `?1` at the time `?2`, in their order, for [`Stored::read`].
@@ -33,22 +34,39 @@ pub(super) struct Token {
     pub(super) number: i64,
     pub(super) delivery: i64,
     pub(super) attempt: u32,
+    notes: Arc<Notes>,
+}
+
+/// The state that the clones of a token share.
+#[derive(Default)]
+struct Notes {
     /// True if the handler may ack the message in its own transaction. The driver must then never delete it.
-    claimed: Arc<AtomicBool>,
+    claimed: AtomicBool,
+    /// The properties with the mark of a dropped message, for its requeue.
+    marked: OnceLock<Result<Option<String>>>,
 }
 
 impl Token {
     pub(super) fn new(stored: &Stored, delivery: i64) -> Self {
-        Self { number: stored.number, delivery, attempt: stored.attempt, claimed: Arc::default() }
+        Self { number: stored.number, delivery, attempt: stored.attempt, notes: Arc::default() }
+    }
+
+    pub(super) fn mark(&self, marked: &Message) {
+        self.notes.marked.get_or_init(|| json::write(&marked.with_error_header()));
+    }
+
+    /// Returns the new properties for a requeue, if they change.
+    pub(super) fn marked_properties(&self) -> Result<Option<String>> {
+        self.notes.marked.get().cloned().unwrap_or(Ok(None))
     }
 
     pub(super) fn is_claimed(&self) -> bool {
-        self.claimed.load(Ordering::Relaxed)
+        self.notes.claimed.load(Ordering::Relaxed)
     }
 
     /// Returns the argument for `windlass_ack`.
     pub(super) fn claim(&self) -> String {
-        self.claimed.store(true, Ordering::Relaxed);
+        self.notes.claimed.store(true, Ordering::Relaxed);
         format!("{}.{}", self.number, self.delivery)
     }
 }
@@ -88,6 +106,7 @@ impl Stored {
         let message = Message::identified(self.id, self.body)
             .with_attempt(self.attempt)
             .with_unsettled_deliveries(self.unsettled)
+            .with_returns(0)
             .with_ready_at_millis(self.due_at.try_into().ok());
         json::received(message, self.properties.as_deref(), queue)
     }

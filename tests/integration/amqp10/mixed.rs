@@ -39,3 +39,8 @@ async fn killers_among_healthy_messages_are_dead_lettered_once() {
     let url = url(&Node::shared().await.uri());
     crashes::check(&windlass::open(&url).await.unwrap(), &url, "killers-spread", SPREAD).await;
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    crate::support::exits::check_gets_past(&url(&Node::shared().await.uri())).await;
+}

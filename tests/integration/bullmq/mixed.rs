@@ -34,3 +34,9 @@ async fn killers_among_healthy_messages_are_dead_lettered_once() {
     let server = start(&[]).await;
     crashes::check(&windlass::open(&url(&server)).await.unwrap(), &url(&server), "killers", SPREAD).await;
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    let server = start(&[]).await;
+    crate::support::exits::check_gets_past(&url(&server)).await;
+}

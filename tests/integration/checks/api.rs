@@ -93,9 +93,25 @@ fn enabled_by<'a>(feature: &'a str, features: &'a toml::Table) -> Vec<&'a str> {
 /// Returns the lines of `api` that `other` lacks.
 fn difference(api: &Api, other: &Api) -> Api {
     let missing = api.iter().map(|(feature, lines)| {
-        (feature.clone(), other.get(feature).map_or_else(|| lines.clone(), |other| lines - other))
+        (feature.clone(), other.get(feature).map_or_else(|| lines.clone(), |other| unmet(lines, other)))
     });
     missing.filter(|(_, lines)| !lines.is_empty()).collect()
+}
+
+/// Returns the lines that do not hold for `other`. A trait may require fewer methods there.
+fn unmet(lines: &BTreeSet<String>, other: &BTreeSet<String>) -> BTreeSet<String> {
+    let mut unmet = lines - other;
+    for (name, fewer) in other.iter().filter_map(|line| required_methods(line)) {
+        unmet.retain(|line| {
+            required_methods(line).is_none_or(|(own, methods)| own != name || !fewer.is_subset(&methods))
+        });
+    }
+    unmet
+}
+
+fn required_methods(line: &str) -> Option<(&str, BTreeSet<&str>)> {
+    let (name, methods) = line.strip_suffix(']')?.split_once(" requires only [")?;
+    Some((name, methods.split_terminator(", ").collect()))
 }
 
 /// Leaves out the lines that a feature inherits, because [`parse`] restores them.
@@ -130,4 +146,12 @@ fn an_item_may_lose_its_feature_but_not_gain_one() {
     let optional = parse("## (no features)\n## json\nfeature json\npub fn a()\n");
     assert_eq!(print(&difference(&optional, &always)), "");
     assert_eq!(print(&difference(&always, &optional)), "## (no features)\npub fn a()\n");
+}
+
+#[test]
+fn a_method_may_gain_a_default_but_not_lose_one() {
+    let fewer = parse("## (no features)\nSource requires only [ack]\n");
+    let more = parse("## (no features)\nSource requires only [ack, close]\n");
+    assert_eq!(print(&difference(&more, &fewer)), "");
+    assert_eq!(difference(&fewer, &more), fewer);
 }

@@ -110,3 +110,10 @@ async fn killers_among_retries_are_dead_lettered_once() {
     source.close().await.unwrap();
     killers.check(None).await;
 }
+
+#[tokio::test]
+async fn a_loop_that_ends_at_a_record_keeps_the_order_of_its_partition() {
+    let server = Kafka::shared().await;
+    server.create_topic("exits", 1, &[]).await;
+    crate::support::exits::check_keeps_order(&server.url("exits"), "exits").await;
+}

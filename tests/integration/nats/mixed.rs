@@ -47,3 +47,9 @@ async fn a_second_restart_in_a_row_warns_about_the_order() {
         assert_eq!(logs.count("may lose their order"), warnings, "{}", logs.text());
     }
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    let server = Nats::start().await;
+    crate::support::exits::check_gets_past(&server.url()).await;
+}

@@ -346,3 +346,10 @@ async fn a_source_warns_of_a_queue_that_a_restart_deletes() {
     }
     assert_eq!(logs.count("not durable"), 1, "{}", logs.text());
 }
+
+#[tokio::test]
+async fn a_loop_that_ends_at_a_message_keeps_the_order_of_a_single_active_consumer() {
+    let arguments = json!({"x-queue-type": "quorum", "x-single-active-consumer": true});
+    let queue = Foreign::new("single-exits", arguments).await;
+    crate::support::exits::check_keeps_order(&queue.node.uri(), "single-exits").await;
+}

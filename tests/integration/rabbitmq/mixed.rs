@@ -56,3 +56,9 @@ async fn killers_on_a_distant_broker_are_dead_lettered_once() {
     let proxy = Proxy::at_distance(Node::shared().await.amqp_port(), Duration::from_millis(20));
     check_killers(proxy.port(), "killers-distant", FIRST).await;
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    let (node, _broker) = broker_with("any").await;
+    crate::support::exits::check_gets_past(&node.uri()).await;
+}

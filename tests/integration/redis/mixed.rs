@@ -51,3 +51,8 @@ async fn killers_among_healthy_messages_are_dead_lettered_once() {
     let url = shared_url().await;
     crashes::check(&windlass::open(&url).await.unwrap(), &url, "killers", SPREAD).await;
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    crate::support::exits::check_gets_past(&shared_url().await).await;
+}

@@ -25,3 +25,8 @@ handler_tests! {
     async { broker(shared_server().await) },
     async { broker(shared_server().await) };
 }
+
+#[tokio::test]
+async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
+    crate::support::exits::check_gets_past(&crate::url(shared_server().await, "long_polls=false")).await;
+}

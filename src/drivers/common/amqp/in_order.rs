@@ -1,12 +1,9 @@
 //! Keeps the order of a queue with a single active consumer.
 
-use std::sync::Arc;
-
 use futures::future::BoxFuture;
 
-use crate::clock::Clock;
 use crate::error::Result;
-use crate::source::{Capabilities, Delivery, Health, Internals, MessageSource, Nack, Prefetch, Receipt};
+use crate::source::{Delivery, Internals, MessageSource, Nack, Prefetch, Receipt};
 
 /// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
 /// would return, and later ones would overtake them.
@@ -20,24 +17,8 @@ impl<S: MessageSource> InOrder<S> {
 }
 
 impl<S: MessageSource> MessageSource for InOrder<S> {
-    fn queue_name(&self) -> &str {
-        self.0.queue_name()
-    }
-
-    fn system(&self) -> &'static str {
-        self.0.system()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.0.capabilities()
-    }
-
-    fn clock(&self) -> Arc<dyn Clock> {
-        self.0.clock()
-    }
-
-    fn health(&self) -> Health {
-        self.0.health()
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        Some(&self.0)
     }
 
     fn set_prefetch(&self, limits: Prefetch) -> bool {
@@ -66,25 +47,5 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
 
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
         self.0.nack(receipt, nack)
-    }
-
-    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
-        self.0.extend(receipt)
-    }
-
-    fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
-        self.0.set_in_use(receipt, in_use)
-    }
-
-    fn release(&self) -> BoxFuture<'_, Result<()>> {
-        self.0.release()
-    }
-
-    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
-        self.0.release_with(receipts)
-    }
-
-    fn close(&self) -> BoxFuture<'_, Result<()>> {
-        self.0.close()
     }
 }

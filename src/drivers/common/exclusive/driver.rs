@@ -134,6 +134,10 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
         self.inner.note_settlement(token, attempt, settlement);
     }
 
+    fn note_drop(&self, (token, _): &Self::Token, marked: &Message) {
+        self.inner.note_drop(token, marked);
+    }
+
     fn is_lost(&self, (token, term): &Self::Token) -> bool {
         *term != self.term_number() || self.inner.is_lost(token)
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::Queue;
+use super::{Delayed, Queue};
 use crate::broker::{Change, Key, Part, Presence, QueueStats, Survey};
 use crate::message::Message;
 
@@ -28,7 +28,7 @@ impl Queue {
     ) -> Vec<(Message, Key)> {
         if part == Part::Delayed {
             let page = self.delayed.range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
-            let read = |(&(due, number), message): (&(Instant, u64), &Message)| {
+            let read = |(&(due, number), Delayed { message, .. }): (&(Instant, u64), &Delayed)| {
                 *last = Some((due, number));
                 (message.clone().with_ready_at(wall.checked_add(due - now)), key(number))
             };
@@ -49,7 +49,7 @@ impl Queue {
         let taken = Vec::from_iter(chosen.filter_map(|place| self.delayed.remove(&place)));
         let count = taken.len();
         if change == Change::RunNow {
-            taken.into_iter().for_each(|message| self.publish(message, now));
+            taken.into_iter().for_each(|delayed| self.make_ready(delayed, now));
             return count as u64;
         }
         self.ready.retain(|stored| !numbers.contains(&stored.position));

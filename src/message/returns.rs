@@ -1,0 +1,26 @@
+//! Shows whether a message has returned to its queue before, so that a loop does not end at it for ever.
+//!
+//! RabbitMQ and BullMQ know that by themselves. On PostgreSQL, SQLite and Redis, the requeue of a dropped message stores
+//! `dropped` as its [last error](Message::last_error), which earlier versions know, too.
+
+use super::Message;
+
+impl Message {
+    /// The code of the cause with which a stream requeues or postpones a dropped message.
+    pub(crate) const DROPPED: &str = "dropped";
+
+    /// Returns the number of earlier returns, as far as they are known. `None` if the broker shows none at all.
+    pub(crate) fn returns(&self) -> Option<u32> {
+        let is_marked = self.last_error().is_some_and(|error| error.split(':').next() == Some(Self::DROPPED));
+        self.returns.map(|counted| counted.max(is_marked.into()).into())
+    }
+
+    /// Sets the broker's own count. A driver that stores the mark instead passes 0.
+    pub(crate) fn with_returns(self, count: u32) -> Self {
+        Self { returns: Some(count.try_into().unwrap_or(u8::MAX)), ..self }
+    }
+
+    pub(crate) fn marked_as_dropped(self) -> Self {
+        self.with_last_error(Self::DROPPED.to_owned())
+    }
+}

@@ -1,0 +1,152 @@
+//! Stands between a consumer or a stream and a source that the program has written.
+//!
+//! It adds what only an engine does by itself, and reports the mistakes that the compiler cannot see.
+
+mod attempts;
+mod completion;
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+
+use self::attempts::AttemptCheck;
+use self::completion::Settlements;
+use super::defaults::{Method, relies_on_defaults};
+use super::{Delivery, MessageSource, Nack, Prefetch, Receipt, lease_without_extend};
+use crate::clock::{Clock, within};
+use crate::error::{Escaped, Result};
+
+const LOG: &str = "windlass::source";
+
+/// The longest wait for settlements before the source is closed. It leaves the larger part of a shutdown's limit to `close`.
+const SETTLING_LIMIT: Duration = Duration::from_secs(3);
+
+/// Returns the source that a consumer or a stream uses in place of this one. An engine stays as it is.
+pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSource>> {
+    if source.internals().is_some() {
+        return Ok(source);
+    }
+    let allows_trials = relies_on_defaults(&*source);
+    let lacks_extend = || Method::Extend.is_default(|| source.extend(&Receipt::new()));
+    if allows_trials && source.capabilities().lease.is_some() && lacks_extend() {
+        return Err(lease_without_extend().with_context("queue", source.queue_name()));
+    }
+    Ok(Arc::new(Custom {
+        lacks_release: allows_trials && Method::Release.is_default(|| source.release()),
+        clock: source.clock(),
+        settlements: Settlements::new(&*source),
+        attempts: Mutex::default(),
+        wraps_engine: AtomicBool::new(false),
+        wrapper_warning: Once::new(),
+        source,
+    }))
+}
+
+struct Custom {
+    source: Arc<dyn MessageSource>,
+    clock: Arc<dyn Clock>,
+    lacks_release: bool,
+    settlements: Settlements,
+    attempts: Mutex<AttemptCheck>,
+    /// True once a delivery has shown it.
+    wraps_engine: AtomicBool,
+    wrapper_warning: Once,
+}
+
+impl Custom {
+    fn accept(&self, Delivery { mut message, receipt }: Delivery) -> Delivery {
+        if message.received_at() == UNIX_EPOCH {
+            message = message.with_received_at(self.clock.wall());
+        }
+        if receipt.is_from_engine() {
+            if !self.wraps_engine.swap(true, Relaxed) {
+                self.check_wrapper(
+                    "capabilities",
+                    Method::Capabilities.is_default(|| self.source.capabilities()),
+                );
+                self.check_wrapper("release", self.lacks_release);
+            }
+        } else if self.attempts().note_delivery(&message, &receipt, self.clock.now()) {
+            tracing::warn!(
+                target: LOG, queue = self.queue_name(), id = message.id(), attempt = message.attempt(),
+                "retries do not raise the attempt, so a failing message is never dead-lettered; \
+                 let the source count each `Nack::Retry`, and set `Message::with_attempt` in `receive`"
+            );
+        }
+        Delivery { message, receipt }
+    }
+
+    /// Warns once if a wrapper has the default of a method that its inner source needs.
+    fn check_wrapper(&self, method: &str, is_default: bool) {
+        if is_default && self.wraps_engine.load(Relaxed) {
+            self.wrapper_warning.call_once(|| tracing::warn!(
+                target: LOG, queue = self.queue_name(),
+                "the source wraps another one, but does not forward `{}`, so leases may end during a call, and a \
+                 shutdown may leave messages in flight; implement `MessageSource::inner_source`", Escaped(method)
+            ));
+        }
+    }
+
+    fn attempts(&self) -> MutexGuard<'_, AttemptCheck> {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MessageSource for Custom {
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        Some(&*self.source)
+    }
+
+    /// A source without `release` has no buffer, so it stays within any limits.
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
+        self.source.set_prefetch(limits) || self.lacks_release
+    }
+
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        self.source.receive().map_ok(|delivery| self.accept(delivery)).boxed()
+    }
+
+    fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
+        let received = self.source.receive_batch(max);
+        received.map_ok(|batch| batch.into_iter().map(|delivery| self.accept(delivery)).collect()).boxed()
+    }
+
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
+        self.attempts().note_end(&receipt);
+        self.settlements.complete_one(self.source.ack(receipt))
+    }
+
+    fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
+        receipts.iter().for_each(|receipt| self.attempts().note_end(receipt));
+        self.settlements.complete(self.source.ack_batch(receipts)).boxed()
+    }
+
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
+        self.attempts().note_nack(&receipt, &nack, self.clock.now());
+        self.settlements.complete_one(self.source.nack(receipt, nack))
+    }
+
+    fn extend(&self, receipt: &Receipt) -> BoxFuture<'static, Result<()>> {
+        let (extended, is_default) = Method::Extend.observe(|| self.source.extend(receipt));
+        self.check_wrapper("extend", is_default);
+        extended
+    }
+
+    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+        receipts.iter().for_each(|receipt| self.attempts().note_end(receipt));
+        self.settlements.track(self.source.release_with(receipts)).boxed()
+    }
+
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async {
+            // A settlement that takes longer goes on, and reports its own result.
+            within(&*self.clock, SETTLING_LIMIT, self.settlements.until_ended()).await;
+            let (closed, is_default) = Method::Close.observe(|| self.source.close());
+            self.check_wrapper("close", is_default);
+            closed.await
+        })
+    }
+}

@@ -1,0 +1,150 @@
+//! The receipt of a delivery, and the tokens that a source keeps in it.
+
+use std::any::{Any, type_name};
+use std::cmp::Ordering;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::iter::successors;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use crate::error::{Error, ErrorKind, Result};
+
+/// Identifies one delivery. Settling uses it up, so a delivery is settled at most once.
+///
+/// [Your own source](crate::guide::writing_a_source) can keep the broker's token for the delivery in it:
+///
+/// ```
+/// use windlass::source::Receipt;
+///
+/// struct DeliveryTag(u64);
+///
+/// let receipt = Receipt::new().with_token(DeliveryTag(7)); // in `receive`
+/// let DeliveryTag(tag) = receipt.into_token()?; // in `ack` and `nack`
+/// assert_eq!(tag, 7);
+/// # Ok::<(), windlass::Error>(())
+/// ```
+pub struct Receipt {
+    number: u64,
+    /// The number of retries that a consumer ran during this delivery. The broker has not counted them.
+    retries: u32,
+    is_from_engine: bool,
+    /// The newest token. A list costs only a pointer in the receipts of an engine, which have none.
+    token: Option<Box<Token>>,
+}
+
+struct Token {
+    /// Receipts were released as unwind safe.
+    value: AssertUnwindSafe<Box<dyn Any + Send + Sync>>,
+    older: Option<Box<Token>>,
+}
+
+impl Receipt {
+    /// Creates a receipt that is unique in this process. For authors of a [`MessageSource`](super::MessageSource).
+    #[allow(clippy::new_without_default)]
+    pub fn new() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self { number: NEXT.fetch_add(1, Relaxed), retries: 0, is_from_engine: false, token: None }
+    }
+
+    /// Adds a value that settling will need. A wrapper can add its own, with another type, to the receipt of its inner source.
+    #[must_use]
+    pub fn with_token(mut self, token: impl Any + Send + Sync) -> Self {
+        self.token =
+            Some(Box::new(Token { value: AssertUnwindSafe(Box::new(token)), older: self.token.take() }));
+        self
+    }
+
+    /// Returns the newest token of the type `T`.
+    ///
+    /// # Errors
+    ///
+    /// `Stale` if there is none, as in the receipt of another kind of source.
+    pub fn token<T: Any>(&self) -> Result<&T> {
+        let mut tokens = successors(self.token.as_deref(), |token| token.older.as_deref());
+        tokens.find_map(|token| token.value.0.downcast_ref()).ok_or_else(missing_token::<T>)
+    }
+
+    /// Like [`token`](Self::token), but uses the receipt up.
+    ///
+    /// # Errors
+    ///
+    /// `Stale` if there is no token of the type `T`.
+    pub fn into_token<T: Any>(self) -> Result<T> {
+        let mut next = self.token;
+        while let Some(token) = next {
+            match token.value.0.downcast() {
+                Ok(value) => return Ok(*value),
+                Err(_) => next = token.older,
+            }
+        }
+        Err(missing_token::<T>())
+    }
+
+    pub(crate) fn of_engine() -> Self {
+        Self { is_from_engine: true, ..Self::new() }
+    }
+
+    /// Returns true if an engine has issued this receipt, or the one that is its token.
+    pub(super) fn is_from_engine(&self) -> bool {
+        let inner = self.token.as_ref().and_then(|token| token.value.0.downcast_ref::<Self>());
+        self.is_from_engine || inner.is_some_and(Self::is_from_engine)
+    }
+
+    #[cfg(feature = "conformance")]
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    pub(crate) fn retries(&self) -> u32 {
+        self.retries
+    }
+
+    pub(crate) fn count_retry(&mut self) {
+        self.retries = self.retries.saturating_add(1);
+    }
+}
+
+fn missing_token<T>() -> Error {
+    let text = format!(
+        "the receipt has no token of the type `{}`; ask for the type that `with_token` got, in the source that issued it",
+        type_name::<T>()
+    );
+    Error::new(ErrorKind::Stale, "read receipt").with_message(text)
+}
+
+impl fmt::Debug for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receipt").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
+impl PartialEq for Receipt {
+    fn eq(&self, other: &Self) -> bool {
+        self.number == other.number
+    }
+}
+
+impl Eq for Receipt {}
+
+impl PartialOrd for Receipt {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Receipt {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.number.cmp(&other.number)
+    }
+}
+
+impl Hash for Receipt {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.number.hash(hasher);
+    }
+}
