@@ -19,7 +19,7 @@ pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<V
         for_messages(trace, Fault::Concurrent, |_, _| has_second_instance),
         at_waits(trace, Fault::LeaseEnd, |_| true),
         for_messages(trace, Fault::Late, |message, seen| trace.may_be_late(message, &seen.queue)),
-        if has_second_instance { interruptions(trace) } else { Vec::new() },
+        if has_second_instance { interruptions(trace, Fault::Meanwhile) } else { Vec::new() },
         if has_second_instance { pairs(trace) } else { Vec::new() },
         for_messages(trace, Fault::AdjacentDuplicate, |_, _| true),
         for_messages(trace, Fault::Early, is_unordered_input),
@@ -30,6 +30,7 @@ pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<V
         at_publishes(trace, Fault::UnconfirmedPublish, &trace.after_publishes),
         at_waits(trace, Fault::Slow, |_| may_time_out),
         at_waits(trace, Fault::CutOff, |seen| may_time_out && !trace.has_order(&seen.queue)),
+        if has_second_instance && may_time_out { interruptions(trace, Fault::Overtaken) } else { Vec::new() },
     ];
     kinds.into_iter().filter(|faults| !faults.is_empty()).collect()
 }
@@ -86,10 +87,10 @@ fn partners(trace: &Trace, message: usize) -> Vec<usize> {
     others
 }
 
-fn interruptions(trace: &Trace) -> Vec<Fault> {
+fn interruptions(trace: &Trace, fault: fn(Site, usize) -> Fault) -> Vec<Fault> {
     let mut faults = Vec::new();
     for (site, message) in waits(trace) {
-        faults.extend(partners(trace, message).into_iter().map(|other| Fault::Meanwhile(site, other)));
+        faults.extend(partners(trace, message).into_iter().map(|other| fault(site, other)));
     }
     faults
 }

@@ -167,7 +167,7 @@ pub(super) fn open(world: &World, place: usize) {
     let site = world.lock().gates[place].site;
     if let Some(site) = site {
         let at = AtGate { world, place, site };
-        if at.crash() || at.end_lease() || at.interrupt() || at.slow_down() || at.cut_off() {
+        if at.crash() || at.end_lease() || at.interrupt() || at.slow_down() || at.cut_off() || at.overtake() {
             return;
         }
         at.fail_publish();

@@ -43,7 +43,9 @@ impl World {
     fn awaited_by(&self, state: &State, fault: Fault, number: usize) -> Option<usize> {
         let queue = &state.trace.messages[number].queue;
         match fault {
-            Fault::Meanwhile(Site::Call { message, .. }, other) | Fault::Together(message, other) => {
+            Fault::Meanwhile(Site::Call { message, .. }, other)
+            | Fault::Overtaken(Site::Call { message, .. }, other)
+            | Fault::Together(message, other) => {
                 (other == number && self.baseline.may_move(number, queue)).then_some(message)
             }
             Fault::Early(first) => {

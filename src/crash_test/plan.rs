@@ -53,6 +53,8 @@ pub(super) enum Fault {
     Slow(Site),
     /// Like `LeaseEnd` after a long time, and the call is cancelled.
     CutOff(Site),
+    /// Like `Meanwhile` after a long time, which ends a lock with a time limit.
+    Overtaken(Site, usize),
 }
 
 impl Fault {
@@ -75,6 +77,7 @@ impl Fault {
                 | Self::UnconfirmedPublish(_)
                 | Self::Slow(_)
                 | Self::CutOff(_)
+                | Self::Overtaken(..)
         )
     }
 }
@@ -136,6 +139,9 @@ fn parse_fault(text: &str) -> Option<Fault> {
         ("unconfirmed", site) => Fault::UnconfirmedPublish(parse_site(site)?),
         ("slow", &[message, call, wait]) => Fault::Slow(Site::Call { message, call, wait }),
         ("cut", &[message, call, wait]) => Fault::CutOff(Site::Call { message, call, wait }),
+        ("overtaken", &[message, call, wait, other]) => {
+            Fault::Overtaken(Site::Call { message, call, wait }, other)
+        }
         _ => return None,
     })
 }
@@ -169,6 +175,7 @@ impl fmt::Display for Plan {
             Fault::UnconfirmedPublish(site) => write!(f, ",unconfirmed-{site}"),
             Fault::Slow(site) => write!(f, ",slow-{site}"),
             Fault::CutOff(site) => write!(f, ",cut-{site}"),
+            Fault::Overtaken(site, other) => write!(f, ",overtaken-{site}.{other}"),
         })
     }
 }
@@ -190,7 +197,7 @@ mod tests {
     fn the_text_of_a_plan_is_read_back() {
         let text = "seed-7,duplicate-0,ack-1,concurrent-2,late-3,lease-0.1.2,crash-4.2.0,crash-9,meanwhile-0.1.2.3,\
                     together-0.1,adjacent-1,early-1,delayed-1,returned-1,shutdown-0.1.1,refused-3,unconfirmed-0.1.2,\
-                    slow-0.1.1,cut-0.1.1";
+                    slow-0.1.1,cut-0.1.1,overtaken-0.1.2.3";
         assert_eq!(Plan::parse(text).unwrap().to_string(), text);
         for wrong in ["", "7", "seed-x", "seed-1,", "seed-1,crash-1.2", "seed-1,lease-1", "seed-1,fire-1"] {
             assert_eq!(Plan::parse(wrong), None, "{wrong}");

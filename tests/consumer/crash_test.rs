@@ -1,5 +1,6 @@
 //! Tests of the crash test. `WINDLASS_CRASH_SEEDS` sets the number of seeds for the services that must pass.
 
+mod catalog;
 mod deployments;
 mod faults;
 mod handlers;

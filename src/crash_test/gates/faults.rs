@@ -39,12 +39,11 @@ impl AtGate<'_> {
         if !self.take_message_back(&mut state, &event) {
             return false;
         }
-        state.gates[self.place].opens_last = true;
         let token =
             state.gates[self.place].call.and_then(|call| state.calls.get(&call)?.cancellation.clone());
         drop(state);
         token.inspect(|token| token.cancel());
-        self.world.stand_still();
+        self.stand_still();
         true
     }
 
@@ -67,17 +66,30 @@ impl AtGate<'_> {
     }
 
     pub(super) fn interrupt(&self) -> bool {
+        self.pass_another_message(Fault::Meanwhile, "waits")
+    }
+
+    pub(super) fn overtake(&self) -> bool {
+        let wait = format!("stands still for {:?}", self.world.options.longest_delay);
+        if !self.pass_another_message(Fault::Overtaken, &wait) {
+            return false;
+        }
+        self.stand_still();
+        true
+    }
+
+    /// Lets the second instance handle the message that the plan names. `wait` describes what the first one does meanwhile.
+    fn pass_another_message(&self, fault: fn(Site, usize) -> Fault, wait: &str) -> bool {
         let mut state = self.world.lock();
         let Some(call) = state.gates[self.place].call else { return false };
-        let Some(other) = self.world.meet(&mut state, call, |other| Fault::Meanwhile(self.site, other), true)
-        else {
+        let Some(other) = self.world.meet(&mut state, call, |other| fault(self.site, other), true) else {
             return false;
         };
         let moment = state.describe_gate(self.place);
         state
             .trace
             .faults
-            .push(format!("A second instance handles {other} while the first one waits {moment}."));
+            .push(format!("A second instance handles {other} while the first one {wait} {moment}."));
         true
     }
 
@@ -87,16 +99,20 @@ impl AtGate<'_> {
             return false;
         }
         let moment = state.describe_gate(self.place);
-        state
-            .trace
-            .faults
-            .push(format!("The service stands still for {:?} {moment}.", self.world.options.longest_delay));
+        let delay = self.world.options.longest_delay;
+        state.trace.faults.push(format!("The service stands still for {delay:?} {moment}."));
+        drop(state);
+        self.stand_still();
+        true
+    }
+
+    fn stand_still(&self) {
+        let mut state = self.world.lock();
         state.gates[self.place].opens_last = true;
         // A loop may end at its own timeout.
         state.restart.expects_error = true;
         drop(state);
         self.world.stand_still();
-        true
     }
 
     /// Lets the publish fail that the gate belongs to. The gate opens anyway.
