@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 pub use controlled::ControlledClock;
 
 pub(crate) use calls::Asleep;
+pub(crate) use real_time::is_tokio_paused;
 pub(crate) use tasks::tracked;
 
 use crate::error::{Error, ErrorKind, Result};

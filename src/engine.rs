@@ -17,6 +17,7 @@ mod delayed;
 mod driver;
 mod dropped;
 mod fetch;
+mod guard;
 mod holds;
 #[cfg(any(
     feature = "bullmq",
@@ -42,10 +43,10 @@ mod settle;
 mod shared;
 mod state;
 mod sweep;
+mod wrapper;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -58,8 +59,10 @@ use self::reply::first_error;
 use self::shared::Shared;
 use crate::clock::Clock;
 use crate::error::{Chain, Result};
+use crate::message::Message;
 use crate::source::{
-    Capabilities, Delivery, Health, Internals, MessageSource, Nack, Prefetch, Receipt, Settlement,
+    Capabilities, Delivery, EngineState, Health, Internals, MessageSource, Nack, Prefetch, Receipt,
+    Settlement,
 };
 
 /// A [`MessageSource`] on top of a [`Driver`].
@@ -112,7 +115,6 @@ impl<D: Driver> MessageSource for Engine<D> {
 
     fn set_prefetch(&self, limits: Prefetch) -> bool {
         self.0.with(|state| state.budget.limits = limits);
-        self.0.streams.is_ordered.store(limits.ordered, Ordering::SeqCst);
         true
     }
 
@@ -128,7 +130,9 @@ impl<D: Driver> MessageSource for Engine<D> {
         Some(Internals {
             blockage: &self.0.blockage,
             lease_changes: &self.0.lease.changes,
+            state: &*self.0,
             streams: &self.0.streams,
+            is_wrapped: &self.0.wrapper.exists,
         })
     }
 
@@ -168,6 +172,18 @@ impl<D: Driver> MessageSource for Engine<D> {
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.0.close())
+    }
+}
+
+impl<D: Driver> EngineState for Shared<D> {
+    fn in_flight(&self, receipt: &Receipt) -> Option<Message> {
+        self.with(|state| state.buffer.message(receipt).cloned())
+    }
+
+    fn has_order(&self) -> bool {
+        self.capabilities.partitioned
+            || self.driver.has_single_consumer()
+            || self.with(|state| state.budget.limits.ordered)
     }
 }
 

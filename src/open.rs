@@ -17,6 +17,7 @@ pub use request::ConnectRequest;
 pub use schemes::register_scheme;
 
 use crate::broker::{Broker, Catalog, Deploy};
+use crate::clock::is_tokio_paused;
 use crate::connection::{ConnectionEvent, Credentials, Settings};
 use crate::drivers::common::dialer::Dialer;
 use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
@@ -196,7 +197,8 @@ impl Connector {
             None => None,
         };
         let compression = endpoint.compression;
-        let broker = Box::pin(connect(endpoint)).await.map_err(|error| clarity.conceal(error))?;
+        let connected = Box::pin(connect(endpoint)).await;
+        let broker = connected.map_err(|error| explain_paused_time(clarity.conceal(error)))?;
         if let Some(deploy) = deploy {
             broker.deploy_with(deploy);
         }
@@ -205,6 +207,17 @@ impl Connector {
         }
         Ok(broker.with_compression(compression))
     }
+}
+
+/// Paused time jumps to the end of each time limit, so the error of the driver would name a wrong cause.
+fn explain_paused_time(error: Error) -> Error {
+    if error.kind() != ErrorKind::Timeout || !is_tokio_paused() {
+        return error;
+    }
+    error.with_message(
+        "the time of tokio is paused, so a time limit ends before a server or a file can answer; remove `start_paused`, \
+         or use the memory broker",
+    )
 }
 
 impl fmt::Debug for Connector {

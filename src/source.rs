@@ -8,6 +8,7 @@ pub(crate) mod crashes;
 mod custom;
 mod dead_letter;
 pub(crate) mod defaults;
+mod drop_guard;
 mod internals;
 mod keeper;
 mod options;
@@ -32,7 +33,8 @@ pub use crate::renamed::NackReason;
 
 pub(crate) use background::BackgroundKeeper;
 pub(crate) use custom::adapt;
-pub(crate) use internals::{BeforeClose, Blockage, Internals, Streams, innermost};
+pub(crate) use drop_guard::DropGuard;
+pub(crate) use internals::{BeforeClose, Blockage, EngineState, Internals, Streams, innermost};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
@@ -68,7 +70,8 @@ pub trait MessageSource: Send + Sync + 'static {
     ///
     /// The other defaults then delegate to it, so leases are renewed and a shutdown closes it. Only
     /// [`receive_batch`](Self::receive_batch) and [`ack_batch`](Self::ack_batch) still call the wrapper's own `receive` and `ack`.
-    /// A wrapper must pass the receipts of that source on, and can [add a token](Receipt::with_token) to them.
+    /// A wrapper must pass the receipts of that source on, and can [add a token](Receipt::with_token) to them. So a source
+    /// around several others keeps this default, and forwards the other methods itself.
     fn inner_source(&self) -> Option<&dyn MessageSource> {
         None
     }
@@ -216,19 +219,19 @@ pub trait MessageSource: Send + Sync + 'static {
 
     /// Releases the source, and requeues these received messages ahead of the prefetched ones, to keep their order.
     ///
-    /// A consumer calls this, and not `release`. Default without an inner source: calls `nack` for each message, and then `release`.
+    /// A consumer calls this, and not `release`. Default: passes the messages to the inner source or, without one, to `nack`.
+    /// Then it calls `release`.
     ///
     /// # Errors
     ///
     /// Like [`release`](Self::release).
     fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
-        if let Some(inner) = self.inner_source() {
-            return inner.release_with(receipts);
-        }
         Box::pin(async move {
             let requeue = |receipt| self.nack(receipt, Nack::requeue_now("released"));
-            let requeued: Result<()> =
-                join_all(receipts.into_iter().map(requeue)).await.into_iter().collect();
+            let requeued = match self.inner_source() {
+                Some(inner) => inner.release_with(receipts).await,
+                None => join_all(receipts.into_iter().map(requeue)).await.into_iter().collect(),
+            };
             requeued.and(self.release().await)
         })
     }

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
@@ -16,4 +16,13 @@ pub(super) async fn sleep(duration: Duration) {
         drop(running);
     });
     let _ = ended.await;
+}
+
+/// Returns true if a test has paused the time of tokio, which then stands still while the real time passes.
+pub(crate) fn is_tokio_paused() -> bool {
+    let before = tokio::time::Instant::now();
+    let real = Instant::now();
+    // The limit is for simulators, in which the real time stands still, too.
+    let has_passed = (0..100_000).any(|_| Instant::now() > real);
+    has_passed && tokio::time::Instant::now() == before
 }

@@ -20,7 +20,7 @@ use super::LOG;
 use crate::backoff::Backoff;
 use crate::clock::tracked;
 use crate::message::Message;
-use crate::source::{BeforeClose, Cause, Health, MessageSource, Nack, Receipt, innermost, settle};
+use crate::source::{Cause, Health, MessageSource, Nack, Receipt, innermost, settle};
 
 /// The longest wait for the loop to go on or to end.
 const DECISION_LIMIT: Duration = Duration::from_secs(1);
@@ -57,16 +57,12 @@ struct Dropped {
 
 impl Exit {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
-        let exit = Arc::new(Self {
+        Arc::new(Self {
             source,
             state: Mutex::new(State::Running),
             has_dropped: AtomicBool::new(false),
             waiting: AtomicWaker::new(),
-        });
-        if let Some(engine) = innermost(&*exit.source).internals() {
-            engine.streams.add(Arc::downgrade(&exit) as _);
-        }
-        exit
+        })
     }
 
     /// Settles a message that this loop has dropped for the first time: now, or when it is known whether the loop goes on.
@@ -74,7 +70,7 @@ impl Exit {
         if self.source.health() == Health::Closed {
             return self.requeue(Some(receipt));
         }
-        let may_postpone = self.returns(message) > Some(0) && !self.has_order();
+        let may_postpone = self.may_postpone(message);
         let mut receipt = Some(receipt);
         let mut state = self.lock();
         let has_ended = matches!(*state, State::Ending);
@@ -120,14 +116,37 @@ impl Exit {
             State::Dropped(Dropped { message, receipt, .. }) => {
                 drop(state);
                 match receipt {
-                    Some(receipt) => self.postpone(&message, receipt),
+                    Some(receipt) => {
+                        drop(settle(&*self.source, Some(receipt), &self.postponement(&message).into()))
+                    }
                     None => self.warn_if_in_the_way(&message),
                 }
             }
         }
     }
 
-    fn postpone(&self, message: &Message, receipt: Receipt) {
+    /// Ends a loop that closes its source while it still holds this message, as before `return Err(..)`.
+    ///
+    /// The `receipt` has no tokens, so it goes past all wrappers.
+    pub(super) fn end_at(&self, message: &Message, receipt: Receipt) {
+        if matches!(replace(&mut *self.lock(), State::Ended), State::Ended) {
+            return;
+        }
+        let nack = if self.may_postpone(message) {
+            self.postponement(message)
+        } else {
+            self.warn_if_in_the_way(message);
+            Nack::requeue_now(Message::DROPPED)
+        };
+        drop(settle(innermost(&*self.source), Some(receipt), &nack.into()));
+    }
+
+    fn may_postpone(&self, message: &Message) -> bool {
+        self.returns(message) > Some(0) && !self.has_order()
+    }
+
+    /// Returns the nack that postpones a message, and warns.
+    fn postponement(&self, message: &Message) -> Nack {
         let grows = self.source.capabilities().retries_overtake;
         let delay = DELAYS.delay(self.returns(message).filter(|_| grows).unwrap_or(1), 0);
         tracing::warn!(
@@ -136,7 +155,7 @@ impl Exit {
              to retry and then dead-letter it, pass the result to `settle`"
         );
         let cause = Cause::new(Message::DROPPED).with_detail("a loop has ended at this message");
-        drop(settle(&*self.source, Some(receipt), &Nack::requeue_after(delay, cause).into()));
+        Nack::requeue_after(delay, cause)
     }
 
     /// Warns about a requeued message, unless this is known to be its first return.
@@ -185,18 +204,10 @@ impl Exit {
     /// Returns true if later messages must not overtake. In an SQS FIFO queue, a postponed message holds its group back.
     fn has_order(&self) -> bool {
         self.source.capabilities().partitioned
-            || innermost(&*self.source)
-                .internals()
-                .is_some_and(|engine| engine.streams.is_ordered.load(SeqCst))
+            || innermost(&*self.source).internals().is_some_and(|engine| engine.state.has_order())
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl BeforeClose for Exit {
-    fn before_close(&self) {
-        self.note_end();
     }
 }

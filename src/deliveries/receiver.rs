@@ -42,7 +42,7 @@ pub(super) struct Receiver {
 
 impl Receiver {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
-        let tracker = Arc::new(Tracker::new(source));
+        let tracker = Tracker::new(source);
         let outage = Outage::Unsuspected { failures: 0 };
         Self { tracker, rejecting: FuturesUnordered::new(), has_suspect: false, is_collecting: false, outage }
     }

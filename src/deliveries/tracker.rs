@@ -10,7 +10,10 @@ use super::LOG;
 use super::exit::Exit;
 use crate::backoff::Backoff;
 use crate::message::{Message, RecentMessages};
-use crate::source::{BackgroundKeeper, FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES};
+use crate::source::{
+    BackgroundKeeper, BeforeClose, EngineState, FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES, Receipt,
+    innermost,
+};
 
 /// The delays of a message that returns again and again. They are few, because RabbitMQ needs a queue for each.
 const DELAYS: Backoff =
@@ -42,8 +45,8 @@ struct Counts {
 }
 
 impl Tracker {
-    pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
-        Self {
+    pub(super) fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
+        let tracker = Arc::new(Self {
             keeper: BackgroundKeeper::new(Arc::clone(&source)),
             exit: Exit::new(Arc::clone(&source)),
             source,
@@ -53,7 +56,11 @@ impl Tracker {
             circling: AtomicU32::new(0),
             circlers: AtomicU32::new(0),
             has_checked_output: AtomicBool::new(false),
+        });
+        if let Some(engine) = innermost(&*tracker.source).internals() {
+            engine.streams.add(Arc::downgrade(&tracker) as _);
         }
+        tracker
     }
 
     pub(super) fn losses(&self, message: &Message) -> u32 {
@@ -154,5 +161,18 @@ impl Tracker {
 
     fn lock(&self) -> MutexGuard<'_, RecentMessages<Counts>> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl BeforeClose for Tracker {
+    fn before_close(&self, engine: &dyn EngineState) {
+        self.exit.note_end();
+        // If the loop holds several messages, nothing shows which of them has failed.
+        let held = self.keeper.lock().only_receipt().map(Receipt::duplicate);
+        if let Some(receipt) = held
+            && let Some(message) = engine.in_flight(&receipt)
+        {
+            self.exit.end_at(&message, receipt);
+        }
     }
 }

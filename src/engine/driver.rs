@@ -183,6 +183,12 @@ pub trait Driver: Send + Sync + 'static {
     #[doc(hidden)]
     fn note_drop(&self, _token: &Self::Token, _marked: &Message) {}
 
+    /// Returns true if the queue has a single active consumer, and so promises an order.
+    #[doc(hidden)]
+    fn has_single_consumer(&self) -> bool {
+        false
+    }
+
     #[doc(hidden)]
     fn lookout(&self) -> Option<Lookout<'_>> {
         None

@@ -74,23 +74,27 @@ impl<D: Driver> Shared<D> {
         state.fatal.clone().map_or(Ok(!state.recovery.is_paused()), Err)
     }
 
-    pub(super) fn deliver_one(&self, state: &mut Locked<'_, D>) -> Option<Delivery> {
+    pub(super) fn deliver_one(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Option<Delivery> {
         self.deliveries(state).next()
     }
 
-    pub(super) fn deliver_batch(&self, state: &mut Locked<'_, D>, max: usize) -> Option<Vec<Delivery>> {
+    pub(super) fn deliver_batch(
+        self: &Arc<Self>,
+        state: &mut Locked<'_, D>,
+        max: usize,
+    ) -> Option<Vec<Delivery>> {
         let mut batch = Vec::with_capacity(max.min(state.buffer.ready()));
         batch.extend(self.deliveries(state).take(max.max(1)));
         (!batch.is_empty()).then_some(batch)
     }
 
-    fn deliveries(&self, state: &mut Locked<'_, D>) -> impl Iterator<Item = Delivery> {
+    fn deliveries(self: &Arc<Self>, state: &mut Locked<'_, D>) -> impl Iterator<Item = Delivery> {
         let owns = self.ownership();
         let may_start = move |claim: &Claim<_>| owns(claim) && self.driver.set_in_use(&claim.token, true);
         let has_gap = self.gap();
         from_fn(move || {
             let delivery = if has_gap(state) { None } else { state.buffer.deliver(&may_start) };
-            delivery.inspect(|_| state.pace.count_received())
+            delivery.inspect(|_| state.pace.count_received()).map(|delivery| self.guard(delivery))
         })
     }
 

@@ -11,7 +11,7 @@ use super::shared::{Locked, Shared};
 use super::state::{Phase, State};
 use crate::clock::after;
 use crate::error::Result;
-use crate::source::Receipt;
+use crate::source::{DropGuard, Receipt};
 
 /// The time limits for completing all settlements, and for that together with closing the driver.
 const FLUSH_LIMIT: Duration = Duration::from_secs(4);
@@ -21,7 +21,10 @@ impl<D: Driver> Shared<D> {
     /// Stops the fetching, and requeues the messages of `receipts` and the buffer, unless a `receive` starts.
     pub(super) async fn release(self: &Arc<Self>, receipts: Vec<Receipt>) -> Result<()> {
         let released = self.with(|state| {
-            receipts.into_iter().for_each(|receipt| state.buffer.restore(receipt));
+            for receipt in &receipts {
+                DropGuard::disarm(receipt);
+                state.buffer.restore(receipt.duplicate());
+            }
             self.start_release(state)
         });
         self.limit("release", CALL_LIMIT * 2, released.map(first_error)).await
@@ -84,7 +87,7 @@ impl<D: Driver> Shared<D> {
     }
 
     async fn close_once(self: &Arc<Self>) -> Result<()> {
-        self.streams.announce_close();
+        self.streams.announce_close(&**self);
         self.with(|state| {
             if !state.is_closing() {
                 state.phase = Phase::Closing { error: None };

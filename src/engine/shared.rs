@@ -22,6 +22,7 @@ use super::lease::LeaseLength;
 use super::parallel::Parallel;
 use super::recovery::{Call, is_unreachable};
 use super::state::State;
+use super::wrapper::Wrapper;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::queue::is_dead_letter_queue;
@@ -54,6 +55,7 @@ pub(super) struct Shared<D: Driver> {
     /// Set by a look, until the next one or until messages arrive.
     pub(super) blockage: watch::Sender<Option<Blockage>>,
     pub(super) streams: Streams,
+    pub(super) wrapper: Wrapper,
     this: Weak<Self>,
 }
 
@@ -116,6 +118,7 @@ impl<D: Driver> Shared<D> {
             blockage: watch::Sender::default(),
             closed: OnceCell::new(),
             streams: Streams::default(),
+            wrapper: Wrapper::default(),
             this: Weak::clone(this),
         })
     }

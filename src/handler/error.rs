@@ -6,7 +6,7 @@ use std::fmt;
 use std::io;
 use std::time::Duration;
 
-use super::failure::{Failure, boxed, chain};
+use super::failure::{Failure, boxed, chain, context_of};
 use crate::error::{BoxError, Error, panic_text};
 
 /// The reason why a handler did not succeed. It decides what happens to the message.
@@ -116,7 +116,7 @@ impl HandlerError {
         Class::Terminal.with(error.into())
     }
 
-    /// Creates an error that retries the message.
+    /// Creates an error that retries the message, whatever its causes are. [`from_error`](Self::from_error) looks at them.
     pub fn failed(error: impl Into<BoxError>) -> Self {
         Class::Failed.with(error.into())
     }
@@ -184,7 +184,8 @@ impl HandlerError {
                 return Err(Some(own.clone()));
             }
         }
-        Err(None)
+        let context = context_of(error);
+        context.and_then(Self::failure).map(Failure::class).ok_or_else(|| context.cloned())
     }
 
     /// Returns true if the chain has a `HandlerError` that leads to another delivery. `None` if it has none at all.

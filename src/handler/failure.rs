@@ -8,7 +8,7 @@ use std::iter::successors;
 use std::mem::replace;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::error::Class;
+use super::error::{Class, HandlerError};
 use crate::error::{BoxError, Escaped};
 
 /// The error inside a [`HandlerError`](super::HandlerError).
@@ -29,7 +29,7 @@ impl Failure {
         self.0.1.downcast_ref().map_or(&*self.0.1, |Anyhow(error)| &**error)
     }
 
-    /// Returns the error or the first of its causes that has the type `E`.
+    /// Returns the error or the first of its causes that has the type `E`. A `context` of anyhow is only text here.
     ///
     /// ```
     /// use std::io;
@@ -129,6 +129,11 @@ pub(super) fn boxed(mut error: impl Into<BoxError> + 'static) -> BoxError {
 /// Moves an error of anyhow into a box. Leaves errors of other types as they are.
 fn take_anyhow(error: &mut dyn Any) -> Option<BoxError> {
     Some(Box::new(Anyhow(replace(error.downcast_mut()?, anyhow::Error::msg("moved")))))
+}
+
+/// Returns the `HandlerError` that an error of anyhow has as a context. Its chain shows only the text of a context.
+pub(super) fn context_of<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a HandlerError> {
+    error.downcast_ref::<Anyhow>()?.0.downcast_ref()
 }
 
 /// Returns an error and its causes.

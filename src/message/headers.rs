@@ -131,7 +131,6 @@ impl HeaderValue {
     }
 
     /// Returns text if the bytes are UTF-8.
-    #[allow(dead_code)] // only some drivers need it
     pub(crate) fn text_or_bytes(bytes: &[u8]) -> Self {
         str::from_utf8(bytes).map_or_else(|_| Bytes::copy_from_slice(bytes).into(), Self::from)
     }

@@ -4,20 +4,22 @@
 
 mod attempts;
 mod completion;
+mod failures;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryFutureExt};
 
 use self::attempts::AttemptCheck;
 use self::completion::Settlements;
+use self::failures::Failures;
 use super::defaults::{Method, relies_on_defaults};
-use super::{Delivery, MessageSource, Nack, Prefetch, Receipt, lease_without_extend};
+use super::{Delivery, DropGuard, MessageSource, Nack, Prefetch, Receipt, innermost, lease_without_extend};
 use crate::clock::{Clock, within};
-use crate::error::{Escaped, Result};
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 const LOG: &str = "windlass::source";
 
@@ -34,10 +36,14 @@ pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSou
     if allows_trials && source.capabilities().lease.is_some() && lacks_extend() {
         return Err(lease_without_extend().with_context("queue", source.queue_name()));
     }
+    if let Some(engine) = innermost(&*source).internals() {
+        engine.is_wrapped.store(true, Relaxed);
+    }
     Ok(Arc::new(Custom {
         lacks_release: allows_trials && Method::Release.is_default(|| source.release()),
         clock: source.clock(),
         settlements: Settlements::new(&*source),
+        failures: Failures::new(&*source),
         attempts: Mutex::default(),
         wraps_engine: AtomicBool::new(false),
         wrapper_warning: Once::new(),
@@ -50,6 +56,7 @@ struct Custom {
     clock: Arc<dyn Clock>,
     lacks_release: bool,
     settlements: Settlements,
+    failures: Failures,
     attempts: Mutex<AttemptCheck>,
     /// True once a delivery has shown it.
     wraps_engine: AtomicBool,
@@ -57,7 +64,11 @@ struct Custom {
 }
 
 impl Custom {
-    fn accept(&self, Delivery { mut message, receipt }: Delivery) -> Delivery {
+    fn accept(&self, Delivery { mut message, receipt }: Delivery) -> Result<Delivery> {
+        if !DropGuard::disarm(&receipt) && self.is_foreign(&receipt) {
+            drop(self.nack(receipt, Nack::requeue_now("invalid_source")));
+            return Err(foreign_receipt().with_context("queue", self.queue_name()));
+        }
         if message.received_at() == UNIX_EPOCH {
             message = message.with_received_at(self.clock.wall());
         }
@@ -76,7 +87,13 @@ impl Custom {
                  let the source count each `Nack::Retry`, and set `Message::with_attempt` in `receive`"
             );
         }
-        Delivery { message, receipt }
+        Ok(Delivery { message, receipt })
+    }
+
+    /// Returns true if the inner source is an engine that does not know this receipt, and so cannot renew its lease.
+    fn is_foreign(&self, receipt: &Receipt) -> bool {
+        let inner = innermost(&*self.source);
+        inner.internals().is_some() && !inner.set_in_use(receipt, true)
     }
 
     /// Warns once if a wrapper has the default of a method that its inner source needs.
@@ -85,7 +102,8 @@ impl Custom {
             self.wrapper_warning.call_once(|| tracing::warn!(
                 target: LOG, queue = self.queue_name(),
                 "the source wraps another one, but does not forward `{}`, so leases may end during a call, and a \
-                 shutdown may leave messages in flight; implement `MessageSource::inner_source`", Escaped(method)
+                 shutdown may leave messages in flight; implement `MessageSource::inner_source` or, around several \
+                 sources, forward `capabilities`, `extend`, `release` and `close`", Escaped(method)
             ));
         }
     }
@@ -93,6 +111,13 @@ impl Custom {
     fn attempts(&self) -> MutexGuard<'_, AttemptCheck> {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn foreign_receipt() -> Error {
+    Error::new(ErrorKind::Invalid, "receive").with_message(
+        "the source has returned a receipt that its `inner_source` has not issued; a source with several inner ones, or with \
+         receipts of its own, must implement `capabilities`, `extend`, `release` and `close` instead of `inner_source`",
+    )
 }
 
 impl MessageSource for Custom {
@@ -106,12 +131,14 @@ impl MessageSource for Custom {
     }
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
-        self.source.receive().map_ok(|delivery| self.accept(delivery)).boxed()
+        Box::pin(async { self.accept(self.failures.pace(|| self.source.receive()).await?) })
     }
 
     fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
-        let received = self.source.receive_batch(max);
-        received.map_ok(|batch| batch.into_iter().map(|delivery| self.accept(delivery)).collect()).boxed()
+        Box::pin(async move {
+            let batch = self.failures.pace(|| self.source.receive_batch(max)).await?;
+            batch.into_iter().map(|delivery| self.accept(delivery)).collect()
+        })
     }
 
     fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {

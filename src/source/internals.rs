@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 
-use super::MessageSource;
+use super::{MessageSource, Receipt};
+use crate::message::Message;
 
 /// The private interface of an engine. Other crates cannot name it.
 ///
@@ -17,7 +18,19 @@ pub struct Internals<'a> {
     pub(crate) blockage: &'a watch::Sender<Option<Blockage>>,
     /// Notifies when the length of the lease in the capabilities has changed.
     pub(crate) lease_changes: &'a watch::Sender<()>,
+    pub(crate) state: &'a dyn EngineState,
     pub(crate) streams: &'a Streams,
+    /// Once this is true, each receipt gets a [`DropGuard`](super::DropGuard).
+    pub(crate) is_wrapped: &'a AtomicBool,
+}
+
+/// Reads the state of an engine. Each method takes its lock.
+pub(crate) trait EngineState: Sync {
+    /// Returns the message of a receipt, unless it is settled.
+    fn in_flight(&self, receipt: &Receipt) -> Option<Message>;
+
+    /// Returns true if later messages must not overtake a requeued one.
+    fn has_order(&self) -> bool;
 }
 
 /// Returns the source behind all wrappers.
@@ -25,17 +38,15 @@ pub(crate) fn innermost(source: &dyn MessageSource) -> &dyn MessageSource {
     source.inner_source().map_or(source, innermost)
 }
 
-/// The state that an engine shares with its streams.
+/// The streams of an engine.
 #[derive(Default)]
 pub(crate) struct Streams {
-    /// True while the prefetch is [ordered](super::Prefetch::ordered).
-    pub(crate) is_ordered: AtomicBool,
     open: Mutex<Vec<Weak<dyn BeforeClose>>>,
 }
 
 /// Has a settlement to start before the engine requeues all messages.
 pub(crate) trait BeforeClose: Send + Sync {
-    fn before_close(&self);
+    fn before_close(&self, engine: &dyn EngineState);
 }
 
 impl Streams {
@@ -46,9 +57,9 @@ impl Streams {
     }
 
     /// Must be called without the lock of the engine.
-    pub(crate) fn announce_close(&self) {
+    pub(crate) fn announce_close(&self, engine: &dyn EngineState) {
         let open = take(&mut *self.lock());
-        open.iter().filter_map(Weak::upgrade).for_each(|stream| stream.before_close());
+        open.iter().filter_map(Weak::upgrade).for_each(|stream| stream.before_close(engine));
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<dyn BeforeClose>>> {

@@ -149,6 +149,11 @@ impl Keeper {
         Some(self.entries.remove(id.slot).receipt)
     }
 
+    /// Returns the receipt if there is exactly one delivery.
+    pub(crate) fn only_receipt(&self) -> Option<&Receipt> {
+        self.entries.iter().next().filter(|_| self.entries.len() == 1).map(|(_, entry)| &entry.receipt)
+    }
+
     /// Parks the new deliveries that have not started.
     pub(crate) fn park_new(&mut self) {
         while let Some(id) = self.new.pop() {

@@ -61,8 +61,12 @@ impl Receipt {
     ///
     /// `Stale` if there is none, as in the receipt of another kind of source.
     pub fn token<T: Any>(&self) -> Result<&T> {
+        self.find_token().ok_or_else(missing_token::<T>)
+    }
+
+    pub(super) fn find_token<T: Any>(&self) -> Option<&T> {
         let mut tokens = successors(self.token.as_deref(), |token| token.older.as_deref());
-        tokens.find_map(|token| token.value.0.downcast_ref()).ok_or_else(missing_token::<T>)
+        tokens.find_map(|token| token.value.0.downcast_ref())
     }
 
     /// Like [`token`](Self::token), but uses the receipt up.
@@ -83,6 +87,11 @@ impl Receipt {
 
     pub(crate) fn of_engine() -> Self {
         Self { is_from_engine: true, ..Self::new() }
+    }
+
+    /// Returns a second receipt for this delivery, without tokens. An engine accepts the one that is settled first.
+    pub(crate) fn duplicate(&self) -> Self {
+        Self { token: None, ..*self }
     }
 
     /// Returns true if an engine has issued this receipt, or the one that is its token.

@@ -112,3 +112,12 @@ async fn errors_keep_their_effect_in_anyhow_without_a_context() {
         assert_eq!(through_anyhow(error).await.name(), name);
     }
 }
+
+#[tokio::test]
+async fn an_error_keeps_its_effect_as_a_context_of_anyhow() {
+    let delay = std::time::Duration::from_secs(7);
+    for context in [HandlerError::terminal("declined"), HandlerError::later(delay)] {
+        let error = through_anyhow(anyhow::Error::from(Status(429)).context(context.clone())).await;
+        assert_eq!((error.name(), error.retry_after()), (context.name(), context.retry_after()));
+    }
+}

@@ -108,6 +108,22 @@ async fn a_loop_gets_past_the_message_at_which_it_breaks_and_closes_its_source()
 }
 
 #[tokio::test]
+async fn a_loop_gets_past_the_message_that_it_holds_when_it_closes_its_source() {
+    assert_gets_past(async |source| {
+        let mut deliveries = source.clone().deliveries();
+        while let Some(delivery) = deliveries.try_next().await? {
+            if let Err(error) = work(&delivery) {
+                source.close().await?;
+                return Err(error);
+            }
+            delivery.ack().await?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_concurrent_loop_postpones_only_the_message_that_has_failed() {
     assert_gets_past(async |source| {
         let clock = &source.clock();

@@ -19,4 +19,5 @@ mod refusals;
 mod rules;
 #[path = "../support/mod.rs"]
 mod support;
+mod wrapper_mistakes;
 mod wrappers;

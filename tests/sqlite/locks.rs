@@ -77,3 +77,14 @@ async fn busy_brokers_leave_room_for_the_writes_of_the_application() {
     is_done.store(true, Ordering::Relaxed);
     bounded("the publishers end", floods.join_all()).await;
 }
+
+#[tokio::test]
+async fn a_timeout_in_paused_time_names_that_cause() {
+    let (file, broker) = set_up().await;
+    broker.close().await.unwrap();
+    // Without this lock, the answer could be faster than the jump of the time.
+    let application = file.connect();
+    application.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE").unwrap();
+    tokio::time::pause();
+    assert_fails(windlass::open(&file.url()).await, Timeout, "remove `start_paused`");
+}

@@ -99,6 +99,10 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
 
     fn note_drop(&self, _: &Self::Token, _marked: &Message) {}
 
+    fn has_single_consumer(&self) -> bool {
+        false
+    }
+
     fn is_lost(&self, _: &Self::Token) -> bool {
         false
     }
@@ -179,6 +183,10 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn note_drop(&self, token: &D::Token, marked: &Message) {
         self.0.note_drop(token, marked);
+    }
+
+    fn has_single_consumer(&self) -> bool {
+        self.0.has_single_consumer()
     }
 
     fn is_worth_repeating(&self, error: &Error) -> bool {

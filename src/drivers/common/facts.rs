@@ -164,6 +164,7 @@ impl BrokerFacts {
         has_dead_letter_brokers: true,
         check_name: kafka::check_name,
         returning: Returning { leaves_no_mark: true, ..Returning::OVERTAKING },
+        header_format: HeaderFormat::Kafka,
         live: live::KAFKA,
         ..Self::new("kafka")
     };

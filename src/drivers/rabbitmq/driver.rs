@@ -203,6 +203,11 @@ impl BuiltinDriver for RabbitDriver {
         self.wait_until(|open| !open.pushed.is_empty()).await;
     }
 
+    fn has_single_consumer(&self) -> bool {
+        let tenure = self.lock().as_ref().map(|open| open.reading.tenure);
+        !matches!(tenure, Some(Tenure::Free | Tenure::Anchored)) && self.setup().profile.may_be_single()
+    }
+
     fn is_lost(&self, token: &Token) -> bool {
         self.with(token, |_| ()).is_err()
     }

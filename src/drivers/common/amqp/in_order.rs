@@ -48,4 +48,8 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
     fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
         self.0.nack(receipt, nack)
     }
+
+    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+        self.0.release_with(receipts)
+    }
 }

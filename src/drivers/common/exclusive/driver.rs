@@ -138,6 +138,10 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
         self.inner.note_drop(token, marked);
     }
 
+    fn has_single_consumer(&self) -> bool {
+        self.inner.has_single_consumer()
+    }
+
     fn is_lost(&self, (token, term): &Self::Token) -> bool {
         *term != self.term_number() || self.inner.is_lost(token)
     }

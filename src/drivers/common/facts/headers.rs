@@ -13,6 +13,8 @@ pub(crate) enum HeaderFormat {
     Amqp10,
     /// As `engine::json` describes.
     Json,
+    /// Like `Json`, but the broker cannot tell bytes from text.
+    Kafka,
 }
 
 impl HeaderFormat {
@@ -40,6 +42,8 @@ impl HeaderFormat {
     fn convert_value(self, value: &HeaderValue) -> HeaderValue {
         use HeaderValue::{Bytes, Decimal, F32, F64, I8, I16, I32, List, RawText, Table, U8, U16, U32};
         match (value, self) {
+            (Bytes(bytes) | RawText(bytes), Self::Kafka) => HeaderValue::text_or_bytes(bytes),
+            (_, Self::Kafka) => Self::Json.convert_value(value),
             (Decimal { scale, value }, _) => F64(f64::from(*value) / 10_f64.powi((*scale).into())),
             (RawText(bytes), _) => Bytes(bytes.clone()),
             (List(list), _) => List(list.iter().map(|value| self.convert_value(value)).collect()),

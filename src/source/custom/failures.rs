@@ -1,0 +1,70 @@
+//! Spaces out the calls of a `receive` that keeps failing, and logs its errors.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+
+use super::LOG;
+use crate::backoff::Backoff;
+use crate::clock::{Clock, after};
+use crate::error::{Chain, Error, Escaped, Result};
+use crate::source::MessageSource;
+
+const PAUSES: Backoff =
+    Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
+
+/// The transient errors of one source since its last message.
+pub(super) struct Failures {
+    queue: String,
+    clock: Arc<dyn Clock>,
+    last_pause: Mutex<Option<Pause>>,
+}
+
+#[derive(Clone, Copy)]
+struct Pause {
+    /// Counts from 1. Workers that fail together cause one pause.
+    number: u32,
+    end: Instant,
+}
+
+impl Failures {
+    pub(super) fn new(source: &dyn MessageSource) -> Self {
+        Self { queue: source.queue_name().into(), clock: source.clock(), last_pause: Mutex::default() }
+    }
+
+    /// Receives after the current pause.
+    pub(super) async fn pace<'a, T>(&self, receive: impl FnOnce() -> BoxFuture<'a, Result<T>>) -> Result<T> {
+        let pause = self.lock().filter(|pause| self.clock.now() < pause.end);
+        if let Some(pause) = pause {
+            self.clock.sleep_until(pause.end).await;
+        }
+        let received = receive().await;
+        match &received {
+            Err(error) if error.is_transient() => self.begin_pause(error),
+            _ => *self.lock() = None,
+        }
+        received
+    }
+
+    fn begin_pause(&self, error: &Error) {
+        let now = self.clock.now();
+        let mut last = self.lock();
+        if last.is_some_and(|pause| now < pause.end) {
+            return;
+        }
+        let number = last.map_or(1, |pause| pause.number.saturating_add(1));
+        *last = Some(Pause { number, end: after(now, PAUSES.delay(number, 0)) });
+        drop(last);
+        if number.is_power_of_two() {
+            tracing::warn!(
+                target: LOG, queue = self.queue, in_a_row = number, error = %Escaped(Chain(error)),
+                "the source could not receive, and is called again after a pause"
+            );
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Pause>> {
+        self.last_pause.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
