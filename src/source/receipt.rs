@@ -24,6 +24,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// assert_eq!(tag, 7);
 /// # Ok::<(), windlass::Error>(())
 /// ```
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Receipt {
     number: u64,
     /// The number of retries that a consumer ran during this delivery. The broker has not counted them.
@@ -132,28 +133,27 @@ impl fmt::Debug for Receipt {
     }
 }
 
-impl PartialEq for Receipt {
-    fn eq(&self, other: &Self) -> bool {
-        self.number == other.number
+/// All tokens are equal, because the number tells receipts apart.
+impl PartialEq for Token {
+    fn eq(&self, _: &Self) -> bool {
+        true
     }
 }
 
-impl Eq for Receipt {}
+impl Eq for Token {}
 
-impl PartialOrd for Receipt {
+impl PartialOrd for Token {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Receipt {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.number.cmp(&other.number)
+impl Ord for Token {
+    fn cmp(&self, _: &Self) -> Ordering {
+        Ordering::Equal
     }
 }
 
-impl Hash for Receipt {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.number.hash(hasher);
-    }
+impl Hash for Token {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
