@@ -26,7 +26,7 @@ impl<const EXISTING: bool> Harness for OnNats<EXISTING> {
     async fn set_up(case: &'static str) -> Result<Self> {
         let nats = Nats::start().await;
         // These cases wait for the end of a lease.
-        let waits = ["_lease", "lost_connection", "never_returns", "does_not_undo"]
+        let waits = ["_lease", "lost_connection", "never_returns", "does_not_undo", "all_kinds"]
             .iter()
             .any(|part| case.contains(part));
         let lease = Duration::from_secs(if waits { 4 } else { 60 });
