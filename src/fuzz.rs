@@ -23,7 +23,7 @@ mod protobuf;
 #[cfg(test)]
 mod tests;
 
-pub use crate::drivers::common::fuzz::Parser;
+pub use crate::drivers::fuzzing::Parser;
 
 /// Defines a constant and two tests for each parser.
 macro_rules! parsers {

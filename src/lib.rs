@@ -112,6 +112,7 @@ pub mod inbox;
 pub mod message;
 #[cfg(feature = "metrics")]
 pub mod metrics;
+mod network;
 mod open;
 mod operations;
 #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]

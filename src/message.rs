@@ -1,5 +1,7 @@
 //! Messages and their headers.
 
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+pub(crate) mod amqp;
 mod conversions;
 #[cfg(feature = "json")]
 pub(crate) mod field;

@@ -4,7 +4,6 @@
 mod deployment;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod passwords;
 mod request;
 mod schemes;
 
@@ -19,10 +18,10 @@ pub use schemes::register_scheme;
 use crate::broker::{Broker, Catalog, Deploy};
 use crate::clock::is_tokio_paused;
 use crate::connection::{ConnectionEvent, Credentials, Settings};
-use crate::drivers::common::dialer::Dialer;
-use crate::drivers::common::endpoint::{Endpoint, GetCredentials, OnEvent};
-use crate::drivers::common::url::{Dialect, split_scheme};
+use crate::drivers::connecting::dialer::Dialer;
+use crate::drivers::connecting::endpoint::{Endpoint, GetCredentials, OnEvent};
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::{Dialect, split_scheme};
 use crate::precompiled::Precompiled;
 
 /// Connects to the broker of this URL. Tries for up to 30 s while the broker does not answer.

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::{Admin, Deployment, Hidden};
 use crate::clock::{Clock, within};
 use crate::connection::Verify;
-use crate::drivers::common::tls::{self, Trust};
 use crate::error::{BoxError, Chain, Error, ErrorKind, Result};
+use crate::network::tls::{self, Trust};
 
 /// The largest answer. The description of a queue lists all its consumers.
 const MAX_ANSWER_BYTES: usize = 16 * 1024 * 1024;

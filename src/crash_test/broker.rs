@@ -14,7 +14,7 @@ use super::gates::{Stop, pass, stop_if_crashed};
 use super::plan::Fault;
 use super::world::{InstanceId, State, World};
 use crate::clock::{Clock, after};
-use crate::drivers::common::driver::AsDriver;
+use crate::drivers::contract::driver::AsDriver;
 use crate::engine::{Action, Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::memory::{Interceptor, MemoryDriver};

@@ -26,13 +26,13 @@ mod wire;
 
 #[cfg(feature = "json")]
 pub(crate) use self::message::{export, import};
-pub use crate::drivers::common::amqp::Properties;
+pub use crate::message::amqp::Properties;
 
 use self::backend::Amqp10Backend;
 use self::connection::Server;
 use crate::broker::Broker;
-use crate::drivers::common::backend::BuiltinBackend;
-use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::contract::backend::BuiltinBackend;
 use crate::error::Result;
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {

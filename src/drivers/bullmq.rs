@@ -29,7 +29,7 @@ pub(crate) use publisher::{export, import};
 
 use crate::broker::Broker;
 use crate::connection::Compression;
-use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 
 const LOG: &str = "windlass::bullmq";

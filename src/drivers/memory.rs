@@ -31,13 +31,13 @@ pub(crate) use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, until};
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend};
-use crate::drivers::common::driver::AsDriver;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::invalid;
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend};
+use crate::drivers::contract::driver::AsDriver;
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::network::url::invalid;
 use crate::queue::dead_letter_queue;
 use crate::source::MessageSource;
 

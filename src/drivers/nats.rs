@@ -39,7 +39,7 @@ pub(crate) use self::message::{export, import};
 use self::options::Options;
 pub(crate) use self::options::join_urls;
 use crate::broker::Broker;
-use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
 
 const LOG: &str = "windlass::nats";

@@ -42,10 +42,10 @@ use self::message::Token;
 use self::options::Options;
 use crate::broker::Broker;
 use crate::connection::Settings;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::{Clarity, Dialect, invalid, split_scheme};
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
+use crate::network::url::{Clarity, Dialect, invalid, split_scheme};
 use crate::precompiled::Precompiled;
 
 /// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](self#migrate) an older

@@ -28,11 +28,11 @@ use std::time::Duration;
 pub(crate) use self::fields::{export, import};
 use crate::broker::Broker;
 use crate::connection::{Settings, Tls};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::redis::options::{DEFAULT_LEASE, Forms, Options};
-use crate::drivers::common::tls::Trust;
-use crate::drivers::common::url::{Dialect, split_scheme};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::redis_client::options::{DEFAULT_LEASE, Forms, Options};
 use crate::error::Result;
+use crate::network::tls::Trust;
+use crate::network::url::{Dialect, split_scheme};
 use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::redis";

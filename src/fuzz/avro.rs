@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::codec::ConfluentAvro;
-use crate::drivers::common::fuzz::{Parser, join, numbered};
+use crate::drivers::fuzzing::{Parser, join, numbered};
 
 pub(super) const RECORD: Parser = Parser { check, samples, extremes };
 

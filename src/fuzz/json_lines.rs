@@ -1,6 +1,6 @@
 //! Fuzzes one line of JSON Lines.
 
-use crate::drivers::common::fuzz::{Parser, assert_same, join, must, numbered};
+use crate::drivers::fuzzing::{Parser, assert_same, join, must, numbered};
 use crate::json_lines::{read, write};
 
 pub(super) const LINE: Parser = Parser { check, samples, extremes };

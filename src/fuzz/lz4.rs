@@ -7,7 +7,7 @@ use lz4_flex::compress_prepend_size;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
 
 use crate::codec::{Codec, Lz4, Raw};
-use crate::drivers::common::fuzz::{Parser, join, must};
+use crate::drivers::fuzzing::{Parser, join, must};
 use crate::message::Message;
 
 pub(super) const BODY: Parser = Parser { check, samples, extremes };

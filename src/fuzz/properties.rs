@@ -1,6 +1,6 @@
 //! Fuzzes the properties that drivers store as JSON.
 
-use crate::drivers::common::fuzz::{self, Parser, assert_same, join, must, numbered};
+use crate::drivers::fuzzing::{self, Parser, assert_same, join, must, numbered};
 use crate::engine::json;
 use crate::message::Message;
 use crate::source::DeadLetter;
@@ -24,7 +24,7 @@ fn check(input: &[u8]) -> Option<()> {
 
 fn samples() -> Vec<Vec<u8>> {
     let letter = r#"{"headers":{"windlass-cause":"a","windlass-attempts":3,"windlass-dead-lettered-at":{"$timestamp":7}}}"#;
-    vec![fuzz::PROPERTIES.into(), letter.into(), "null".into()]
+    vec![fuzzing::PROPERTIES.into(), letter.into(), "null".into()]
 }
 
 fn extremes() -> Vec<Vec<u8>> {

@@ -1,7 +1,7 @@
 //! Fuzzes the outline of `.proto` files.
 
 use crate::codec::ConfluentProtobuf;
-use crate::drivers::common::fuzz::{Parser, join};
+use crate::drivers::fuzzing::{Parser, join};
 
 pub(super) const OUTLINE: Parser = Parser { check, samples, extremes };
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use super::{Connector, invalid, schemes};
 use crate::admin::{Admin, Deployment, Scope};
 use crate::broker::Deploy;
-use crate::drivers::common::dialer::Dialer;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::Url;
+use crate::drivers::connecting::dialer::Dialer;
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
+use crate::network::url::Url;
 use crate::queue::is_dead_letter_queue;
 
 impl Connector {

@@ -4,10 +4,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ConnectRequest, invalid, schemes};
 use crate::connection::Settings;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::fuzz::{Parser, join, must, numbered};
-use crate::drivers::common::url::{Dialect, Url, split_scheme};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::fuzzing::{Parser, join, must, numbered};
 use crate::error::{Chain, Result};
+use crate::network::url::{Dialect, Url, split_scheme};
 
 pub(crate) const URL: Parser = Parser { check, samples, extremes };
 

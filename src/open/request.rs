@@ -5,11 +5,11 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::passwords::{HIDDEN, Passwords};
 use crate::connection::{ConnectionEvent, Credentials, Tls};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::{Clarity, Dialect, Url};
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Escaped, Result};
+use crate::network::passwords::{HIDDEN, Passwords};
+use crate::network::url::{Clarity, Dialect, Url};
 use crate::precompiled::Precompiled;
 
 const LOG: &str = "windlass::broker::connect";

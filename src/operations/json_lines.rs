@@ -48,7 +48,6 @@
 mod headers;
 mod import;
 mod lines;
-mod native;
 
 use std::borrow::Cow;
 
@@ -63,9 +62,10 @@ pub use import::{Import, Imported};
 #[cfg(feature = "dashboard")]
 pub(super) use headers::write_value;
 
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-use crate::drivers::common::amqp::Properties;
+use crate::drivers::exports;
 use crate::error::{Error, ErrorKind, Result};
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+use crate::message::amqp::Properties;
 use crate::message::{Message, Route};
 
 const VERSION: u32 = 1;
@@ -127,7 +127,7 @@ pub fn write(message: &Message) -> String {
         correlation_id: message.correlation_property().map(Into::into),
         route: message.route().cloned().map(|Route { exchange, key }| LineRoute { exchange, key }),
         amqp: Amqp::of(message).filter(|amqp| *amqp != Amqp::default()),
-        headers: headers::write(&native::export(message)),
+        headers: headers::write(&exports::export(message)),
         body: text.map(Into::into),
         body_base64: text.is_none().then(|| STANDARD.encode(message.body())),
     };
@@ -204,7 +204,7 @@ impl Line<'_> {
             .map(|route| Route::new(route.exchange, route.key))
             .into_iter()
             .fold(message, Message::with_route);
-        native::import(self.amqp.into_iter().fold(message, Amqp::add_to))
+        exports::import(self.amqp.into_iter().fold(message, Amqp::add_to)).map_err(invalid)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Keeps the properties that only RabbitMQ has in a header, while a message is in an outbox.
 
-use crate::drivers::common::amqp::Properties;
+use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message};
 
 const HEADER: &str = "windlass-amqp";

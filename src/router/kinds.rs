@@ -29,7 +29,7 @@ fn routing_key(message: &Message) -> Option<Cow<'_, str>> {
 
 pub(super) fn of_broker(message: &Message) -> Kind<'_> {
     #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-    if let Some(crate::drivers::common::amqp::Properties { kind: Some(kind), .. }) = message.metadata()
+    if let Some(crate::message::amqp::Properties { kind: Some(kind), .. }) = message.metadata()
         && !kind.is_empty()
     {
         return Ok(kind.into());

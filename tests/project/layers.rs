@@ -3,17 +3,40 @@ use std::path::{Path, PathBuf};
 
 /// Modules import only from their own layer and the layers above it. Drivers never import each other.
 const LAYERS: [&[&str]; 7] = [
-    &["backoff", "clock", "codec", "error", "exporters", "message", "precompiled", "queue"],
-    &["broker", "connection", "source"],
+    &[
+        "backoff",
+        "clock",
+        "codec",
+        "connection",
+        "error",
+        "exporters",
+        "message",
+        "network",
+        "precompiled",
+        "queue",
+    ],
+    &["broker", "source"],
     &["consumer", "deliveries", "handler"],
     &["engine"],
-    &["common"],
+    &[
+        "connecting",
+        "contract",
+        "exclusive",
+        "fuzzing",
+        "memo",
+        "publishing",
+        "rabbitmq_rules",
+        "redis_client",
+        "retention",
+        "thread_logs",
+    ],
     &["amqp10", "bullmq", "kafka", "memory", "nats", "postgres", "rabbitmq", "redis", "sqlite", "sqs"],
     &[
         "admin",
         "conformance",
         "crash_test",
         "dead_letters",
+        "exports",
         "fuzz",
         "inbox",
         "json_lines",
@@ -74,6 +97,26 @@ fn modules_import_only_from_the_layers_above() {
                 !import.is_empty() && !import.starts_with("__") && !is_allowed(module, import)
             });
             assert_eq!(wrong, None, "src/{inner}:{} imports a module of a lower layer", number + 1);
+        }
+    }
+}
+
+/// The public types of a driver, such as `kafka::Record`, have capitals. `drivers::exports` is made for tools.
+#[test]
+fn tools_import_no_internals_of_a_driver() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for tool in ["admin", "operations", "outbox", "router"] {
+        for file in files(&src.join(tool)).into_iter().chain([src.join(format!("{tool}.rs"))]) {
+            let text = fs::read_to_string(&file).unwrap();
+            let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+            for path in code.flat_map(|line| line.split("crate::").skip(1)) {
+                let (module, item) = path.split_once("::").unwrap_or_default();
+                let is_internal = match module {
+                    "drivers" => !item.starts_with("exports"),
+                    _ => LAYERS[DRIVERS].contains(&module) && !item.starts_with(char::is_uppercase),
+                };
+                assert!(!is_internal, "{} imports {path}", file.display());
+            }
         }
     }
 }

@@ -6,9 +6,9 @@ use super::driver::Amqp10Driver;
 use super::management::Management;
 use crate::broker::Visitor;
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::Count;
-use crate::drivers::common::backend::View;
-use crate::drivers::common::driver::{BuiltinDriver, Credit, Fetch};
+use crate::drivers::contract::backend::View;
+use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch};
+use crate::drivers::rabbitmq_rules::Count;
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
 

@@ -15,7 +15,7 @@ use super::description::{DeadLetterTarget, Description};
 use super::management::{Access, Management};
 use super::names;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::backend::View;
+use crate::drivers::contract::backend::View;
 use crate::engine::{Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::{missing, missing_exchange};

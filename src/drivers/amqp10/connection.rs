@@ -5,12 +5,12 @@ use std::sync::Arc;
 use super::options::{ANSWER_LIMIT, Options};
 use super::wire::Session;
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::unanswered;
-use crate::drivers::common::dialer::{Dialer, Watch, log_events};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::socket;
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::rabbitmq_rules::unanswered;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::socket;
+use crate::network::url::Address;
 
 pub(super) const LOG: &str = "windlass::amqp10";
 

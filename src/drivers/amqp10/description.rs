@@ -3,7 +3,7 @@
 use fe2o3_amqp::types::primitives::Value;
 
 use super::message::read_value;
-use crate::drivers::common::amqp::{Count, DELIVERY_LIMIT, delivery_limit_advice};
+use crate::drivers::rabbitmq_rules::{Count, DELIVERY_LIMIT, delivery_limit_advice};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::source::SourceOptions;

@@ -3,8 +3,8 @@
 use fe2o3_amqp::connection::OpenError;
 use fe2o3_amqp::types::definitions::{self, AmqpError, ErrorCondition};
 
-use crate::drivers::common::tls;
 use crate::error::{BoxError, Error, ErrorKind};
+use crate::network::tls;
 
 /// Maps an error while logging in.
 pub(super) fn not_opened(error: OpenError) -> Error {

@@ -22,7 +22,7 @@ use super::publisher::Publisher;
 use super::receiver::Slot;
 use super::wire::Session;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::amqp::Wait;
+use crate::drivers::rabbitmq_rules::Wait;
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 

@@ -3,8 +3,8 @@
 use super::decode::{DEATHS, decode};
 use super::message::{read, write};
 use super::options::Options;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::fuzz::{Parser, join, must};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::fuzzing::{Parser, join, must};
 use crate::error::Result;
 
 pub(crate) const MESSAGE: Parser = Parser { check, samples, extremes };

@@ -21,7 +21,7 @@ use super::message::read;
 use super::names;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::common::pushed::Pushed;
+use crate::drivers::rabbitmq_rules::pushed::Pushed;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;

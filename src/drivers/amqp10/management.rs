@@ -17,7 +17,7 @@ use super::errors::{ended, forbidden, in_alarm, is_forbidden, lost};
 use super::names;
 use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::amqp::{Count, Counter, Wait, count_reliably, unanswered};
+use crate::drivers::rabbitmq_rules::{Count, Counter, Wait, count_reliably, unanswered};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 

@@ -10,11 +10,12 @@ use super::decode::{DEATHS, PRIORITY};
 use super::names;
 use super::sections::Sections;
 use crate::broker::Copying;
-use crate::drivers::common::amqp::{
-    self, ANNOTATION, ATTEMPT, Death, ForCopies, UNSETTLED, is_reserved, record_death, restored_expiration,
+use crate::drivers::rabbitmq_rules::{
+    self, ANNOTATION, ATTEMPT, Death, UNSETTLED, is_reserved, record_death, restored_expiration,
     route_headers, take_counts, take_route, to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
+use crate::message::amqp::{self, ForCopies};
 use crate::message::{HeaderValue, Headers, Message};
 
 /// The annotation that the broker converts from and to the property `type` of AMQP 0-9-1.
@@ -32,7 +33,7 @@ pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
         Copying::Move => &[NESTED],
         Copying::Import => &[],
     };
-    [own, &amqp::caveats(command, queue)].concat()
+    [own, &rabbitmq_rules::caveats(command, queue)].concat()
 }
 
 /// Converts a received message. Also returns the broker's count of unsettled deliveries.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use fe2o3_amqp::sasl_profile::SaslProfile;
 
-use crate::drivers::common::amqp_url::Parameters;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::tls::{Encryption, Trust};
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::rabbitmq_rules::url::Parameters;
 use crate::error::Result;
+use crate::network::tls::{Encryption, Trust};
+use crate::network::url::Address;
 
 /// The time limit for one reply of the broker, and the default for connecting to a host and for publishing.
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use fe2o3_amqp::types::primitives::{Symbol, Value};
 
 use super::link::Token;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::drivers::common::amqp::{ANNOTATION, ATTEMPT, UNSETTLED};
+use crate::drivers::rabbitmq_rules::{ANNOTATION, ATTEMPT, UNSETTLED};
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
 

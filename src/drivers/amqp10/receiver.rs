@@ -25,10 +25,10 @@ use super::link::Link;
 use super::management::Management;
 use super::options::ANSWER_LIMIT;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::common::dialer::Watch;
-use crate::drivers::common::reconnect;
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::dialer::Watch;
+use crate::drivers::connecting::reconnect;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::network::url::Address;
 use crate::source::SourceOptions;
 
 /// Acks wait for this time, so that one write sends many.

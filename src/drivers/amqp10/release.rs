@@ -5,7 +5,7 @@ use super::description::Description;
 use super::link::Link;
 use super::receiver::{Slot, Subscription};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
+use crate::drivers::rabbitmq_rules::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 use crate::error::Result;
 use crate::source::Prefetch;
 

@@ -11,8 +11,8 @@ use fe2o3_amqp::types::primitives::Value;
 use serde_amqp::{Error, to_vec};
 
 use super::decode::decode;
-use crate::drivers::common::amqp;
 use crate::message::Message;
+use crate::message::amqp;
 
 /// A section with no bytes.
 const EMPTY_DATA: &[u8] = b"\x00\x53\x75\xa0\x00";

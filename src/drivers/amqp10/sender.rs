@@ -19,12 +19,12 @@ use super::errors::{ALARM, ended, is_forbidden, lost};
 use super::wire::{Session, sending};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::connection::ConnectionEvent;
-use crate::drivers::common::dialer::Watch;
-use crate::drivers::common::reconnect;
-use crate::drivers::common::size::check_size;
-use crate::drivers::common::url::Address;
-use crate::drivers::common::window::Place;
+use crate::drivers::connecting::dialer::Watch;
+use crate::drivers::connecting::reconnect;
+use crate::drivers::publishing::size::check_size;
+use crate::drivers::publishing::window::Place;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::Address;
 
 /// The limit for messages that wait for one connection, or for their outcome.
 pub(super) const MAX_UNCONFIRMED: u32 = 512;

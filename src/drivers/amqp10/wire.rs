@@ -21,8 +21,8 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::errors::{ended, explain, lost, not_opened};
 use super::options::{HEARTBEAT, Options};
-use crate::drivers::common::socket::Socket;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::socket::Socket;
 
 /// The first release that delays single messages.
 const FIRST_RELEASE: (u32, u32) = (4, 3);

@@ -11,8 +11,8 @@ use redis::cmd;
 use super::queue::{Part, Queue};
 use super::scripts;
 use crate::broker::{Presence, Remark, Survey};
-use crate::drivers::common::memo::Memo;
-use crate::drivers::common::redis::errors::optional;
+use crate::drivers::memo::Memo;
+use crate::drivers::redis_client::errors::optional;
 use crate::error::Result;
 
 /// The names of the clients of a server, without those of single workers. Empty if the user may not list them.

@@ -10,7 +10,7 @@ use super::queue::{Part, Queue};
 use super::scripts;
 use crate::broker::{self, Change, Key, ListedQueue, Visitor};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::redis::connection::Connection;
+use crate::drivers::redis_client::connection::Connection;
 use crate::error::Result;
 use crate::message::Message;
 

@@ -10,13 +10,13 @@ use super::message::{Failure, Stored};
 use super::queue::{Part, Queue};
 use super::{options, retries, schedule, unicode};
 use crate::connection::Settings;
-use crate::drivers::common::dialer::log_events;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::fuzz::{PROPERTIES, Parser, fields, join, must};
-use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::servers::Servers;
-use crate::drivers::common::url::Dialect;
+use crate::drivers::connecting::dialer::log_events;
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::fuzzing::{PROPERTIES, Parser, fields, join, must};
+use crate::drivers::redis_client::connection::Connection;
+use crate::drivers::redis_client::servers::Servers;
 use crate::error::Result;
+use crate::network::url::Dialect;
 
 pub(crate) const JOB: Parser = Parser { check, samples, extremes };
 

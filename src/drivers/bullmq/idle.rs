@@ -24,7 +24,7 @@ use redis::{Value, cmd};
 use super::LOG;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::redis::listener::{BLOCK, Listener, SAFETY_INTERVAL};
+use crate::drivers::redis_client::listener::{BLOCK, Listener, SAFETY_INTERVAL};
 use crate::error::{Chain, Error, Escaped, Result};
 
 /// The time between two fetches while listening fails.

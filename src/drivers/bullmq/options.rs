@@ -1,10 +1,10 @@
 //! Reads the URL of BullMQ.
 
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::redis::options::{self as server, Forms};
-use crate::drivers::common::tls::Trust;
-use crate::drivers::common::url::wrong_value;
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::redis_client::options::{self as server, Forms};
 use crate::error::Result;
+use crate::network::tls::Trust;
+use crate::network::url::wrong_value;
 
 const FORMS: Forms = Forms {
     plain: "write `bullmq://[user:password@]host[:port][/database]`",

@@ -12,7 +12,7 @@ use super::job::{Job, NAME};
 use super::unicode;
 use crate::broker::{Copying, Once};
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::common::redis::lua::milliseconds;
+use crate::drivers::redis_client::lua::milliseconds;
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};

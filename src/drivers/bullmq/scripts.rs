@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use crate::drivers::common::redis::lua::shorten;
+use crate::drivers::redis_client::lua::shorten;
 
 macro_rules! scripts {
     ($($name:ident = $($part:literal)+;)+) => {

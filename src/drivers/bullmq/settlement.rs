@@ -13,7 +13,7 @@ use super::queue::Queue;
 use super::retries::next_delay;
 use super::{BATCH, LOG, scripts};
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::common::redis::lua::milliseconds;
+use crate::drivers::redis_client::lua::milliseconds;
 use crate::engine::Action;
 use crate::error::Result;
 use crate::source::{Cause, DeadLetter};

@@ -26,11 +26,11 @@ use super::signals::Signals;
 use super::threads::{TICK, Threads, lock};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::dialer::{Dialer, Watch, log_events};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::tls::{Encryption, Trust};
-use crate::drivers::common::url::{Host, invalid};
+use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::network::tls::{Encryption, Trust};
+use crate::network::url::{Host, invalid};
 
 /// The time limits for the tries of a request. A client reports a refused login only between two tries.
 const TRIES: Backoff = Backoff::new(Duration::from_millis(500)).with_max(Duration::from_secs(8));

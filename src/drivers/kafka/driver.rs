@@ -14,7 +14,7 @@ use super::inputs::Inputs;
 use super::names::Role;
 use super::threads::lock;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;

@@ -18,9 +18,9 @@ use super::options::Sasl;
 use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
 use crate::connection::Credentials;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::{invalid, wrong_value};
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::network::url::{invalid, wrong_value};
 
 /// The time limit for the runtime. The credentials function has a shorter one.
 const LIMIT: Duration = Duration::from_secs(12);

@@ -10,9 +10,9 @@ use rdkafka::types::RDKafkaConfRes;
 use super::names::{Names, Role, Topic, check_topic};
 use super::{LOG, signals};
 use crate::connection::{Tls, Verify};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::{Url, invalid, wrong_value};
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
+use crate::network::url::{Url, invalid, wrong_value};
 use crate::queue::check_name;
 
 pub(super) const PORT: u16 = 9092;

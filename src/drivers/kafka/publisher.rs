@@ -18,9 +18,9 @@ use super::message::Outgoing;
 use super::names::Role;
 use super::threads::{TICK, Thread, end_here, lock};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::reconnect::{Link, Reconnecting};
-use crate::drivers::common::size::check_size;
-use crate::drivers::common::window::{Place, Window};
+use crate::drivers::connecting::reconnect::{Link, Reconnecting};
+use crate::drivers::publishing::size::check_size;
+use crate::drivers::publishing::window::{Place, Window};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The size of all unconfirmed records, in KiB.

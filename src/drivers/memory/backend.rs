@@ -10,12 +10,12 @@ use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
 use crate::broker::{Change, Emptying, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::Clock;
-use crate::drivers::common::backend::{
+use crate::drivers::contract::backend::{
     Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
 };
-use crate::drivers::common::driver::AsDriver;
-use crate::drivers::common::exclusive::taken;
-use crate::drivers::common::facts::Routing;
+use crate::drivers::contract::driver::AsDriver;
+use crate::drivers::contract::facts::Routing;
+use crate::drivers::exclusive::taken;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;

@@ -1,9 +1,9 @@
 //! Refuses the requests for which the imitated broker would first look at its queues.
 
 use super::store::Store;
-use crate::drivers::common::backend::{BrokerFacts, View};
-use crate::drivers::common::facts::Groups;
-use crate::drivers::common::facts::nats::{self, DEFAULT_GROUP};
+use crate::drivers::contract::backend::{BrokerFacts, View};
+use crate::drivers::contract::facts::Groups;
+use crate::drivers::contract::facts::nats::{self, DEFAULT_GROUP};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::origin_of;
 

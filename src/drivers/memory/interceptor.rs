@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use super::driver::MemoryDriver;
 use super::{MemoryBroker, MemoryQueue};
 use crate::clock::Clock;
-use crate::drivers::common::driver::AsDriver;
+use crate::drivers::contract::driver::AsDriver;
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::message::Message;

@@ -6,8 +6,8 @@ use std::time::Instant;
 use super::store::{Operation, Store};
 use crate::broker::{Once, Published};
 use crate::clock::after;
-use crate::drivers::common::backend::{BrokerFacts, PublishOnce};
-use crate::drivers::common::facts::nats;
+use crate::drivers::contract::backend::{BrokerFacts, PublishOnce};
+use crate::drivers::contract::facts::nats;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The number of expired keys that a new key removes. More than one, so that the keys of a burst go away.

@@ -11,7 +11,7 @@ use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::clock::after;
-use crate::drivers::common::facts::{BrokerFacts, HeaderFormat, Returning};
+use crate::drivers::contract::facts::{BrokerFacts, HeaderFormat, Returning};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;

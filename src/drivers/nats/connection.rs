@@ -19,10 +19,10 @@ use super::options::{LOCAL_API, Options};
 use super::servers::Servers;
 use super::wire::{self, Frame, Operation};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::common::dialer::Watch;
-use crate::drivers::common::reconnect::{Link, Reconnecting};
-use crate::drivers::common::socket::Socket;
+use crate::drivers::connecting::dialer::Watch;
+use crate::drivers::connecting::reconnect::{Link, Reconnecting};
 use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::network::socket::Socket;
 
 /// The time limit for one reply.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);

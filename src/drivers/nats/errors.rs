@@ -4,8 +4,8 @@ use std::io;
 
 use serde::Deserialize;
 
-use crate::drivers::common::tls;
 use crate::error::{Error, ErrorKind};
+use crate::network::tls;
 
 pub(super) fn of_io(error: io::Error) -> Error {
     tls::explain(&error).unwrap_or_else(|| Error::new(ErrorKind::Disconnected, "connect").with_source(error))

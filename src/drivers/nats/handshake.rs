@@ -13,10 +13,10 @@ use super::login::Login;
 use super::options::Options;
 use super::wire::{self, Operation};
 use crate::connection::Tls;
-use crate::drivers::common::socket::{self, Socket};
-use crate::drivers::common::tls::{Encryption, Trust};
-use crate::drivers::common::url::Address;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::socket::{self, Socket};
+use crate::network::tls::{Encryption, Trust};
+use crate::network::url::Address;
 
 /// The number of the subscription that receives all replies.
 pub(super) const REPLIES: u64 = 0;

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::options::Options;
 use crate::connection::Credentials;
-use crate::drivers::common::url::invalid;
 use crate::error::Result;
+use crate::network::url::invalid;
 
 /// A part of the operation `CONNECT`. The server takes an empty field for a missing one.
 #[derive(Clone, Default, Serialize)]

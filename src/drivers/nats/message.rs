@@ -24,7 +24,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use super::names;
 use super::wire::{self, Frame};
 use crate::broker::Copying;
-use crate::drivers::common::deduplication::deduplication_id;
+use crate::drivers::publishing::deduplication::deduplication_id;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::{HeaderValue, Headers, Message, Route};

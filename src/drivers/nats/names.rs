@@ -17,11 +17,11 @@
 
 use percent_encoding::percent_decode_str;
 
-use crate::drivers::common::exclusive::Ownership;
-use crate::drivers::common::facts::nats::check_group;
-pub(super) use crate::drivers::common::facts::nats::{
+use crate::drivers::contract::facts::nats::check_group;
+pub(super) use crate::drivers::contract::facts::nats::{
     DEFAULT_GROUP, check_length, check_subject, check_window, is_literal_subject, stream, subject,
 };
+use crate::drivers::exclusive::Ownership;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{check_name, dead_letter_queue};
 use crate::source::SourceOptions;

@@ -10,7 +10,7 @@ use super::connection::Session;
 use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, twins};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::exclusive::taken;
+use crate::drivers::exclusive::taken;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 

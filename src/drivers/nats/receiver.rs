@@ -18,8 +18,8 @@ use super::pull::Puller;
 use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::driver::Fetch;
-use crate::drivers::common::exclusive::taken;
+use crate::drivers::contract::driver::Fetch;
+use crate::drivers::exclusive::taken;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 

@@ -21,8 +21,8 @@ use super::names::{self, Address};
 use super::receiver::lock;
 use super::{LOG, queues, twins};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::exclusive::{Ownership, Registry};
-use crate::drivers::common::reconnect::Reconnecting;
+use crate::drivers::connecting::reconnect::Reconnecting;
+use crate::drivers::exclusive::{Ownership, Registry};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const SWEEP: &str = "remove expired queues";

@@ -11,9 +11,9 @@ use futures::stream::FuturesUnordered;
 use super::handshake::{self, Access, Opened, Server};
 use super::options::{DEFAULT_PORT, Options};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::dialer::{Dialer, combine};
-use crate::drivers::common::url::{Address, Host};
+use crate::drivers::connecting::dialer::{Dialer, combine};
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::{Address, Host};
 
 /// The time limit for connecting to one server.
 const LIMIT: Duration = Duration::from_secs(5);

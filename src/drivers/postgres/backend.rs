@@ -21,11 +21,11 @@ use crate::broker::{
     Broker, Change, Hold, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::common::batcher::Batcher;
-use crate::drivers::common::driver::BuiltinDriver;
-use crate::drivers::common::exclusive::{Owner, Owners};
-use crate::drivers::common::retention::{Retention, Trimmer};
+use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
+use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::exclusive::{Owner, Owners};
+use crate::drivers::publishing::batcher::Batcher;
+use crate::drivers::retention::{Retention, Trimmer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;

@@ -15,8 +15,8 @@ use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream}
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::server::NamedTls;
-use crate::drivers::common::url::Address;
 use crate::error::BoxError;
+use crate::network::url::Address;
 
 /// Sends the request. The caller sets the time limit.
 pub(super) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) -> Result<(), BoxError> {

@@ -14,7 +14,7 @@ use super::policies::{hidden_rows, without_policy};
 use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::common::exclusive::taken;
+use crate::drivers::exclusive::taken;
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::missing;

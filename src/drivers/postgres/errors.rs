@@ -5,8 +5,8 @@ use std::io;
 
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
-use crate::drivers::common::tls;
 use crate::error::{Error, ErrorKind};
+use crate::network::tls;
 
 const PASSWORD: &str = "the server refused the password";
 const NO_DATABASE: &str = "the database does not exist; create it, or correct its name in the URL";

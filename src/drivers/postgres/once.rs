@@ -14,8 +14,8 @@ use super::queues::is_missing;
 use super::schema;
 use super::session::Session;
 use crate::broker::Published;
-use crate::drivers::common::backend::PublishOnce;
-use crate::drivers::common::window::after_sending;
+use crate::drivers::contract::backend::PublishOnce;
+use crate::drivers::publishing::window::after_sending;
 use crate::error::{Error, ErrorKind, Result};
 
 const OPERATION: &str = "publish once";

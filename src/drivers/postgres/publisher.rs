@@ -15,8 +15,8 @@ use super::schema::SchemaCheck;
 use super::session::{Profile, Session};
 use super::waiters::Waiters;
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::common::batcher::{Item, Limits, Outlet};
-use crate::drivers::common::size::check_size;
+use crate::drivers::publishing::batcher::{Item, Limits, Outlet};
+use crate::drivers::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 

@@ -13,7 +13,7 @@ use super::connection::Connection;
 use super::pool::SETTLING;
 use super::queues::is_missing;
 use super::schema;
-use crate::drivers::common::exclusive::{Ownership, Registry};
+use crate::drivers::exclusive::{Ownership, Registry};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The condition that `$2` owns the live queue `$1`.

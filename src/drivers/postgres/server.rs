@@ -18,10 +18,10 @@ use super::errors::{classify_login, refuses_transport};
 use super::options::{APPLICATION_NAME, Options, is_socket};
 use super::waiters::Waiters;
 use crate::connection::Credentials;
-use crate::drivers::common::dialer::{Dialer, log_events};
-use crate::drivers::common::tls;
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::dialer::{Dialer, log_events};
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::tls;
+use crate::network::url::Address;
 
 /// The time limit for logging in to one host, unless `connect_timeout` is longer.
 const LOGIN_LIMIT: Duration = Duration::from_secs(8);

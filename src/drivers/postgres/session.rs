@@ -20,10 +20,10 @@ use super::connection::{LIMIT, Values};
 use super::errors::{classify, ends_session};
 use super::prepared::Prepared;
 use super::server::{LoggedIn, NamedTls, Server};
-use crate::drivers::common::dialer::Watch;
-use crate::drivers::common::reconnect::Link;
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::dialer::Watch;
+use crate::drivers::connecting::reconnect::Link;
 use crate::error::{Error, Escaped, Result};
+use crate::network::url::Address;
 
 /// The number of statements that run at once. The others wait without a time limit, so that a burst does not exceed it.
 const MAX_STATEMENTS: u32 = 32;

@@ -15,9 +15,9 @@ use super::errors::lacks_permission;
 use super::profile::Profile;
 use super::publisher::Target;
 use crate::broker::{Broker, QueueStats, Survey, Visitor};
-use crate::drivers::common::amqp::{Wait, delivery_limit_advice, refuse_reserved_name};
-use crate::drivers::common::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
-use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
+use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::rabbitmq_rules::{Wait, delivery_limit_advice, refuse_reserved_name};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing_exchange};
@@ -71,7 +71,7 @@ impl RabbitBackend {
 
 impl BuiltinBackend for RabbitBackend {
     const FACTS: BrokerFacts =
-        BrokerFacts { caveats: crate::drivers::common::amqp::caveats, ..BrokerFacts::RABBITMQ };
+        BrokerFacts { caveats: crate::drivers::rabbitmq_rules::caveats, ..BrokerFacts::RABBITMQ };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         check_source("open", queue, options)?;

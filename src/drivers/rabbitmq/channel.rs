@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::errors::classify;
 use super::peer::{Peer, Refusal};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::url::Address;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::Address;
 
 /// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use super::channel::Channel;
 use super::client::{Client, standard_arguments};
 use super::message::{table, text};
 use super::profile::{Declaration, Kind, Profile};
-use crate::drivers::common::amqp::delivery_limit_advice;
+use crate::drivers::rabbitmq_rules::delivery_limit_advice;
 use crate::engine::Findings;
 use crate::error::{Chain, Error, ErrorKind, Result};
 

@@ -13,7 +13,7 @@ use super::message::{short, table, text};
 use super::probes::Probes;
 use super::publisher::{Publisher, Target};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::common::amqp::{Count, Counter, DELIVERY_LIMIT, Wait, count_reliably};
+use crate::drivers::rabbitmq_rules::{Count, Counter, DELIVERY_LIMIT, Wait, count_reliably};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;

@@ -4,10 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::connection::{Compression, Credentials, Settings, Tls, environment, with_prefix};
-use crate::drivers::common::amqp_url::Parameters;
-use crate::drivers::common::endpoint::{Endpoint, read_password};
-use crate::drivers::common::url::{Address, Clarity, Dialect, Host};
+use crate::drivers::connecting::endpoint::{Endpoint, read_password};
+use crate::drivers::rabbitmq_rules::url::Parameters;
 use crate::error::{Error, ErrorKind, Escaped, Result};
+use crate::network::url::{Address, Clarity, Dialect, Host};
 
 pub(crate) const DIALECT: Dialect =
     Dialect { plain_in_login: "#", has_fragments: false, ..Dialect::STANDARD };

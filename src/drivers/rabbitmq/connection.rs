@@ -21,12 +21,12 @@ use super::guard::{self, Guarded};
 use super::peer::{Peer, Version};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::connection::ConnectionEvent;
-use crate::drivers::common::dialer::{Dialer, Watch};
-use crate::drivers::common::reconnect::{Link, Reconnecting};
-use crate::drivers::common::socket;
-use crate::drivers::common::tls::{self, Encryption, Trust};
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::dialer::{Dialer, Watch};
+use crate::drivers::connecting::reconnect::{Link, Reconnecting};
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::socket;
+use crate::network::tls::{self, Encryption, Trust};
+use crate::network::url::Address;
 
 /// The time limit for each step of closing.
 pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(1);

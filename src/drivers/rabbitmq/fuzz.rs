@@ -10,9 +10,9 @@ use lapin::protocol::basic::{gen_properties, parse_properties};
 use super::config::Config;
 use super::guard::{Guarded, repair};
 use super::message;
-use crate::drivers::common::amqp::to_publish;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::fuzz::{Parser, assert_same, join, must};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::fuzzing::{Parser, assert_same, join, must};
+use crate::drivers::rabbitmq_rules::to_publish;
 use crate::error::Result;
 use crate::message::Message;
 

@@ -16,7 +16,7 @@ use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
 use futures::io::{AsyncRead, AsyncWrite};
 
-use crate::drivers::common::socket::Socket;
+use crate::network::socket::Socket;
 
 /// The smallest size of a read.
 const PIECE: usize = 64 * 1_024;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use lapin::types::ShortString;
 
-use crate::drivers::common::window::Window;
+use crate::drivers::publishing::window::Window;
 
 /// The limit for unconfirmed messages to one target. A large message counts as one for each [`UNIT`] of bytes.
 pub(super) const MAX_UNCONFIRMED: u32 = 200;

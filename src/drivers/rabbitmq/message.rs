@@ -7,12 +7,13 @@ use lapin::message::Delivery;
 use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
-pub use crate::drivers::common::amqp::Properties;
-use crate::drivers::common::amqp::{
-    ATTEMPT, Death, ForCopies, UNSETTLED, record_death, restored_expiration, route_headers, take_counts,
-    take_route, to_publish, withheld_headers,
+use crate::drivers::rabbitmq_rules::{
+    ATTEMPT, Death, UNSETTLED, record_death, restored_expiration, route_headers, take_counts, take_route,
+    to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
+use crate::message::amqp::ForCopies;
+pub use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
 

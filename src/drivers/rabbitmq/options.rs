@@ -10,8 +10,8 @@ use super::probes::Probes;
 use super::publisher::Publisher;
 use crate::broker::Broker;
 use crate::connection::ConnectionEvent;
-use crate::drivers::common::dialer::{Dialer, log_events};
-use crate::drivers::common::endpoint::Endpoint;
+use crate::drivers::connecting::dialer::{Dialer, log_events};
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 

@@ -14,9 +14,9 @@ use super::channel::Channel;
 use super::client::count;
 use super::connection::{Connection, GetConfig};
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::dialer::Dialer;
-use crate::drivers::common::url::Address;
+use crate::drivers::connecting::dialer::Dialer;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::network::url::Address;
 
 /// The time limit for opening a channel, and for the probe.
 const LIMIT: Duration = Duration::from_secs(3);

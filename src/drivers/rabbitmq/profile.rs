@@ -11,7 +11,7 @@ use lapin::types::{AMQPValue, ShortString};
 
 use super::peer::Version;
 use super::requeues::Round;
-use crate::drivers::common::amqp::DELIVERY_LIMIT;
+use crate::drivers::rabbitmq_rules::DELIVERY_LIMIT;
 use crate::message::Message;
 
 /// The delivery limit of RabbitMQ 4 for a queue that sets none.

@@ -20,11 +20,11 @@ use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
 use super::message::{frame_size, invalid, properties, short};
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::common::size::check_size;
-use crate::drivers::common::url::Address;
-use crate::drivers::common::window::Place;
+use crate::drivers::publishing::size::check_size;
+use crate::drivers::publishing::window::Place;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
+use crate::network::url::Address;
 
 /// The round trip from which a connection for bulk is worth opening.
 const FAR: Duration = Duration::from_millis(5);

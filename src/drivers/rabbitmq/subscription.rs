@@ -21,7 +21,7 @@ use super::errors::classify;
 use super::message::received;
 use super::profile::{Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::common::pushed::Pushed;
+use crate::drivers::rabbitmq_rules::pushed::Pushed;
 use crate::error::{Chain, Error, ErrorKind, Escaped};
 use crate::message::Message;
 

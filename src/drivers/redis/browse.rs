@@ -15,8 +15,8 @@ use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
 use super::scripts;
 use crate::broker::{Change, Hold, Key, ListedQueue, Part, Presence, QueueStats, Remark, Survey, Visitor};
-use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::errors::{is_denial, optional};
+use crate::drivers::redis_client::connection::Connection;
+use crate::drivers::redis_client::errors::{is_denial, optional};
 use crate::error::{ErrorKind, Result};
 
 /// The number of streams that are inspected at once.

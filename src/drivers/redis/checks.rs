@@ -7,8 +7,8 @@ use redis::cmd;
 use super::group::Group;
 use super::queue::Queue;
 use super::scripts;
-use crate::drivers::common::redis::errors::{Reply, is_denial};
-use crate::drivers::common::redis::startup::RiskWatch;
+use crate::drivers::redis_client::errors::{Reply, is_denial};
+use crate::drivers::redis_client::startup::RiskWatch;
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 

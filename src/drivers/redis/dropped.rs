@@ -15,7 +15,7 @@
 
 use super::LOG;
 use super::queue::Queue;
-use crate::drivers::common::redis::errors::Reply;
+use crate::drivers::redis_client::errors::Reply;
 use crate::error::Escaped;
 
 /// The number of restored entries, the first skipped entry, a deleted consumer whose entries cannot be found, and the

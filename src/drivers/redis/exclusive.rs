@@ -6,9 +6,9 @@ use redis::cmd;
 
 use super::names::{DEFAULT_GROUP, Stream};
 use super::scripts;
-use crate::drivers::common::exclusive::{Ownership, Registry};
-use crate::drivers::common::redis::connection::Connection;
-use crate::drivers::common::redis::lua::milliseconds;
+use crate::drivers::exclusive::{Ownership, Registry};
+use crate::drivers::redis_client::connection::Connection;
+use crate::drivers::redis_client::lua::milliseconds;
 use crate::error::Result;
 
 pub(super) struct RedisRegistry {

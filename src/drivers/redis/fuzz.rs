@@ -2,11 +2,11 @@
 
 use super::FORMS;
 use super::message::{copy, read, unpack};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::fuzz::{PROPERTIES, Parser, assert_same, join, must};
-use crate::drivers::common::redis::options::Options;
-use crate::drivers::common::tls::Trust;
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::fuzzing::{PROPERTIES, Parser, assert_same, join, must};
+use crate::drivers::redis_client::options::Options;
 use crate::error::Result;
+use crate::network::tls::Trust;
 use crate::source::Body;
 
 pub(crate) const ENTRIES: Parser = Parser { check, samples, extremes };

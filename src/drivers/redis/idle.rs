@@ -32,7 +32,7 @@ use redis::streams::StreamInfoGroup;
 use super::LOG;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::redis::listener::Listener;
+use crate::drivers::redis_client::listener::Listener;
 use crate::error::{Chain, Escaped, Result};
 
 /// The time between two fetches while listening fails.

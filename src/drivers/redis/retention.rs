@@ -4,8 +4,8 @@ use std::sync::{Arc, Once};
 
 use super::queue::Queue;
 use super::{LOG, scripts};
-use crate::drivers::common::redis::lua::milliseconds;
-use crate::drivers::common::retention::{Retention, Trim, Trimmed, Trimmer};
+use crate::drivers::redis_client::lua::milliseconds;
+use crate::drivers::retention::{Retention, Trim, Trimmed, Trimmer};
 use crate::error::Result;
 
 /// The reply of `retention.lua`.

@@ -15,10 +15,10 @@ use crate::broker::{
     Broker, Change, Hold, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor,
 };
 use crate::clock::SystemClock;
-use crate::drivers::common::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
-use crate::drivers::common::driver::BuiltinDriver;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::exclusive::{Owner, Owners};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
+use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::exclusive::{Owner, Owners};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;

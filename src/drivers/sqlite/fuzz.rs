@@ -2,9 +2,9 @@
 
 use super::options::{Options, encode_path};
 use crate::connection::Settings;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::Dialect;
+use crate::drivers::connecting::endpoint::Endpoint;
 use crate::error::Result;
+use crate::network::url::Dialect;
 
 pub(crate) fn options(url: &str) -> Result<Options> {
     Options::read(Endpoint::new(encode_path(Settings::new(url))?, Dialect::STANDARD)?)

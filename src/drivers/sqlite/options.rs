@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use crate::clock::LONGEST_WAIT;
 use crate::connection::Settings;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::retention::Retention;
-use crate::drivers::common::url::{invalid, split_scheme, wrong_value};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::retention::Retention;
 use crate::error::Result;
+use crate::network::url::{invalid, split_scheme, wrong_value};
 
 const LEASE: Duration = Duration::from_secs(30);
 

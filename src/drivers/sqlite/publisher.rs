@@ -7,7 +7,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::transaction::{Transaction, millis};
 use crate::broker::{Once, Published};
-use crate::drivers::common::backend::{Publish, PublishOnce};
+use crate::drivers::contract::backend::{Publish, PublishOnce};
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;

@@ -5,7 +5,7 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::schema;
 use super::transaction::Transaction;
-use crate::drivers::common::exclusive::taken;
+use crate::drivers::exclusive::taken;
 use crate::error::Result;
 use crate::queue::dead_letter_queue;
 

@@ -20,12 +20,12 @@ use super::http;
 use super::names::Name;
 use crate::backoff::{Backoff, seed};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::common::dialer::{Dialer, Watch, log_events};
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::reconnect::{Link, Reconnecting};
-use crate::drivers::common::url::{Address, Dialect, Url, invalid};
-use crate::drivers::common::window::is_unknown;
+use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::connecting::reconnect::{Link, Reconnecting};
+use crate::drivers::publishing::window::is_unknown;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::{Address, Dialect, Url, invalid};
 
 /// The time limit for all tries of a request. The engine waits for 10 s.
 pub(super) const LIMIT: Duration = Duration::from_secs(9);

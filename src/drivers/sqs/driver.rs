@@ -10,7 +10,7 @@ use super::order::Sorted;
 use super::queue::Policy;
 use super::receiver::SHORT_WAIT;
 use crate::clock::LONGEST_WAIT;
-use crate::drivers::common::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;

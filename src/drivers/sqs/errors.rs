@@ -7,8 +7,8 @@ use std::iter::successors;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 
-use crate::drivers::common::tls;
 use crate::error::{Chain, Error, ErrorKind};
+use crate::network::tls;
 use crate::queue::missing;
 
 /// Returns true if a permission is missing.

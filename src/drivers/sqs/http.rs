@@ -13,8 +13,8 @@ use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder};
 
 use crate::connection::Tls;
-use crate::drivers::common::tls::{Encryption, Trust};
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::tls::{Encryption, Trust};
 
 pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 

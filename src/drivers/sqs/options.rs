@@ -26,10 +26,10 @@ use super::http;
 use super::publisher::Features;
 use crate::broker::Broker;
 use crate::connection::Tls;
-use crate::drivers::common::backend::BuiltinBackend;
-use crate::drivers::common::endpoint::Endpoint;
-use crate::drivers::common::url::{Dialect, Host, Url, invalid, split_scheme, wrong_value};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::contract::backend::BuiltinBackend;
 use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::{Dialect, Host, Url, invalid, split_scheme, wrong_value};
 
 /// The options of a connection to Amazon SQS.
 ///

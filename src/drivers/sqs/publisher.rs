@@ -12,9 +12,9 @@ use super::message::{self, Attributes, DEDUPLICATION, DEFAULT_GROUP, GROUP, iden
 use super::names::Name;
 use super::sender::{Draft, Sender, for_caller};
 use super::{Properties, copy};
-use crate::drivers::common::batcher::{Batcher, Item as _};
-use crate::drivers::common::deduplication::deduplication_id;
-use crate::drivers::common::size::check_size;
+use crate::drivers::publishing::batcher::{Batcher, Item as _};
+use crate::drivers::publishing::deduplication::deduplication_id;
+use crate::drivers::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::{is_dead_letter_queue, missing};

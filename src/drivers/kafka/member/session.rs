@@ -13,13 +13,13 @@ use super::orphans::Orphans;
 use super::rebalance::{Consumer, Group, load};
 use super::{SILENCE_LIMIT, Shared, Status, committer};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
-use crate::drivers::common::logs::with_logs;
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::clients::Clients;
 use crate::drivers::kafka::connection::partitions;
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::inspector::{Inspector, without};
 use crate::drivers::kafka::threads::{TICK, cannot_spawn, lock, pause};
+use crate::drivers::thread_logs::with_logs;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The strategies to propose in turn. A client cannot propose both, and a group refuses one that a member lacks.

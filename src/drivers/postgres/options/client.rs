@@ -9,8 +9,8 @@ use tokio_postgres::config::{
 
 use super::hosts::is_random;
 use super::parameters::Parameters;
-use crate::drivers::common::url::{Host, Url};
 use crate::error::Result;
+use crate::network::url::{Host, Url};
 
 pub(crate) const APPLICATION_NAME: &str = "windlass";
 

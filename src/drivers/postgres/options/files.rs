@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::drivers::common::url::invalid;
 use crate::error::{Escaped, Result};
+use crate::network::url::invalid;
 
 /// Returns the numbered lines of a service, from the first file that has it.
 pub(super) fn service(name: &str, files: impl Iterator<Item = PathBuf>) -> Result<Vec<(usize, String)>> {

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use super::parameters::Parameters;
-use crate::drivers::common::url::{self, Address};
 use crate::error::Result;
+use crate::network::url::{self, Address};
 
 const PORT: u16 = 5432;
 

@@ -11,8 +11,8 @@ use std::str::FromStr;
 
 use super::hosts::is_socket;
 use super::{files, foreign};
-use crate::drivers::common::url::{Url, invalid};
 use crate::error::{Error, Escaped, Result};
+use crate::network::url::{Url, invalid};
 
 /// Returns the value of an environment variable.
 pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;

@@ -18,8 +18,8 @@ use tokio_postgres::config::SslMode;
 
 use super::parameters::Parameters;
 use crate::connection::{Tls, Verify};
-use crate::drivers::common::tls::{Encryption, Trust};
 use crate::error::{Escaped, Result};
+use crate::network::tls::{Encryption, Trust};
 
 /// A value of `sslmode`. Stricter ones are greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,7 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::amqp::Wait;
+use crate::drivers::rabbitmq_rules::Wait;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::rabbitmq::errors::{alarm, is_at_queue_limit, lacks_permission};

@@ -12,7 +12,7 @@ use lapin::options::{BasicGetOptions, BasicQosOptions};
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::contract::driver::BuiltinDriver;
 use crate::engine::Action;
 use crate::error::{ErrorKind, Result};
 use crate::rabbitmq::client::count;

@@ -2,7 +2,7 @@
 
 use super::RabbitDriver;
 use crate::clock::{SystemClock, within};
-use crate::drivers::common::amqp::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
+use crate::drivers::rabbitmq_rules::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 use crate::error::Result;
 use crate::message::Message;
 use crate::rabbitmq::LOG;

@@ -6,8 +6,8 @@ use futures::future::join_all;
 
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::amqp::Wait;
-use crate::drivers::common::driver::BuiltinDriver;
+use crate::drivers::contract::driver::BuiltinDriver;
+use crate::drivers::rabbitmq_rules::Wait;
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;

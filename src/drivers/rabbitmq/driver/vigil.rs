@@ -16,8 +16,8 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::common::url::Address;
 use crate::error::Escaped;
+use crate::network::url::Address;
 use crate::rabbitmq::LOG;
 use crate::rabbitmq::client::Client;
 use crate::rabbitmq::probes::{Answer, Probe};

@@ -1,0 +1,210 @@
+//! Chooses among the hosts of a broker, repeats the first connect, and reports the events of all connections.
+
+use std::error::Error as _;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use super::endpoint::{Endpoint, OnEvent, STARTUP_LIMIT};
+use crate::backoff::Backoff;
+use crate::clock::{Clock, SystemClock, within};
+use crate::connection::ConnectionEvent;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::network::url::{Address, Clarity, invalid};
+
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(2));
+
+/// Logs an event of the connection with this purpose.
+pub(crate) type Log = fn(&ConnectionEvent, &'static str);
+
+/// Creates a [`Log`] from a target and the name of the broker. A target must be a constant.
+macro_rules! log_events {
+    ($target:expr, $broker:literal) => {
+        |event, purpose| match event {
+            $crate::connection::ConnectionEvent::Connected { .. } | $crate::connection::ConnectionEvent::Unblocked => {
+                tracing::info!(target: $target, purpose, "{}: {event}", $broker, event = $crate::error::Escaped(&event));
+            }
+            _ => tracing::warn!(target: $target, purpose, "{}: {event}", $broker, event = $crate::error::Escaped(&event)),
+        }
+    };
+}
+
+pub(crate) use log_events;
+
+/// The state that all connections of one broker share.
+pub(crate) struct Dialer {
+    log: Log,
+    on_event: Option<OnEvent>,
+    startup_limit: Duration,
+    clarity: Clarity,
+    /// The index of the host to try first: the last one that worked, or the one after a silent host.
+    first_host: AtomicUsize,
+    /// True after [`start`](Self::start) has succeeded.
+    has_started: AtomicBool,
+    lost_connections: AtomicU64,
+}
+
+impl Dialer {
+    pub(crate) fn new(endpoint: &Endpoint, log: Log) -> Arc<Self> {
+        Self::reporting_to(endpoint, log, endpoint.on_event.clone())
+    }
+
+    /// Creates a dialer that reports no events.
+    pub(crate) fn silent(endpoint: &Endpoint) -> Arc<Self> {
+        Self::reporting_to(endpoint, |_, _| {}, None)
+    }
+
+    fn reporting_to(endpoint: &Endpoint, log: Log, on_event: Option<OnEvent>) -> Arc<Self> {
+        Arc::new(Self {
+            log,
+            on_event,
+            startup_limit: endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT),
+            clarity: endpoint.url.clarity,
+            first_host: AtomicUsize::new(0),
+            has_started: AtomicBool::new(false),
+            lost_connections: AtomicU64::new(0),
+        })
+    }
+
+    /// Opens the first connection. Tries again after transient errors, until the time for the startup is over.
+    pub(crate) async fn start<T, F: Future<Output = Result<T>>>(&self, connect: impl Fn() -> F) -> Result<T> {
+        let mut last_error = Error::new(ErrorKind::Timeout, "connect");
+        let connecting = Box::pin(async {
+            let mut attempt = 0_u32;
+            loop {
+                match connect().await.map_err(|error| self.clarity.conceal(error)) {
+                    // A missing database or virtual host does not appear by itself.
+                    Err(error) if error.is_transient() && error.kind() != ErrorKind::NotFound => {
+                        last_error = error;
+                    }
+                    done => return done,
+                }
+                // About once a minute.
+                if attempt.is_multiple_of(30) {
+                    let error = Chain(&last_error);
+                    tracing::warn!(target: "windlass::broker::connect", error = %Escaped(&error), "cannot connect; trying again");
+                }
+                attempt = attempt.saturating_add(1);
+                SystemClock.sleep(PAUSES.delay(attempt, 0)).await;
+            }
+        });
+        let connected = match self.startup_limit {
+            Duration::ZERO => Some(connecting.await),
+            limit => within(&SystemClock, limit, connecting).await,
+        };
+        let connected = connected.unwrap_or_else(|| {
+            let details = last_error.message().map(|text| format!("{text}; ")).unwrap_or_default();
+            Err(last_error
+                .with_message(format!("{details}check that the broker runs, and the host in the URL")))
+        });
+        connected.inspect(|_| self.has_started.store(true, Ordering::Relaxed))
+    }
+
+    /// Marks the error of a connect as transient if the same settings have worked before. Then a password or a file is
+    /// being replaced, or the broker is starting.
+    pub(crate) fn reconsider(&self, error: Error) -> Error {
+        let transient = error.is_transient() || self.has_started.load(Ordering::Relaxed);
+        error.with_transient(transient)
+    }
+
+    /// Connects to the first host that works. `limit` applies to each one.
+    pub(crate) async fn any<T, F: Future<Output = Result<T>>>(
+        &self,
+        hosts: &[Address],
+        limit: Duration,
+        connect: impl Fn(Address) -> F,
+    ) -> Result<(T, Address)> {
+        let first = self.first_host.load(Ordering::Relaxed);
+        let mut errors = Vec::new();
+        for index in (first..first + hosts.len()).map(|index| index % hosts.len()) {
+            let host = &hosts[index];
+            let mut connecting = pin!(connect(host.clone()));
+            let mut connected = within(&SystemClock, limit / 2, &mut connecting).await;
+            if connected.is_none() {
+                // The caller may give up before this host answers. Then the next attempt starts with the next host.
+                self.first_host.store(index + 1, Ordering::Relaxed);
+                connected = within(&SystemClock, limit / 2, connecting).await;
+            }
+            match connected.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "connect"))) {
+                Ok(connection) => {
+                    self.first_host.store(index, Ordering::Relaxed);
+                    return Ok((connection, host.clone()));
+                }
+                Err(error) => errors.push((host, error)),
+            }
+        }
+        Err(combine(&errors))
+    }
+
+    /// Lets [`any`](Self::any) start after a host that accepts connections, but cannot serve them.
+    pub(crate) fn pass_over(&self, hosts: &[Address], host: &Address) {
+        if let Some(index) = hosts.iter().position(|known| known == host) {
+            self.first_host.store(index + 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the number of connections that have been [lost](Watch::lose).
+    pub(crate) fn lost_connections(&self) -> u64 {
+        self.lost_connections.load(Ordering::Relaxed)
+    }
+
+    /// Reports a new connection. `purpose` is a word for the log, such as `publish`.
+    pub(crate) fn connected(self: &Arc<Self>, purpose: &'static str, host: &Address) -> Watch {
+        let watch = Watch { dialer: Arc::clone(self), purpose, has_ended: Arc::default() };
+        watch.report(ConnectionEvent::Connected { host: host.to_string() });
+        watch
+    }
+}
+
+/// Returns one error with the reason of each host.
+pub(crate) fn combine(errors: &[(&Address, Error)]) -> Error {
+    let Some((_, first)) = errors.first() else { return invalid("there is no host; name at least one") };
+    let explain = |(host, error): &(&Address, Error)| match (error.source(), error.message()) {
+        (Some(cause), Some(text)) => format!("{host}: {}; {text}", Chain(cause)),
+        (Some(cause), None) => format!("{host}: {}", Chain(cause)),
+        (None, Some(text)) => format!("{host}: {text}"),
+        (None, None) => format!("{host}: {}", error.kind()),
+    };
+    // If only some hosts refuse the login, another try may reach one that does not.
+    let agree = errors.iter().all(|(_, error)| error.kind() == first.kind());
+    Error::new(if agree { first.kind() } else { ErrorKind::Disconnected }, "connect")
+        .with_message(errors.iter().map(explain).collect::<Vec<_>>().join("; "))
+        .with_transient(
+            errors.iter().any(|(_, error)| error.is_transient() && error.kind() != ErrorKind::NotFound),
+        )
+}
+
+/// Reports the events of one connection. Clones share its state.
+#[derive(Clone)]
+pub(crate) struct Watch {
+    dialer: Arc<Dialer>,
+    purpose: &'static str,
+    has_ended: Arc<AtomicBool>,
+}
+
+impl Watch {
+    pub(crate) fn report(&self, event: ConnectionEvent) {
+        (self.dialer.log)(&event, self.purpose);
+        if let Some(on_event) = &self.dialer.on_event {
+            on_event(event);
+        }
+    }
+
+    /// Reports that the connection is lost, unless it has ended before.
+    pub(crate) fn lose(&self, error: Error) {
+        if !self.has_ended.swap(true, Ordering::Relaxed) {
+            self.dialer.lost_connections.fetch_add(1, Ordering::Relaxed);
+            self.report(ConnectionEvent::Lost { error });
+        }
+    }
+
+    /// Notes that this program ends the connection, which is no loss.
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+}

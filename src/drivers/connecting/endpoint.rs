@@ -1,0 +1,154 @@
+//! Combines a URL, the other settings and the functions of the user for a driver.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+
+use crate::clock::{SystemClock, within};
+use crate::connection::{Compression, ConnectionEvent, Credentials, Settings, Tls};
+use crate::drivers::retention::Retention;
+use crate::error::{Error, ErrorKind, Result};
+use crate::network::url::{Dialect, Host, Url, invalid};
+
+/// The time limit for the credentials function.
+const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
+
+pub(crate) type GetCredentials = Arc<dyn Fn() -> BoxFuture<'static, Result<Credentials>> + Send + Sync>;
+pub(crate) type OnEvent = Arc<dyn Fn(ConnectionEvent) + Send + Sync>;
+
+/// The default time limit for the first connection. It is long, because services often start with their broker.
+pub(crate) const STARTUP_LIMIT: Duration = Duration::from_secs(30);
+
+/// The input from which a driver connects. `None` stands for a default.
+#[derive(Clone, Default)]
+pub(crate) struct Endpoint {
+    /// The URL with the overrides of the settings. Only the parameters for the driver are left.
+    pub(crate) url: Url,
+    /// If set, the driver must encrypt the connection or return an error.
+    pub(crate) tls: Option<Tls>,
+    /// Zero means no limit.
+    pub(crate) startup_timeout: Option<Duration>,
+    pub(crate) publish_timeout: Option<Duration>,
+    pub(crate) lease: Option<Duration>,
+    pub(crate) compression: Compression,
+    pub(crate) retention: Retention,
+    pub(crate) password_file: Option<PathBuf>,
+    pub(crate) credentials: Option<GetCredentials>,
+    pub(crate) on_event: Option<OnEvent>,
+}
+
+impl Endpoint {
+    pub(crate) fn new(settings: Settings, dialect: Dialect) -> Result<Self> {
+        let mut url = Url::parse(&settings.url, dialect)?;
+        let mut of_url = Settings::default();
+        for name in Settings::PARAMETERS {
+            if let Some(value) = url.take(name) {
+                of_url.set(name, &value).map_err(|error| error.with_context("parameter", name))?;
+            }
+        }
+        url.parameters.retain(|(name, _)| !is_overridden(name, &settings));
+        override_hosts(&mut url.hosts, settings.host.as_deref(), settings.port)?;
+        let password_file =
+            settings.password_file.or(of_url.password_file.filter(|_| settings.password.is_none()));
+        if let Some(database) = settings.database {
+            (url.path, url.extra_slashes) = (database, 0);
+        }
+        url.user = settings.user.or(url.user);
+        url.password = settings.password.or(url.password);
+        let time = |first: Option<u64>, second| first.or(second).map(Duration::from_millis);
+        let mut endpoint = Self {
+            url,
+            tls: settings.tls,
+            startup_timeout: time(settings.startup_timeout_ms, of_url.startup_timeout_ms),
+            publish_timeout: time(settings.publish_timeout_ms, of_url.publish_timeout_ms),
+            lease: time(settings.lease_ms, of_url.lease_ms),
+            compression: settings.payload_compression.or(of_url.payload_compression).unwrap_or_default(),
+            retention: Retention::new(
+                settings.dead_letter_max_age_days.or(of_url.dead_letter_max_age_days),
+                settings.dead_letter_max_messages.or(of_url.dead_letter_max_messages),
+            )?,
+            password_file,
+            credentials: None,
+            on_event: None,
+        };
+        if let Some(tls) = of_url.tls {
+            endpoint.encrypt(tls);
+        }
+        if endpoint.publish_timeout == Some(Duration::ZERO) {
+            return Err(invalid("`publish_timeout_ms` must be at least 1"));
+        }
+        endpoint.compression.check()?;
+        Ok(endpoint)
+    }
+
+    /// Turns on encryption. `defaults` apply to the fields that are not set yet.
+    pub(crate) fn encrypt(&mut self, defaults: Tls) {
+        self.tls = Some(self.tls.take().unwrap_or_default().or(defaults));
+    }
+
+    /// Returns the current login. Call it for each connect.
+    pub(crate) async fn login(&self) -> Result<Credentials> {
+        let user = self.url.user.clone();
+        let Some(credentials) = &self.credentials else {
+            let of_file = self.password_file.as_deref().map(read_password).transpose()?;
+            return Ok(Credentials { user, password: of_file.or_else(|| self.url.password.clone()) });
+        };
+        let login = within(&SystemClock, CREDENTIALS_LIMIT, credentials()).await.ok_or_else(|| {
+            Error::new(ErrorKind::Timeout, "connect").with_message("the credentials function took over 10 s")
+        })??;
+        Ok(Credentials { user: login.user.or(user), ..login })
+    }
+}
+
+/// Returns true if a setting replaces this parameter. Some URLs have their address and their login in parameters.
+fn is_overridden(parameter: &str, settings: &Settings) -> bool {
+    match parameter {
+        "host" | "hostaddr" => settings.host.is_some(),
+        "port" => settings.port.is_some(),
+        "database" | "dbname" => settings.database.is_some(),
+        "user" | "username" => settings.user.is_some(),
+        "password" => settings.password.is_some(),
+        _ => false,
+    }
+}
+
+fn override_hosts(hosts: &mut Vec<Host>, list: Option<&str>, port: Option<u16>) -> Result<()> {
+    if let Some(list) = list {
+        let port = port.or(hosts.first().and_then(|host| host.port));
+        *hosts =
+            Host::list(list)?.into_iter().map(|host| Host { port: host.port.or(port), ..host }).collect();
+    } else if port.is_some() {
+        hosts.resize(hosts.len().max(1), Host { name: String::new(), port });
+        hosts.iter_mut().for_each(|host| host.port = port);
+    }
+    Ok(())
+}
+
+/// Reads a password. The error lacks the path, which could be the password itself, set by mistake.
+pub(crate) fn read_password(file: &Path) -> Result<String> {
+    let text = std::fs::read_to_string(file);
+    let text = text.map_err(|error| invalid("cannot read the file of `password_file`").with_source(error))?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+#[test]
+fn settings_override_the_url() {
+    let read = |url, host: Option<&str>, port| {
+        let settings = Settings { host: host.map(Into::into), port, lease_ms: Some(2), ..Settings::new(url) };
+        Endpoint::new(settings, Dialect::STANDARD).unwrap()
+    };
+    for (url, host, port, expected) in [
+        ("a://one:1,two", None, Some(2), "one:2,two:2"),
+        ("a://one:1", Some("two, three:3"), None, "two:1,three:3"),
+        ("a://one:1", Some("::1"), Some(2), "[::1]:2"),
+        ("a://", None, Some(2), "localhost:2"),
+    ] {
+        let hosts = read(url, host, port).url.hosts.into_iter().map(|host| host.address(9).to_string());
+        assert_eq!(hosts.collect::<Vec<_>>().join(","), expected);
+    }
+    let endpoint = read("a://?lease_ms=1&tls_verify=none&other=1", None, None);
+    assert_eq!((endpoint.lease, endpoint.url.parameters.len()), (Some(Duration::from_millis(2)), 1));
+    assert!(endpoint.tls.is_some());
+}

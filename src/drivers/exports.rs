@@ -1,0 +1,75 @@
+//! Keeps the parts of a message that only its own broker has, each in one header of an exported line.
+//!
+//! A new field would make released programs refuse the line.
+
+use crate::message::{HeaderValue, Headers, Message};
+
+const PREFIX: &str = "windlass-native-";
+
+/// The conversions of one driver.
+struct Native {
+    name: &'static str,
+    /// Returns `None` if the line needs nothing more.
+    export: fn(&Message) -> Option<HeaderValue>,
+    /// Returns `None` if the value is malformed.
+    import: fn(Message, &HeaderValue) -> Option<Message>,
+}
+
+const DRIVERS: &[Native] = &[
+    Native { name: "numbers", export: export_numbers, import: import_numbers },
+    #[cfg(feature = "amqp10")]
+    Native { name: "amqp10", export: crate::amqp10::export, import: crate::amqp10::import },
+    #[cfg(feature = "bullmq")]
+    Native { name: "bullmq", export: crate::bullmq::export, import: crate::bullmq::import },
+    #[cfg(feature = "kafka")]
+    Native { name: "kafka", export: crate::kafka::export, import: crate::kafka::import },
+    #[cfg(feature = "nats")]
+    Native { name: "nats", export: crate::nats::export, import: crate::nats::import },
+    #[cfg(feature = "redis")]
+    Native { name: "redis", export: crate::redis::export, import: crate::redis::import },
+    #[cfg(feature = "sqs")]
+    Native { name: "sqs", export: crate::sqs::export, import: crate::sqs::import },
+];
+
+fn export_numbers(message: &Message) -> Option<HeaderValue> {
+    let texts = Vec::from_iter(message.large_numbers().iter().map(|number| number.to_string().into()));
+    (!texts.is_empty()).then_some(HeaderValue::List(texts))
+}
+
+fn import_numbers(message: Message, exported: &HeaderValue) -> Option<Message> {
+    let HeaderValue::List(texts) = exported else { return None };
+    let numbers = texts.iter().map(|text| text.as_str()?.parse().ok()).collect::<Option<_>>()?;
+    Some(message.with_large_numbers(numbers))
+}
+
+/// Returns the headers of a message, with those for its native parts.
+pub(crate) fn export(message: &Message) -> Headers {
+    let mut headers = message.headers().clone();
+    #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+    for (name, value) in crate::drivers::rabbitmq_rules::withheld_headers(message) {
+        headers.insert(name, value);
+    }
+    for Native { name, export, .. } in DRIVERS {
+        if let Some(value) = export(message) {
+            headers.insert(format!("{PREFIX}{name}"), value);
+        }
+    }
+    headers
+}
+
+/// Turns the headers from [`export`] into the parts that they stand for. Drops those of drivers that are not compiled.
+pub(crate) fn import(mut message: Message) -> Result<Message, String> {
+    let (native, own): (Vec<_>, Vec<_>) = message
+        .headers()
+        .iter()
+        .map(|(name, value)| (name.to_owned(), value.clone()))
+        .partition(|(name, _)| name.starts_with(PREFIX));
+    message = message.with_headers(own.into_iter().collect());
+    for (header, value) in native {
+        if let Some(driver) = DRIVERS.iter().find(|driver| header.strip_prefix(PREFIX) == Some(driver.name)) {
+            message = (driver.import)(message, &value)
+                .ok_or_else(|| format!("the header {header:?} is malformed; remove it"))?;
+        }
+    }
+    Ok(message)
+}

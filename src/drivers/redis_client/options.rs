@@ -1,0 +1,193 @@
+//! Reads the URL of Redis, with the parameters of other clients.
+//!
+//! | parameter | meaning |
+//! |---|---|
+//! | `lease_ms` | the duration of a lease, which a consumer renews; default: 30 s; at least 1 s |
+//! | `wait_for_replicas` | the number of replicas that must have a message before its publish is confirmed; default: 0 |
+//! | `db`, `database` | the database behind Sentinels, if the path has none; otherwise ignored with a warning, so use the path |
+//! | `username` or `user`, `password` or `pass` | the login, if there is none before the host |
+//! | `sentinel_username`, `sentinel_password` | the login of the Sentinels; default: that of the servers, if they ask for one |
+//! | `ssl=true`, `ssl_cert_reqs=required` or `optional` | `tls=true` |
+//! | `ssl_ca_certs`, `ssl_certfile`, `ssl_keyfile` | `tls_ca_file`, `tls_certificate_file`, `tls_key_file` |
+//! | `ssl_check_hostname=false` | `tls_verify=ca`, if a CA file is set |
+//! | `ssl_cert_reqs=none`, `skip_verify=true`, `#insecure` | `tls_verify=none`, if the connection is encrypted |
+//!
+//! Parameters that tune other clients are ignored, such as `protocol` and `socket_timeout`. Unknown ones cause a warning, or
+//! an error if they ask for encryption that the URL does not turn on.
+
+use std::mem::take;
+use std::time::Duration;
+
+use super::LOG;
+use crate::clock::LONGEST_WAIT;
+use crate::connection::{Credentials, Tls, Verify};
+use crate::drivers::connecting::endpoint::Endpoint;
+use crate::error::Result;
+use crate::network::tls::Trust;
+use crate::network::url::{Address, Host, Url, invalid, wrong_value};
+
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
+/// Parameters that only tune other clients.
+const IGNORED: &str = "client_name clientName conn_max_idle_time conn_max_lifetime decode_responses dial_timeout \
+                       encoding family health_check_interval max_connections max_idle_conns max_retries \
+                       min_idle_conns pool_size pool_timeout protocol read_timeout retry_on_timeout \
+                       socket_connect_timeout socket_keepalive socket_timeout timeout write_timeout";
+
+/// The advice for a wrong URL, which differs between the drivers.
+#[derive(Clone, Copy)]
+pub(crate) struct Forms {
+    pub(crate) plain: &'static str,
+    pub(crate) sentinel: &'static str,
+    /// The scheme of an encrypted connection.
+    pub(crate) encrypted: &'static str,
+    /// The page of the manual that lists the parameters.
+    pub(crate) page: &'static str,
+}
+
+/// The checked settings of a broker.
+pub(crate) struct Options {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) trust: Trust,
+    pub(crate) forms: Forms,
+    /// The servers, or the Sentinels. A name that starts with a slash is a Unix socket.
+    pub(crate) hosts: Vec<Address>,
+    pub(crate) sentinel: Option<Sentinel>,
+    pub(crate) database: u32,
+    pub(crate) lease: Duration,
+    /// The number of replicas that must have a message before its publish is confirmed.
+    pub(crate) replicas: u16,
+}
+
+pub(crate) struct Sentinel {
+    /// The name under which the Sentinels know the primary.
+    pub(crate) service: String,
+    /// The login of the Sentinels. Has no password unless it differs from that of the servers.
+    pub(crate) login: Credentials,
+}
+
+impl Options {
+    pub(crate) fn new(mut endpoint: Endpoint, trust: Trust, forms: Forms) -> Result<Self> {
+        let lease = endpoint.lease.unwrap_or(DEFAULT_LEASE).min(LONGEST_WAIT);
+        if lease < Duration::from_secs(1) {
+            return Err(invalid(format!("the lease is {lease:?}; use at least 1 s")));
+        }
+        take_tls(&mut endpoint)?;
+        let url = &mut endpoint.url;
+        let sentinel = match url.scheme.as_str() {
+            "redis" | "rediss" | "valkey" | "valkeys" => None,
+            "redis+sentinel" | "rediss+sentinel" => Some(take_sentinel(url, forms)?),
+            "unix" | "redis+unix" | "valkey+unix" => {
+                url.hosts = vec![Host { name: format!("/{}", take(&mut url.path)), port: None }];
+                None
+            }
+            _ => return Err(invalid(format!("the scheme is unknown; {}", forms.plain))),
+        };
+        let port = if sentinel.is_some() { 26379 } else { 6379 };
+        let hosts: Vec<_> = url.hosts.iter().map(|host| host.address(port)).collect();
+        if hosts.is_empty() {
+            return Err(invalid(format!("there is no host; {}", forms.plain)));
+        }
+        if endpoint.tls.is_some() && hosts.iter().any(|host| host.name.starts_with('/')) {
+            return Err(invalid("a Unix socket cannot be encrypted; remove the settings for TLS"));
+        }
+        let database = take_database(url, forms)?;
+        let replicas = url.take_as("wait_for_replicas", "a number of replicas")?.unwrap_or(0);
+        take_rest(url, forms);
+        if endpoint.tls.is_none() && url.parameters.iter().any(asks_for_encryption) {
+            return Err(invalid(format!(
+                "an unknown parameter asks for encryption; use `{}://`, or remove the parameter",
+                forms.encrypted
+            )));
+        }
+        Ok(Self { endpoint, trust, forms, hosts, sentinel, database, lease, replicas })
+    }
+}
+
+fn take_tls(endpoint: &mut Endpoint) -> Result<()> {
+    let url = &mut endpoint.url;
+    let mut tls = Tls {
+        ca_file: url.take("ssl_ca_certs").map(Into::into),
+        certificate_file: url.take("ssl_certfile").map(Into::into),
+        key_file: url.take("ssl_keyfile").map(Into::into),
+        ..Tls::default()
+    };
+    let checks =
+        url.take("ssl_cert_reqs").map(|value| match value.to_lowercase().trim_start_matches("cert_") {
+            "none" => Ok(false),
+            "optional" | "required" => Ok(true),
+            _ => Err(wrong_value("ssl_cert_reqs", "`required`, `optional` or `none`")),
+        });
+    let checks = checks.transpose()?;
+    let is_wanted = take_flag(url, "ssl")? == Some(true)
+        || matches!(url.scheme.as_str(), "rediss" | "valkeys" | "rediss+sentinel")
+        || checks == Some(true)
+        || tls != Tls::default();
+    let has_ca = tls.ca_file.is_some() || endpoint.tls.as_ref().is_some_and(|tls| tls.ca_file.is_some());
+    if take_flag(url, "ssl_check_hostname")? == Some(false) && has_ca {
+        tls.verify = Some(Verify::Ca);
+    }
+    let is_insecure = url.fragment.as_deref() == Some("insecure");
+    if take_flag(url, "skip_verify")? == Some(true) || checks == Some(false) || is_insecure {
+        tls.verify = Some(Verify::None);
+    }
+    if is_wanted || endpoint.tls.is_some() {
+        endpoint.encrypt(tls);
+    }
+    Ok(())
+}
+
+fn take_flag(url: &mut Url, name: &str) -> Result<Option<bool>> {
+    let read = |value: String| match value.to_lowercase().as_str() {
+        "true" | "yes" | "1" => Ok(true),
+        "false" | "no" | "0" => Ok(false),
+        _ => Err(wrong_value(name, "`true` or `false`")),
+    };
+    url.take(name).map(read).transpose()
+}
+
+/// Leaves only the database in the path.
+fn take_sentinel(url: &mut Url, forms: Forms) -> Result<Sentinel> {
+    let path = take(&mut url.path);
+    let (service, database) = path.split_once('/').unwrap_or((&path, ""));
+    if service.is_empty() {
+        return Err(invalid(format!("the name of the service is missing; {}", forms.sentinel)));
+    }
+    url.path = database.into();
+    let login = Credentials { user: url.take("sentinel_username"), password: url.take("sentinel_password") };
+    Ok(Sentinel { service: service.into(), login })
+}
+
+fn take_database(url: &mut Url, forms: Forms) -> Result<u32> {
+    let parameter = url.take("db").or(url.take("database"));
+    // With the other schemes, existing queues are in the database of the path, whatever the parameter says.
+    let applies = url.scheme.ends_with("unix") || url.scheme.ends_with("sentinel");
+    let database = match url.path.trim_matches('/') {
+        "" => parameter.as_deref().filter(|_| applies).unwrap_or("0"),
+        path => path,
+    };
+    if parameter.as_ref().is_some_and(|parameter| parameter != database) {
+        tracing::warn!(target: LOG, "ignoring the database in a parameter of the URL; {}", forms.plain);
+    }
+    database.parse().map_err(|_| invalid(format!("the database is not a number; {}", forms.plain)))
+}
+
+fn asks_for_encryption((name, value): &(String, String)) -> bool {
+    let (name, value) = (name.to_lowercase(), value.to_lowercase());
+    (name.contains("ssl") || name.contains("tls"))
+        && !matches!(&*value, "" | "0" | "false" | "none" | "disable")
+}
+
+/// Takes a login from the parameters, and logs a warning if an unknown one is left.
+fn take_rest(url: &mut Url, forms: Forms) {
+    let pass = url.take("pass");
+    let has_pass = pass.is_some();
+    url.user = url.user.take().or(url.take("username")).or(url.take("user"));
+    url.password = url.password.take().or(url.take("password")).or(pass);
+    url.parameters.retain(|(name, _)| !IGNORED.split(' ').any(|ignored| ignored == name));
+    if let Err(error) = url.refuse_unknown(forms.page).map_err(|error| url.clarity.conceal(error)) {
+        // After a plain `&`, the rest of a password looks like a parameter.
+        let reason = error.message().filter(|_| !has_pass);
+        tracing::warn!(target: LOG, reason, "ignoring an unknown parameter of the URL");
+    }
+}

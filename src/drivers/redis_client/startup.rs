@@ -1,0 +1,183 @@
+//! Opens the first connection, and finds out what the server reveals about itself.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, PoisonError};
+
+use redis::{InfoDict, cmd};
+
+use super::LOG;
+use super::connection::Connection;
+use super::digest::Digests;
+use super::errors::{Reply, optional};
+use super::replicas::check_wait;
+use super::servers::{Servers, greeting};
+use crate::engine::Findings;
+use crate::error::{Error, Escaped, Result};
+use crate::network::url::invalid;
+
+/// The way in which a driver stores its leases.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Locks {
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    None,
+    /// Keys with a time to live, which more policies evict.
+    Expire,
+    /// All keys of the queue have a time to live.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    ExclusiveQueue,
+}
+
+/// The facts about a server.
+pub(crate) struct Profile {
+    pub(crate) in_cluster: bool,
+    /// `None` if the user lacks `+info`.
+    info: Option<InfoDict>,
+    locks: Locks,
+}
+
+impl Profile {
+    /// Connects, and tries again until the time for the startup is over. Logs a warning for each risky setting.
+    ///
+    /// Later calls of `scripts` send only a digest, if the user may do that.
+    pub(crate) async fn read(
+        servers: &Servers,
+        connection: &Connection,
+        scripts: &[&'static str],
+        locks: Locks,
+    ) -> Result<Self> {
+        let (in_cluster, info) = servers.dialer.start(|| inspect(servers, connection, scripts)).await?;
+        let profile = Self { in_cluster, info, locks };
+        profile.warn_of_risks();
+        Ok(profile)
+    }
+
+    /// Returns true if the server has a limit for its memory, and deletes any key at that limit.
+    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
+    pub(crate) fn may_evict_queues(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| has_memory_limit(info) && evicts(info, "allkeys"))
+    }
+
+    /// Returns a watch for the risky settings that appear from now on.
+    pub(crate) fn watch(&self) -> RiskWatch {
+        let logged = self.info.as_ref().map(|info| Mutex::new(risks(info, self.locks)));
+        RiskWatch { logged, locks: self.locks }
+    }
+
+    /// Like [`watch`](Self::watch), for the source of an exclusive queue, which has a further risk.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    pub(crate) fn watch_exclusive(&self) -> RiskWatch {
+        RiskWatch { locks: Locks::ExclusiveQueue, ..self.watch() }
+    }
+
+    fn warn_of_risks(&self) {
+        let Some(info) = &self.info else { return };
+        for (_, text) in risks(info, self.locks) {
+            tracing::warn!(target: LOG, "{}", Escaped(&text));
+        }
+        let version: String = info.get("redis_version").unwrap_or_default();
+        if ["5.", "6.0."].iter().any(|old| version.starts_with(old)) {
+            tracing::warn!(target: LOG, version, "this server lacks commands for streams; use Redis 6.2 or later");
+        }
+    }
+}
+
+/// The subject and the text of a warning about a setting.
+type Risk = (&'static str, &'static str);
+
+fn has_memory_limit(info: &InfoDict) -> bool {
+    info.get::<String>("maxmemory").as_deref() != Some("0")
+}
+
+/// `keys` is the first word of a policy.
+fn evicts(info: &InfoDict, keys: &str) -> bool {
+    info.get::<String>("maxmemory_policy").is_some_and(|policy| policy.starts_with(keys))
+}
+
+fn risks(info: &InfoDict, locks: Locks) -> Vec<Risk> {
+    let mut risks = Vec::new();
+    if info.get::<String>("aof_enabled").as_deref() == Some("0") {
+        // With the setting only in its file, Redis ignores its snapshot at the next start.
+        let text = "Redis can lose messages when it restarts; run `CONFIG SET appendonly yes`, and only then add \
+                    `appendonly yes` to its file, because a restart with only the latter starts empty";
+        risks.push(("persistence", text));
+    }
+    if evicts(info, "allkeys") {
+        risks.push(("eviction", "Redis may delete queues to free memory; set `maxmemory-policy noeviction`"));
+    }
+    if locks == Locks::Expire && has_memory_limit(info) && evicts(info, "volatile") {
+        let text = "Redis may delete locks to free memory, so that jobs run twice; set `maxmemory-policy noeviction`";
+        risks.push(("eviction of locks", text));
+    }
+    if locks == Locks::ExclusiveQueue && has_memory_limit(info) && evicts(info, "volatile") {
+        let text = "Redis may delete the queues of subscribers and claims to free memory; set `maxmemory-policy noeviction`";
+        risks.push(("eviction of exclusive queues", text));
+    }
+    risks
+}
+
+/// Finds the risky settings of a server while a source is open.
+pub(crate) struct RiskWatch {
+    /// The risks that were logged at the startup, and have lasted since. `None` if the user lacks `+info`, because each
+    /// further question would be an entry in the `ACL LOG` of the server.
+    logged: Option<Mutex<Vec<Risk>>>,
+    locks: Locks,
+}
+
+impl RiskWatch {
+    /// Adds the other risks of the server that has `key`. In a cluster, its settings can differ from those of the first.
+    pub(crate) async fn look(
+        &self,
+        operation: &'static str,
+        connection: &Connection,
+        key: &str,
+        findings: &mut Findings,
+    ) -> Result<()> {
+        let Some(logged) = &self.logged else { return Ok(()) };
+        let info = optional(connection.run::<InfoDict>(operation, key, &cmd("INFO")).await)?;
+        let found = info.map(|info| risks(&info, self.locks)).unwrap_or_default();
+        let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|risk| found.contains(risk));
+        for (subject, text) in found.into_iter().filter(|risk| !logged.contains(risk)) {
+            findings.warn(subject, text);
+        }
+        Ok(())
+    }
+}
+
+/// Returns true for a cluster, and the reply to `INFO`.
+async fn inspect(
+    servers: &Servers,
+    connection: &Connection,
+    scripts: &[&'static str],
+) -> Result<(bool, Option<InfoDict>)> {
+    let link = connection.first.get().await?;
+    let session = &link.session;
+    let lose = |error: &Error| {
+        if !Reply::of(error).is_some_and(Reply::is_occupied) {
+            link.watch.lose(error.clone());
+        }
+    };
+    // This also waits until the server is ready. While it loads its data, `INFO` would report no persistence.
+    let digests = Digests::ask(session, scripts).await.inspect_err(lose)?;
+    let info = optional(session.ask::<InfoDict>(&cmd("INFO")).await).inspect_err(lose)?;
+    let setting = |name: &str| info.as_ref().and_then(|info| info.get::<String>(name));
+    let mode = match setting("redis_mode") {
+        _ if setting("cluster_enabled").as_deref() == Some("1") => "cluster".into(),
+        Some(mode) => mode,
+        None => greeting(session, "mode").await?.unwrap_or_default(),
+    };
+    if mode == "sentinel" {
+        return Err(invalid(format!("the server is a Sentinel; {}", servers.options.forms.sentinel)));
+    }
+    if mode == "cluster" {
+        let nodes: String = optional(session.ask(cmd("CLUSTER").arg("NODES")).await)?.unwrap_or_default();
+        servers.in_cluster.store(true, Ordering::Relaxed);
+        servers.learn(&nodes, &session.host);
+    }
+    if servers.options.replicas > 0 {
+        check_wait(session).await?;
+    }
+    servers.argument_limit.read("connect", &link).await?;
+    servers.digests.get_or_init(|| digests);
+    Ok((mode == "cluster", info))
+}
