@@ -1,6 +1,7 @@
 //! The rules of RabbitMQ, which both of its drivers follow. The broker converts headers between AMQP 0-9-1 and AMQP 1.0.
 
 mod count;
+pub(crate) mod declaration;
 mod delivery_limit;
 mod history;
 mod in_order;
@@ -11,7 +12,7 @@ pub(crate) mod url;
 mod wait;
 
 pub(crate) use self::count::{Count, Counter, count_reliably};
-pub(crate) use self::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
+pub(crate) use self::delivery_limit::DELIVERY_LIMIT;
 pub(crate) use self::history::{Death, record_death, route_headers, take_route};
 use self::history::{EXCHANGE, ROUTING_KEY};
 pub(crate) use self::in_order::InOrder;

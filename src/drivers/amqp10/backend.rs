@@ -7,7 +7,6 @@ use tokio_util::task::TaskTracker;
 use super::browse;
 use super::checks::Checks;
 use super::connection::Server;
-use super::description::{DeadLetterTarget, Description};
 use super::driver::Amqp10Driver;
 use super::errors::is_forbidden;
 use super::exclusive::{self, Claims, Exclusive};
@@ -18,6 +17,7 @@ use crate::broker::{QueueStats, Survey, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::contract::driver::{AsDriver, BuiltinDriver};
+use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration};
 use crate::drivers::rabbitmq_rules::{InOrder, refuse_reserved_name};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -75,7 +75,7 @@ impl BuiltinBackend for Amqp10Backend {
         let subscription = self.subscription(view, Purpose::Consume);
         let driver = AsDriver(self.driver(Arc::clone(&subscription)));
         let source = Engine::open(driver, Arc::new(SystemClock)).await?;
-        let is_single = subscription.checks.read(Description::has_single_consumer) == Some(true);
+        let is_single = subscription.checks.read(Declaration::has_single_consumer) == Some(true);
         Ok(if is_single { Arc::new(InOrder::new(source)) } else { Arc::new(source) })
     }
 

@@ -9,6 +9,7 @@ use crate::clock::{SystemClock, within};
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch};
 use crate::drivers::rabbitmq_rules::Count;
+use crate::drivers::rabbitmq_rules::declaration::browsing_refused;
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
 
@@ -23,12 +24,8 @@ pub(super) async fn scan(
 ) -> Result<()> {
     let described = node.describe(queue).await?;
     described.check_type(options)?;
-    if described.delays_requeues() {
-        let text = format!(
-            "queue \"{queue}\" would delay each message that was browsed; use `stats`, or set its \
-             `x-delayed-retry-type` to `failed`"
-        );
-        return Err(Error::new(ErrorKind::Unsupported, "browse").with_message(text));
+    if described.declaration.delays_requeues() {
+        return Err(browsing_refused(queue));
     }
     let Count { messages, has_consumers } = node.count(queue).await?;
     drop(node);
@@ -56,7 +53,7 @@ pub(super) async fn scan(
         }
     }
     driver.close().await?;
-    if seen == 0 && count > 0 && described.has_single_consumer() && has_consumers {
+    if seen == 0 && count > 0 && described.declaration.has_single_consumer() && has_consumers {
         let text = "only the single active consumer gets messages; pause all consumers first";
         return Err(fail(ErrorKind::Refused).with_message(text));
     }

@@ -11,11 +11,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::connection::{LOG, Server};
-use super::description::{DeadLetterTarget, Description};
+use super::description::Description;
 use super::management::{Access, Management};
 use super::names;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::contract::backend::View;
+use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, QueueAddress};
 use crate::engine::{Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::queue::{missing, missing_exchange};
@@ -47,8 +48,8 @@ impl Checks {
     }
 
     /// Returns a property of the queue, or `None` if the broker has had an alarm at each look.
-    pub(super) fn read<T>(&self, property: impl FnOnce(&Description) -> T) -> Option<T> {
-        self.lock().as_ref().map(|seen| property(&seen.queue))
+    pub(super) fn read<T>(&self, property: impl FnOnce(&Declaration) -> T) -> Option<T> {
+        self.lock().as_ref().map(|seen| property(&seen.queue.declaration))
     }
 
     /// Returns an error if the last look has found that the broker would drop the dead letters that it moves.
@@ -70,9 +71,12 @@ impl Checks {
         }
         let mut findings = Findings::default();
         if let Some(Seen { queue, dead_letters }) = &*self.lock() {
-            if let Some(text) = queue.delivery_limit_warning(&server.options.virtual_host) {
-                findings.warn("delivery limit", text);
-            }
+            let address = QueueAddress {
+                virtual_host: &server.options.virtual_host,
+                queue: &queue.name,
+                version: None,
+            };
+            queue.declaration.warn(address, &mut findings);
             if let Some(text) = dead_letters.found.clone()? {
                 findings.warn("dead letters", text);
             }

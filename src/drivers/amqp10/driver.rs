@@ -8,7 +8,6 @@ use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
 
 use super::connection::{LOG, from_queue};
-use super::description::Description;
 use super::errors::{ALARM, in_alarm};
 use super::exclusive::{self, Exclusive, Retry, WaitQueues};
 use super::link::{Link, Token};
@@ -19,6 +18,7 @@ use super::{outcome, release};
 use crate::drivers::connecting::reconnect::Reconnecting;
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
+use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::unanswered;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -116,8 +116,8 @@ impl Settling<'_> {
     /// Refuses a retry, so that it waits in the process, unless the queue is known to delay it. A classic queue would
     /// deliver the message again at once, as the same attempt.
     fn check_delays(&self) -> Result<()> {
-        let is_quorum = self.receiver.description.get().map(Description::is_quorum);
-        let text = match is_quorum.or_else(|| self.driver.subscription.checks.read(Description::is_quorum)) {
+        let is_quorum = self.receiver.description.get().map(|found| found.declaration.is_quorum());
+        let text = match is_quorum.or_else(|| self.driver.subscription.checks.read(Declaration::is_quorum)) {
             Some(true) => return Ok(()),
             Some(false) => "only quorum queues can delay messages".to_owned(),
             None => format!("the broker does not show if the queue can delay messages, because {ALARM}"),
@@ -223,7 +223,7 @@ impl BuiltinDriver for Amqp10Driver {
         let usual =
             SourceFacts { is_subscriber: matches!(purpose, Purpose::Own(Exclusive::Subscriber)), ..usual };
         // Each pause or stop would delay all prefetched messages.
-        let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
+        let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
         SourceFacts {
             prefetch_time: if delays_requeues { Duration::ZERO } else { usual.prefetch_time },
             looks: *purpose == Purpose::Consume,
@@ -310,7 +310,7 @@ impl BuiltinDriver for Amqp10Driver {
         let confirmed =
             from_queue("release", self.queue_name(), slot.wait_until(|link| link.confirmed)).await;
         // A single active consumer must leave for the next one. Others stay, because an unused queue can expire.
-        slot.set_released(description.get().is_none_or(Description::has_single_consumer));
+        slot.set_released(description.get().is_none_or(|found| found.declaration.has_single_consumer()));
         confirmed
     }
 

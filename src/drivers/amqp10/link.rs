@@ -15,12 +15,12 @@ use fe2o3_amqp::types::performatives::{Disposition, Flow, Transfer};
 
 use super::connection::LOG;
 use super::decode::decode;
-use super::description::stream_refused;
 use super::errors::ended;
 use super::message::read;
 use super::names;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq_rules::declaration::stream_refused;
 use crate::drivers::rabbitmq_rules::pushed::Pushed;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -99,7 +99,7 @@ impl Link {
         // This also works in a memory alarm, when the broker describes no queue.
         if matches!(attached.source.and_then(|source| source.distribution_mode), Some(DistributionMode::Copy))
         {
-            return Err(stream_refused(queue));
+            return Err(stream_refused("find queue", queue));
         }
         Ok(Self {
             alive: Arc::default(),

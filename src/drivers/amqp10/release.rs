@@ -1,10 +1,10 @@
 //! Prepares an ordered source for requeuing its messages.
 
 use super::connection::{LOG, from_queue};
-use super::description::Description;
 use super::link::Link;
 use super::receiver::{Slot, Subscription};
 use crate::clock::{SystemClock, within};
+use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
 use crate::error::Result;
 use crate::source::Prefetch;
@@ -16,14 +16,14 @@ pub(super) async fn keep_order(
     limits: Prefetch,
 ) -> Result<()> {
     // A classic queue puts each message back in its place.
-    let is_quorum = checks.read(Description::is_quorum) == Some(true);
+    let is_quorum = checks.read(Declaration::is_quorum) == Some(true);
     if !is_quorum || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
         return Ok(());
     }
     // Above the limit in bytes, only their numbers are kept.
     slot.with(|link| link.set_window(0, limits.with_ordered(false)))?;
     // If the queue delays requeues, taking a further message would delay that one, too.
-    let delays_requeues = checks.read(Description::delays_requeues) == Some(true);
+    let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
     if delays_requeues || !take_requeued(|most| take_step(queue, slot, most)).await? {
         tracing::warn!(target: LOG, queue, "{REQUEUED_OUT_OF_ORDER}");
     }

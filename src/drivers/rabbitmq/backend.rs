@@ -17,7 +17,8 @@ use super::publisher::Target;
 use crate::broker::{Broker, QueueStats, Survey, Visitor};
 use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::contract::driver::BuiltinDriver;
-use crate::drivers::rabbitmq_rules::{Wait, delivery_limit_advice, refuse_reserved_name};
+use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
+use crate::drivers::rabbitmq_rules::{Wait, refuse_reserved_name};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing_exchange};
@@ -60,10 +61,10 @@ impl RabbitBackend {
             found => found?,
         };
         // A source warns, too, but its user may lack the permission to see the arguments.
-        if profile.may_delete_after_deliveries() {
-            let open = self.client.consuming.current();
-            let virtual_host = open.map_or_else(|| "/".into(), |open| open.connection.status().vhost());
-            tracing::warn!(target: LOG, queue, "{}", delivery_limit_advice(virtual_host.as_str(), queue));
+        let address =
+            QueueAddress { virtual_host: &self.client.virtual_host(), queue, version: profile.version };
+        if let Some(text) = profile.declaration.and_then(|found| found.default_limit_warning(address)) {
+            tracing::warn!(target: LOG, queue, "{text}");
         }
         Ok(())
     }

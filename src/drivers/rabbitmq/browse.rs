@@ -18,6 +18,7 @@ use super::message::{Properties, received};
 use super::profile::{Kind, is_requeued_as_copy};
 use crate::broker::Visitor;
 use crate::clock::{SystemClock, within};
+use crate::drivers::rabbitmq_rules::declaration::browsing_refused;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
@@ -39,10 +40,7 @@ pub(super) async fn scan(
 ) -> Result<()> {
     let profile = inspect(client, "browse", queue).await?;
     if profile.delays_requeues() {
-        let text = "browsing requeues each message, which this queue delays because of `x-delayed-retry-type`; use `stats`";
-        return Err(Error::new(ErrorKind::Unsupported, "browse")
-            .with_message(text)
-            .with_context("queue", queue));
+        return Err(browsing_refused(queue));
     }
     if profile.counts_requeues && !profile.is_unlimited() {
         check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;

@@ -4,15 +4,14 @@
 //! it can create neither a queue nor a consumer.
 
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::channel::Channel;
 use super::client::{Client, standard_arguments};
-use super::message::{table, text};
-use super::profile::{Declaration, Kind, Profile};
-use crate::drivers::rabbitmq_rules::delivery_limit_advice;
-use crate::engine::Findings;
-use crate::error::{Chain, Error, ErrorKind, Result};
+use super::message::{read_table, table, text, write_table};
+use super::profile::{Kind, Profile};
+use crate::drivers::rabbitmq_rules::declaration::{Declaration, stream_refused};
+use crate::error::{Chain, ErrorKind, Result};
+use crate::message::HeaderValue;
 
 /// A value that is no number, no age and no offset. The broker's parser for ages needs a digit at the start.
 const INVALID: &str = "0 (windlass inspects the queue)";
@@ -42,30 +41,6 @@ pub(super) async fn inspect_again(
     client.look_up(operation, queue).await?;
     let inspector = Inspector { client, operation, queue };
     Box::pin(inspector.profile(known)).await.map_err(|error| error.with_context("queue", queue))
-}
-
-/// Warns about the settings that delete or delay healthy messages.
-pub(super) fn warn_about(profile: &Profile, virtual_host: &str, queue: &str, findings: &mut Findings) {
-    if profile.is_transient() {
-        let text = "the queue is not durable, so a restart of the broker deletes it with its messages; replace it with \
-                    one from `create_queue`";
-        findings.warn("durable", text);
-    }
-    if profile.may_delete_after_deliveries() {
-        findings.warn("delivery limit", delivery_limit_advice(virtual_host, queue));
-    }
-    if let Some(argument) = profile.deleting_argument() {
-        let text = format!(
-            "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
-             requeued; to keep them, set a dead-letter exchange, unless a policy has one"
-        );
-        findings.warn(argument, text);
-    }
-    if profile.delays_requeues() {
-        let text = "the queue delays each requeued message because of `x-delayed-retry-type`, so the source prefetches \
-                    only one for each worker, and a stop can delay those; to avoid both, use the type `failed`";
-        findings.warn("x-delayed-retry-type", text);
-    }
 }
 
 struct Inspector<'a> {
@@ -111,24 +86,24 @@ impl Inspector<'_> {
         if !self.queue.is_ascii() && self.queue.len() > LONGEST_UNICODE {
             return Ok(None);
         }
-        let mut guess = known.cloned().unwrap_or_else(Declaration::standard);
+        let mut guess = known.cloned().unwrap_or_else(standard_declaration);
         for _ in 0..MAX_DIFFERENCES {
             let Declaration { durable, auto_delete, mut arguments } = guess.clone();
-            arguments.insert(GUARD.into(), text(INVALID));
+            arguments.insert(GUARD, INVALID);
             let options = QueueDeclareOptions { durable, auto_delete, ..QueueDeclareOptions::default() };
-            let arguments = FieldTable::from(arguments);
+            let arguments = write_table(&arguments)?;
             let declare =
                 async |channel: &Channel| channel.queue_declare(self.queue.into(), options, arguments).await;
             let Some(refusal) = refusal_of(self.client.on_channel(self.operation, declare).await)? else {
                 return Ok(Some(guess));
             };
             if refusal.contains(&format!("inequivalent arg '{GUARD}'")) {
-                return Err(self.stream());
+                return Err(stream_refused(self.operation, self.queue));
             }
             if known.take().is_some() {
                 // The new queue may be of a type that does not compare some of the known arguments.
-                guess = Declaration::standard();
-            } else if guess.correct(&refusal).is_none() {
+                guess = standard_declaration();
+            } else if correct(&mut guess, &refusal).is_none() {
                 break;
             }
         }
@@ -140,15 +115,9 @@ impl Inspector<'_> {
     async fn checks_consumer_arguments(&self) -> Result<bool> {
         let refusal = self.consume_with("x-priority").await?;
         if refusal.contains("invalid arg 'x-stream-offset'") {
-            return Err(self.stream());
+            return Err(stream_refused(self.operation, self.queue));
         }
         Ok(refusal.contains("invalid arg 'x-priority'"))
-    }
-
-    fn stream(&self) -> Error {
-        let text =
-            "the queue is a stream, which cannot retry or dead-letter; use a quorum queue or a classic queue";
-        Error::new(ErrorKind::Unsupported, self.operation).with_message(text)
     }
 
     /// Returns the refusal of a consumer for which this argument and the offset are invalid.
@@ -173,32 +142,29 @@ fn refusal_of<T>(result: Result<T>) -> Result<Option<String>> {
     }
 }
 
-impl Declaration {
-    fn standard() -> Self {
-        let arguments = standard_arguments().into_iter().map(|(name, value)| (name.into(), value)).collect();
-        Self { durable: true, auto_delete: false, arguments }
-    }
+fn standard_declaration() -> Declaration {
+    Declaration { durable: true, auto_delete: false, arguments: read_table(&table(standard_arguments())) }
+}
 
-    /// Adopts the difference in a refusal. Returns `None` if there is none, or if the broker has cut the text.
-    fn correct(&mut self, refusal: &str) -> Option<()> {
-        let (name, rest) = refusal.split_once("inequivalent arg '")?.1.split_once('\'')?;
-        match (name, rest.rsplit_once(" but current is ").map(|(_, current)| current)) {
-            ("durable", _) => self.durable = !self.durable,
-            ("auto_delete", _) => self.auto_delete = !self.auto_delete,
-            ("x-queue-type", Some("none")) => drop(self.arguments.insert(name.into(), text("classic"))),
-            (_, Some("none")) => drop(self.arguments.remove(name)?),
-            (_, current) => drop(self.arguments.insert(ShortString::try_new(name).ok()?, parse(current?)?)),
-        }
-        Some(())
+/// Adopts the difference in a refusal. Returns `None` if there is none, or if the broker has cut the text.
+fn correct(guess: &mut Declaration, refusal: &str) -> Option<()> {
+    let (name, rest) = refusal.split_once("inequivalent arg '")?.1.split_once('\'')?;
+    match (name, rest.rsplit_once(" but current is ").map(|(_, current)| current)) {
+        ("durable", _) => guess.durable = !guess.durable,
+        ("auto_delete", _) => guess.auto_delete = !guess.auto_delete,
+        ("x-queue-type", Some("none")) => drop(guess.arguments.insert(name, "classic")),
+        (_, Some("none")) => drop(guess.arguments.remove(name)?),
+        (_, current) => drop(guess.arguments.insert(name, parse(current?)?)),
     }
+    Some(())
 }
 
 /// Reads `the value '5' of type 'long'`, or only `'5'`.
-fn parse(current: &str) -> Option<AMQPValue> {
+fn parse(current: &str) -> Option<HeaderValue> {
     let quoted = current.trim_start_matches("the value ").strip_prefix('\'')?.strip_suffix('\'')?;
     Some(match quoted.rsplit_once("' of type '").unwrap_or((quoted, "")) {
-        (value, "longstr") => text(value),
-        (value, "bool") => AMQPValue::Boolean(value == "true"),
-        (value, _) => value.parse().map_or_else(|_| text(value), AMQPValue::LongLongInt),
+        (value, "longstr") => value.into(),
+        (value, "bool") => HeaderValue::Bool(value == "true"),
+        (value, _) => value.parse().map_or_else(|_| value.into(), HeaderValue::I64),
     })
 }

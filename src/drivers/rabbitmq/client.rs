@@ -29,6 +29,12 @@ pub(super) struct Client {
 }
 
 impl Client {
+    pub(super) fn virtual_host(&self) -> String {
+        self.consuming
+            .current()
+            .map_or_else(|| "/".into(), |open| open.connection.status().vhost().to_string())
+    }
+
     pub(super) async fn publish(&self, queue: &str, message: &Message) -> Result<()> {
         self.publisher.publish(Target::Queue(queue), message).await
     }

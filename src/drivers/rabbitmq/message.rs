@@ -218,12 +218,14 @@ fn write(name: &str, value: &HeaderValue) -> Result<AMQPValue> {
             let list = list.iter().map(|value| write(name, value));
             AMQPValue::FieldArray(list.collect::<Result<Vec<_>>>()?.into())
         }
-        HeaderValue::Table(headers) => {
-            let mut table = FieldTable::default();
-            for (name, value) in headers.iter() {
-                table.insert(short("the name of a header", name)?, write(name, value)?);
-            }
-            AMQPValue::FieldTable(table)
-        }
+        HeaderValue::Table(headers) => AMQPValue::FieldTable(write_table(headers)?),
     })
+}
+
+pub(super) fn write_table(headers: &Headers) -> Result<FieldTable> {
+    let mut table = FieldTable::default();
+    for (name, value) in headers.iter() {
+        table.insert(short("the name of a header", name)?, write(name, value)?);
+    }
+    Ok(table)
 }

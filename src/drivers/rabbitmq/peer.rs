@@ -7,11 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::protocol::{AMQPClass, AMQPError, AMQPErrorKind, AMQPSoftError, channel, connection, parse_class};
 
+use crate::drivers::rabbitmq_rules::declaration::Version;
+
 /// The size of a frame header: type, channel and length.
 const HEAD: usize = 7;
-
-/// The release of RabbitMQ: major, minor and patch.
-pub(super) type Version = [u32; 3];
 
 /// The error with which the broker has closed a channel, once it has.
 pub(super) type Refusal = Arc<OnceLock<AMQPError>>;

@@ -5,13 +5,9 @@
 //! publish, a source keeps the message instead, and `browse` returns `Refused`. These two restrictions do not apply if the
 //! source can see an `x-delivery-limit` that is negative, or at least 1,000,000.
 
-use std::collections::BTreeMap;
-
-use lapin::types::{AMQPValue, ShortString};
-
-use super::peer::Version;
 use super::requeues::Round;
 use crate::drivers::rabbitmq_rules::DELIVERY_LIMIT;
+use crate::drivers::rabbitmq_rules::declaration::{Declaration, Version};
 use crate::message::Message;
 
 /// The delivery limit of RabbitMQ 4 for a queue that sets none.
@@ -36,14 +32,6 @@ pub(super) enum Kind {
     Classic,
     Quorum,
     Unknown,
-}
-
-/// The settings with which a queue was created.
-#[derive(Clone, Default, PartialEq)]
-pub(super) struct Declaration {
-    pub(super) durable: bool,
-    pub(super) auto_delete: bool,
-    pub(super) arguments: BTreeMap<ShortString, AMQPValue>,
 }
 
 /// The freedom to end the consumer of a queue. AMQP needs a new consumer for each new prefetch.
@@ -73,21 +61,12 @@ impl Profile {
         }
     }
 
-    fn argument(&self, name: &str) -> Option<&AMQPValue> {
-        self.declaration.as_ref()?.arguments.get(name)
-    }
-
     pub(super) fn text(&self, argument: &str) -> Option<&str> {
-        std::str::from_utf8(self.argument(argument)?.as_long_string()?.as_bytes()).ok()
+        self.declaration.as_ref()?.text(argument)
     }
 
-    fn number(&self, argument: &str) -> Option<i64> {
-        self.argument(argument)?.as_long_long_int()
-    }
-
-    /// Returns the argument `x-delivery-limit`. A negative one stands for no limit.
     pub(super) fn delivery_limit(&self) -> Option<i64> {
-        self.number("x-delivery-limit").map(|limit| if limit < 0 { DELIVERY_LIMIT } else { limit })
+        self.declaration.as_ref()?.delivery_limit()
     }
 
     pub(super) fn is_unlimited(&self) -> bool {
@@ -95,14 +74,14 @@ impl Profile {
     }
 
     pub(super) fn tenure(&self, is_ordered: bool) -> Tenure {
-        let Some(Declaration { auto_delete, .. }) = &self.declaration else {
+        let Some(declaration) = &self.declaration else {
             return match self.kind {
                 Kind::Classic => Tenure::AnchoredOrFixed,
                 Kind::Quorum => Tenure::FreeOrFixed,
                 Kind::Unknown => Tenure::Fixed,
             };
         };
-        let needs_consumer = *auto_delete || self.argument("x-expires").is_some();
+        let needs_consumer = declaration.needs_consumer();
         // An anchor requeues messages. A quorum queue delivers them in the order of their return, and may delay them.
         let minds_anchor = is_ordered && self.kind != Kind::Classic || self.delays_requeues();
         if self.may_be_single() || needs_consumer && minds_anchor {
@@ -116,7 +95,7 @@ impl Profile {
 
     /// Returns false if the queue is known to have no single active consumer.
     pub(super) fn may_be_single(&self) -> bool {
-        self.declaration.is_none() || self.argument("x-single-active-consumer") == Some(&true.into())
+        self.declaration.as_ref().is_none_or(Declaration::has_single_consumer)
     }
 
     /// Returns true if a [fixed](Tenure::Fixed) consumer can choose its successor.
@@ -154,7 +133,7 @@ impl Profile {
     pub(super) fn requeues_at_end(&self) -> bool {
         let is_before = |fixed| self.version.is_some_and(|version| version < fixed);
         self.kind == Kind::Quorum
-            && match self.number("x-delivery-limit") {
+            && match self.declaration.as_ref().and_then(|queue| queue.number("x-delivery-limit")) {
                 None => is_before([4, 0, 0]),
                 Some(limit) => limit < 0 && is_before([4, 3, 0]),
             }
@@ -162,7 +141,7 @@ impl Profile {
 
     /// Returns true if the queue delays a message that is requeued.
     pub(super) fn delays_requeues(&self) -> bool {
-        matches!(self.text("x-delayed-retry-type"), Some("all" | "returned"))
+        self.declaration.as_ref().is_some_and(Declaration::delays_requeues)
     }
 
     /// Returns true if the queue delays the messages of a closed channel, but not those that are requeued.
@@ -178,34 +157,6 @@ impl Profile {
     /// Returns the number of unsettled deliveries from which a requeue comes too close to the delivery limit.
     pub(super) fn safe_requeues(&self) -> u32 {
         if self.counts_requeues { self.spare_deliveries() } else { u32::MAX }
-    }
-
-    /// Returns true if a restart of the broker deletes a queue that is meant to outlast its consumers.
-    pub(super) fn is_transient(&self) -> bool {
-        let is_transient = |queue: &Declaration| !queue.durable && !queue.auto_delete;
-        self.declaration.as_ref().is_some_and(is_transient) && self.argument("x-expires").is_none()
-    }
-
-    /// Returns true if the queue may have the default delivery limit of RabbitMQ 4, and no dead-letter exchange.
-    pub(super) fn may_delete_after_deliveries(&self) -> bool {
-        self.text("x-queue-type") == Some("quorum")
-            && self.version.is_none_or(|version| version >= [4, 0, 0])
-            && self.delivery_limit().is_none()
-            && self.text("x-dead-letter-exchange").is_none()
-    }
-
-    /// Returns an argument because of which the broker deletes messages that were never handled.
-    pub(super) fn deleting_argument(&self) -> Option<&'static str> {
-        let drops_head = self.text("x-overflow").is_none_or(|overflow| overflow == "drop-head");
-        let arguments = [
-            ("x-max-length", drops_head),
-            ("x-max-length-bytes", drops_head),
-            ("x-message-ttl", true),
-            ("x-delivery-limit", self.delivery_limit() < Some(DEFAULT_DELIVERY_LIMIT)),
-        ];
-        let (name, _) =
-            arguments.into_iter().find(|(name, deletes)| *deletes && self.number(name).is_some())?;
-        self.text("x-dead-letter-exchange").is_none().then_some(name)
     }
 }
 

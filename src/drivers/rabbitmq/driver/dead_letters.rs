@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 
 use super::RabbitDriver;
+use crate::drivers::rabbitmq_rules::declaration::DeadLetterTarget;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing};
@@ -48,15 +49,17 @@ struct Native {
 
 impl DeadLetterPlan {
     pub(in crate::drivers::rabbitmq) fn new(queue: &str, options: &SourceOptions, profile: &Profile) -> Self {
-        let (exchange, key) =
-            (profile.text("x-dead-letter-exchange"), profile.text("x-dead-letter-routing-key"));
         let is_native = options.native_dead_letters && options.dead_letters_of(queue) != queue;
-        // For the default exchange, the key is the name of a queue.
-        let named = key.filter(|key| is_native && exchange == Some("") && *key != queue);
+        let target = profile.declaration.as_ref().and_then(|found| found.dead_letter_target(queue));
+        let (named, exchange) = match target.filter(|_| is_native) {
+            Some(DeadLetterTarget::Queue(name)) => (Some(name), None),
+            Some(DeadLetterTarget::Exchange(name)) => (None, Some(name)),
+            None => (None, None),
+        };
         let chosen = options.dead_letter_queue.as_deref().or(named);
         let native = is_native.then(|| Native {
-            exchange: exchange.filter(|exchange| !exchange.is_empty()).map(str::to_owned),
-            key: key.map(str::to_owned),
+            exchange: exchange.map(str::to_owned),
+            key: profile.text("x-dead-letter-routing-key").map(str::to_owned),
             rejecting_works: OnceCell::new(),
             warning: Once::new(),
         });

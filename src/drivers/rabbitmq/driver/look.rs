@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use super::{Access, DeadLetterPlan, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
+use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
 use crate::engine::{Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::rabbitmq::LOG;
-use crate::rabbitmq::checks::{inspect_again, warn_about};
+use crate::rabbitmq::checks::inspect_again;
 use crate::rabbitmq::client::count_of;
 use crate::rabbitmq::errors::lacks_permission;
 use crate::rabbitmq::profile::{Kind, Profile, Tenure};
@@ -61,10 +62,10 @@ impl RabbitDriver {
             }
             checked => checked?,
         }
-        if matches!(self.access, Access::Shared) {
-            let open = self.client.consuming.current();
-            let virtual_host = open.map_or_else(|| "/".into(), |open| open.connection.status().vhost());
-            warn_about(&setup.profile, virtual_host.as_str(), &self.queue, &mut findings);
+        if let (Access::Shared, Some(declaration)) = (&self.access, &setup.profile.declaration) {
+            let virtual_host = &self.client.virtual_host();
+            let address = QueueAddress { virtual_host, queue: &self.queue, version: setup.profile.version };
+            declaration.warn(address, &mut findings);
         }
         Ok(findings)
     }

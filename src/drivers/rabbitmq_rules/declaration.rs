@@ -1,0 +1,143 @@
+//! The settings of a queue, and their consequences for its messages. Each driver fills them in its own way.
+//!
+//! AMQP shows the arguments of a queue, but never its policies.
+
+use super::delivery_limit::{DELIVERY_LIMIT, delivery_limit_advice};
+use crate::engine::Findings;
+use crate::error::{Error, ErrorKind};
+use crate::message::{HeaderValue, Headers};
+
+/// Lost connections alone are unlikely to reach a delivery limit from here on.
+const SAFE_DELIVERY_LIMIT: i64 = 1_000;
+
+/// The release of RabbitMQ: major, minor and patch.
+pub(crate) type Version = [u32; 3];
+
+/// The settings with which a queue was created.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct Declaration {
+    pub(crate) durable: bool,
+    pub(crate) auto_delete: bool,
+    /// Includes `x-queue-type`, also if the broker has chosen it.
+    pub(crate) arguments: Headers,
+}
+
+/// The place to which the broker moves the dead letters of a queue.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum DeadLetterTarget<'a> {
+    Queue(&'a str),
+    Exchange(&'a str),
+}
+
+/// The names and the broker of a queue.
+#[derive(Clone, Copy)]
+pub(crate) struct QueueAddress<'a> {
+    pub(crate) virtual_host: &'a str,
+    pub(crate) queue: &'a str,
+    /// `None` counts as a current release.
+    pub(crate) version: Option<Version>,
+}
+
+impl Declaration {
+    pub(crate) fn text(&self, argument: &str) -> Option<&str> {
+        self.arguments.get(argument)?.as_str()
+    }
+
+    pub(crate) fn number(&self, argument: &str) -> Option<i64> {
+        self.arguments.get(argument)?.as_i64()
+    }
+
+    pub(crate) fn is_quorum(&self) -> bool {
+        self.text("x-queue-type") == Some("quorum")
+    }
+
+    pub(crate) fn has_single_consumer(&self) -> bool {
+        self.arguments.get("x-single-active-consumer") == Some(&HeaderValue::Bool(true))
+    }
+
+    /// Returns true if the broker deletes the queue when it has no consumers.
+    pub(crate) fn needs_consumer(&self) -> bool {
+        self.auto_delete || self.arguments.get("x-expires").is_some()
+    }
+
+    /// Returns true if the broker delays each message that returns to the queue, even if no handler has seen it.
+    pub(crate) fn delays_requeues(&self) -> bool {
+        matches!(self.text("x-delayed-retry-type"), Some("all" | "returned"))
+    }
+
+    /// Returns the argument `x-delivery-limit`. A negative one stands for no limit.
+    pub(crate) fn delivery_limit(&self) -> Option<i64> {
+        self.number("x-delivery-limit").map(|limit| if limit < 0 { DELIVERY_LIMIT } else { limit })
+    }
+
+    /// Returns `None` if the broker would drop a dead letter of `queue`, or return it there.
+    pub(crate) fn dead_letter_target(&self, queue: &str) -> Option<DeadLetterTarget<'_>> {
+        match self.text("x-dead-letter-exchange")? {
+            // For the default exchange, the key is the name of a queue.
+            "" => self
+                .text("x-dead-letter-routing-key")
+                .filter(|key| *key != queue)
+                .map(DeadLetterTarget::Queue),
+            exchange => Some(DeadLetterTarget::Exchange(exchange)),
+        }
+    }
+
+    /// Returns the arguments because of which the broker removes messages that were never delivered.
+    fn removing_arguments(&self) -> impl Iterator<Item = &'static str> {
+        let drops_head = self.text("x-overflow").is_none_or(|overflow| overflow == "drop-head");
+        let lengths = ["x-max-length", "x-max-length-bytes"].into_iter().filter(move |_| drops_head);
+        lengths.chain(["x-message-ttl"]).filter(|argument| self.number(argument).is_some())
+    }
+
+    /// Returns a warning if the queue may have the default delivery limit of RabbitMQ 4, and would drop messages at it.
+    pub(crate) fn default_limit_warning(&self, address: QueueAddress<'_>) -> Option<String> {
+        let applies = self.is_quorum()
+            && address.version.is_none_or(|version| version >= [4, 0, 0])
+            && self.delivery_limit().is_none()
+            && self.dead_letter_target(address.queue).is_none();
+        applies.then(|| delivery_limit_advice(address.virtual_host, address.queue))
+    }
+
+    /// Warns about the settings that delete or delay healthy messages.
+    pub(crate) fn warn(&self, address: QueueAddress<'_>, findings: &mut Findings) {
+        if !self.durable && !self.needs_consumer() {
+            let text = "the queue is not durable, so a restart of the broker deletes it with its messages; replace it \
+                        with one from `create_queue`";
+            findings.warn("durable", text);
+        }
+        if let Some(text) = self.default_limit_warning(address) {
+            findings.warn("delivery limit", text);
+        }
+        if self.dead_letter_target(address.queue).is_none() {
+            // No policy can raise the limit of an argument.
+            let low_limit = self.delivery_limit().filter(|limit| *limit < SAFE_DELIVERY_LIMIT);
+            for argument in self.removing_arguments().chain(low_limit.map(|_| "x-delivery-limit")) {
+                let text = format!(
+                    "the broker deletes messages of this queue because of `{argument}`, also those that are retried or \
+                     requeued; to keep them, set a dead-letter exchange, unless a policy has one"
+                );
+                findings.warn(argument, text);
+            }
+        }
+        if self.delays_requeues() {
+            let text = "the queue delays each requeued message because of `x-delayed-retry-type`, so the source prefetches \
+                        only one for each worker, and a stop can delay those; to avoid both, use the type `failed`";
+            findings.warn("x-delayed-retry-type", text);
+        }
+    }
+}
+
+pub(crate) fn stream_refused(operation: &'static str, queue: &str) -> Error {
+    let text =
+        format!("queue \"{queue}\" is a stream, which cannot retry or dead-letter; use a quorum queue");
+    Error::new(ErrorKind::Unsupported, operation).with_message(text)
+}
+
+/// Returns the error for a queue that [delays requeues](Declaration::delays_requeues).
+pub(crate) fn browsing_refused(queue: &str) -> Error {
+    let text = format!(
+        "queue \"{queue}\" would delay each message that was browsed; use `stats`, or set its \
+         `x-delayed-retry-type` to `failed`"
+    );
+    Error::new(ErrorKind::Unsupported, "browse").with_message(text)
+}
