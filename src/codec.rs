@@ -93,7 +93,7 @@ pub use confluent::ConfluentProtobuf;
 pub use confluent::SchemaRegistry;
 pub use decompress::Decompress;
 #[cfg(feature = "json")]
-pub(crate) use json::{decode as decode_json, json_of};
+pub(crate) use json::{decode as decode_json, json_of, refuse_spring_batch};
 #[cfg(feature = "lz4")]
 pub use lz4::Lz4;
 pub use optional::Optional;
@@ -131,6 +131,12 @@ pub trait Codec<T>: Send + Sync + 'static {
         Self: Sized,
     {
         async { self.decode(message) }
+    }
+
+    /// Returns the kind of a typed queue. Consumers and streams take no other.
+    #[doc(hidden)]
+    fn queue_kind(&self) -> Option<&'static str> {
+        None
     }
 }
 

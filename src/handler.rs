@@ -16,6 +16,7 @@ pub(crate) mod routes;
 mod state;
 #[cfg(feature = "tower")]
 mod tower;
+pub(crate) mod unknown_kinds;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -42,6 +43,8 @@ pub use crate::renamed::Policies;
 pub(crate) use context::{Origin, Stoppable};
 pub(crate) use decoder::Decoder;
 pub(crate) use event::{Observer, Record, emit};
+#[cfg(feature = "json")]
+pub(crate) use guard::caught;
 pub(crate) use guard::guarded;
 
 use crate::error::BoxError;

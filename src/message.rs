@@ -91,6 +91,14 @@ impl Message {
     #[cfg(any(feature = "bullmq", feature = "json"))]
     pub(crate) const JOB_NAME: &str = "windlass-job-name";
 
+    /// The name of a job that is published without a name and without a kind.
+    #[cfg(any(feature = "bullmq", feature = "json"))]
+    pub(crate) const DEFAULT_JOB_NAME: &str = "default";
+
+    /// The header with the queue for which a copy has its counts of attempts and crashes.
+    #[cfg(any(feature = "amqp10", feature = "rabbitmq", feature = "sqs"))]
+    pub(crate) const COUNTED_FOR: &str = "windlass-counted-for";
+
     /// The header of a message whose body is null, not empty.
     pub(crate) const TOMBSTONE: &str = "windlass-tombstone";
 

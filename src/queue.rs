@@ -65,7 +65,11 @@ impl<T, C> Queue<T, C> {
         Self { name, codec, kind: None, max_body_bytes, payload: PhantomData }
     }
 
-    /// Publishes each payload [with this kind](Message::with_kind). A queue with several kinds has a constant for each.
+    /// Publishes each payload [with this kind](Message::with_kind). A queue with several kinds has a constant for each,
+    /// and a `Router` with `route_for`.
+    ///
+    /// A consumer or a stream for this constant takes the messages with this kind, or with none. Another kind is
+    /// [unknown](crate::HandlerError::UnknownKind): it waits ten minutes for another process, and is then dead-lettered.
     #[must_use]
     pub const fn with_kind(mut self, kind: &'static str) -> Self {
         self.kind = Some(kind);
@@ -161,6 +165,10 @@ impl<T: 'static, C: Codec<T>> Codec<T> for Queue<T, C> {
     async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
         check_size(message, self.max_body_bytes)?;
         self.codec.decode_async(message).await
+    }
+
+    fn queue_kind(&self) -> Option<&'static str> {
+        self.kind
     }
 }
 

@@ -18,7 +18,7 @@
 //! async fn created(pool: Pool, event: Created, _: Context) -> Result<(), HandlerError> { Ok(()) }
 //! async fn cancelled(event: Cancelled, _: Context) -> Result<(), HandlerError> { Ok(()) }
 //!
-//! let router = Router::new().with_state(pool).route("order.created", created).route("order.cancelled", cancelled);
+//! let router = Router::new().with_state(pool).route_for(&CREATED, created).route("order.cancelled", cancelled);
 //! let consumer = QueueConsumer::new(broker.source("orders").await?, router).start()?;
 //!
 //! broker.send(&CREATED, &Created { order: 7 }).await?;
@@ -27,15 +27,18 @@
 //! # }
 //! ```
 //!
-//! A kind that windlass has [published](crate::Message::with_kind) always holds. For other producers, choose where the kind is:
+//! Choose where the kind is. [Other producers](crate::guide::producers) has a line of code for Spring, Celery and others.
 //!
 //! | router | kind |
 //! |---|---|
-//! | [`Router::new`] | the broker's own field: the `type` of AMQP, the name of a job, or else the routing key or subject |
+//! | [`Router::new`] | the [published](crate::Message::with_kind) kind, the `type` of AMQP, the name of a job, or else the routing key or subject |
 //! | [`Router::by_routing_key`] | the routing key or subject, also if the message has a `type`; on Kafka, the topic |
 //! | [`Router::by_header`], [`Router::by_field`] | a header, or a field of the JSON body |
 //! | [`Router::by_cloud_events`] | the `type` of a CloudEvent, whose `data` is the payload |
 //! | [`Router::by`] | the result of your function |
+//!
+//! With `by` and `by_*`, your rule comes first, and the published kind fills in if it finds none. In a new service, add
+//! [`strict_kinds`](Router::strict_kinds), so that the published kind does nothing else.
 //!
 //! **An unknown kind** may be meant for the next version of your service. So its messages are postponed, and keep their
 //! attempt. Ten minutes after this process first saw the kind, they are dead-lettered with the cause `unknown_kind`. Use
@@ -48,24 +51,30 @@
 //! **An [outage](crate::guide::failures#outages)** of one route holds back only that route. Events, metrics and dead
 //! letters show the kind.
 
+mod cloud_events;
+mod envelope;
 mod kinds;
 mod route;
-mod unknown;
+mod rule;
 
-use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+
+use futures::future::BoxFuture;
 
 pub use crate::handler::routes::Undecoded;
 pub use route::IntoHandler;
 
+use self::envelope::Envelope;
+use self::kinds::Reading;
 use self::route::{Call, Route};
-use self::unknown::UnknownKinds;
-use crate::codec::Codec;
-use crate::error::BoxError;
-use crate::handler::routes::{Routes, shorten};
+use self::rule::{Choice, Rule};
+use crate::codec::{Codec, refuse_spring_batch};
+use crate::handler::routes::Routes;
+use crate::handler::unknown_kinds::UnknownKinds;
 use crate::handler::{Context, Decoder, Handler, HandlerError};
 use crate::message::Message;
+use crate::queue::Queue;
 
 /// A handler that passes each message to the route for its kind. The [module](self) has an example.
 ///
@@ -77,20 +86,22 @@ use crate::message::Message;
 #[must_use]
 pub struct Router<S = (), O = ()> {
     state: S,
+    rule: Arc<Rule>,
     routes: Arc<Routes>,
-    /// The call of each route, by its number. The first is the fallback.
-    calls: Vec<Option<Box<dyn Call<O>>>>,
-    is_for_cloud_events: bool,
+    /// The call of each route from 1.
+    calls: Vec<Box<dyn Call<O>>>,
+    fallback: Option<Box<dyn Call<O>>>,
+    envelope: Option<Envelope>,
     unknown: UnknownKinds,
     /// Returns the output for an unknown kind, if those are ignored.
     ignore: Option<fn() -> O>,
 }
 
 impl<O> Router<(), O> {
-    /// Creates a router that takes the kind from the broker's own field.
+    /// Creates a router that takes the [published](Message::with_kind) kind, or else the broker's own field.
     ///
-    /// This is the first of: the `type` on RabbitMQ, the name of a BullMQ job, the `detail-type` of EventBridge, the routing
-    /// key on RabbitMQ, and the subject on NATS.
+    /// That field is the first of: the `type` on RabbitMQ, the name of a BullMQ job, the `detail-type` of EventBridge, the
+    /// routing key on RabbitMQ, and the subject on NATS.
     pub fn new() -> Self {
         Self::finding(kinds::of_broker)
     }
@@ -103,14 +114,17 @@ impl<O> Router<(), O> {
     }
 
     /// Creates a router that takes the kind from a header of any type. Its name may differ in case.
+    ///
+    /// If the header is a list, the kind is its first element that has a route.
     pub fn by_header(name: impl Into<String>) -> Self {
         let name = name.into();
         Self::finding(move |message| kinds::of_header(message, &name))
     }
 
-    /// Creates a router that takes the kind from a field of the JSON body, such as `type` or `meta.type`.
+    /// Creates a router that takes the kind from a field of the JSON body, such as `type` or `Records.0.eventName`.
     ///
-    /// The payload is the whole body, which is therefore read twice.
+    /// If the field is an array, the kind is its first element that has a route. The payload is the whole body, unless you
+    /// set [`payload_field`](Self::payload_field).
     pub fn by_field(path: impl Into<String>) -> Self {
         let path = path.into();
         Self::finding(move |message| kinds::of_field(message, &path))
@@ -119,7 +133,7 @@ impl<O> Router<(), O> {
     /// Creates a router for [CloudEvents](https://cloudevents.io), in binary mode or as JSON. The kind is the `type` of the
     /// event, and the payload is its data.
     pub fn by_cloud_events() -> Self {
-        Self { is_for_cloud_events: true, ..Self::finding(kinds::of_cloud_event) }
+        Self { envelope: Some(Envelope::CloudEvent), ..Self::finding(kinds::of_cloud_event) }
     }
 
     /// Creates a router that takes the kind from a function.
@@ -130,18 +144,19 @@ impl<O> Router<(), O> {
     ///     windlass::Router::by(|message| Some(message.route()?.key.rsplit_once('.')?.0.to_owned()));
     /// ```
     pub fn by<K: Into<String>>(kind: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> Self {
-        Self::finding(move |message| {
-            Ok(kind(message).ok_or("the function of `Router::by` has found no kind")?.into().into())
-        })
+        Self::finding(move |message| kinds::of_function(message, || kind(message).map(Into::into)))
     }
 
-    fn finding(kind: impl Fn(&Message) -> Result<Cow<'_, str>, BoxError> + Send + Sync + 'static) -> Self {
+    fn finding(read: impl Fn(&Message) -> Reading<'_> + Send + Sync + 'static) -> Self {
+        let rule = Arc::new(Rule::new(read));
         Self {
             state: (),
-            routes: Arc::new(Routes::new(Arc::new(kind))),
-            calls: vec![None],
-            is_for_cloud_events: false,
-            unknown: UnknownKinds::default(),
+            routes: Arc::new(Routes::new(Arc::<Rule>::clone(&rule))),
+            rule,
+            calls: Vec::new(),
+            fallback: None,
+            envelope: None,
+            unknown: UnknownKinds::new("add a `route`, a `fallback` or `ignore_unknown`"),
             ignore: None,
         }
     }
@@ -150,8 +165,8 @@ impl<O> Router<(), O> {
 impl<S, O> Router<S, O> {
     /// Sets the state for the routes that follow. A function that has it as its first argument gets a clone with each call.
     pub fn with_state<State: Clone>(self, state: State) -> Router<State, O> {
-        let Self { routes, calls, is_for_cloud_events, unknown, ignore, .. } = self;
-        Router { state, routes, calls, is_for_cloud_events, unknown, ignore }
+        let Self { rule, routes, calls, fallback, envelope, unknown, ignore, .. } = self;
+        Router { state, rule, routes, calls, fallback, envelope, unknown, ignore }
     }
 
     /// Adds the handler for a kind with a JSON payload. A consumer refuses to start if a kind has two, or is a pattern
@@ -165,7 +180,33 @@ impl<S, O> Router<S, O> {
         self.add(Some(kind.into()), Decoder::json(), handler)
     }
 
-    /// Like [`route`](Self::route), with another codec or a typed [`Queue`](crate::Queue).
+    /// Adds the handler for the [kind](Queue::with_kind) of a typed queue, with its codec. A handler for another payload does
+    /// not compile. A consumer refuses to start if the queue has no kind.
+    ///
+    /// ```
+    /// use windlass::{Context, HandlerError, Queue, Router};
+    ///
+    /// const PAID: Queue<u64> = Queue::new("orders").with_kind("order.paid");
+    ///
+    /// async fn paid(order: u64, _: Context) -> Result<(), HandlerError> { Ok(()) }
+    ///
+    /// let router = Router::new().route_for(&PAID, paid);
+    /// ```
+    pub fn route_for<T: Send + 'static, C: Codec<T> + Clone, M>(
+        mut self,
+        queue: &Queue<T, C>,
+        handler: impl IntoHandler<S, T, O, M>,
+    ) -> Self {
+        let Some(kind) = queue.queue_kind() else {
+            let text =
+                format!("the typed queue {:?} has no kind for its route; add `with_kind`", queue.name());
+            Arc::make_mut(&mut self.routes).set_mistake(text);
+            return self;
+        };
+        self.route_with_codec(kind, queue.clone(), handler)
+    }
+
+    /// Like [`route`](Self::route), with another codec.
     pub fn route_with_codec<T: Send + 'static, M>(
         self,
         kind: impl Into<String>,
@@ -184,12 +225,33 @@ impl<S, O> Router<S, O> {
 
     /// Acks messages with an unknown kind, which deletes them. For a topic that carries more than this service needs.
     ///
-    /// The log names each such kind once. A message without any kind is not ignored.
+    /// The log names each such kind once. A message is not ignored if no producer has set its kind, as after a plain
+    /// [`publish`](crate::Broker::publish).
     pub fn ignore_unknown(mut self) -> Self
     where
         O: Default,
     {
         self.ignore = Some(O::default);
+        self
+    }
+
+    /// Treats a kind without a route as unknown, also if the message has a [published](Message::with_kind) kind with one.
+    ///
+    /// By default, such a message takes the route of its published kind, with a warning. That can be the wrong handler,
+    /// because some frameworks copy all headers from a message to their answer.
+    pub fn strict_kinds(mut self) -> Self {
+        self.rule = Arc::new(self.rule.strict());
+        Arc::make_mut(&mut self.routes).rule = Arc::<Rule>::clone(&self.rule);
+        self
+    }
+
+    /// Passes only this field of the JSON body to the routes, such as `data` or `Records.0.s3`. For a producer that wraps
+    /// its payloads in an envelope.
+    ///
+    /// The context, the fallback and dead letters have the whole message. If the published kind fills in for your rule,
+    /// the message has no envelope, so its payload is the whole body.
+    pub fn payload_field(mut self, path: impl Into<String>) -> Self {
+        self.envelope = Some(Envelope::Field(path.into()));
         self
     }
 
@@ -199,39 +261,45 @@ impl<S, O> Router<S, O> {
         decoder: Decoder<T>,
         handler: impl IntoHandler<S, T, O, M>,
     ) -> Self {
-        let (routes, handler) = (Arc::make_mut(&mut self.routes), handler.into_handler(&self.state));
+        let routes = Arc::make_mut(&mut self.routes);
+        let handler = handler.into_handler(&self.state);
         match kind {
             Some(kind) => {
                 routes.add(kind.into(), handler.handler_name());
-                let is_for_cloud_events = self.is_for_cloud_events;
-                self.calls.push(Some(Box::new(Route { decoder, handler, is_for_cloud_events })));
+                self.calls.push(Box::new(Route { decoder, handler }));
             }
             None => {
                 routes.set_fallback(handler.handler_name());
-                self.calls[Routes::OTHER] =
-                    Some(Box::new(Route { decoder, handler, is_for_cloud_events: false }));
+                self.fallback = Some(Box::new(Route { decoder, handler }));
             }
         }
         self
     }
 
-    /// Returns the call for a message whose route no consumer has found, or else its result.
-    fn find_call(&self, context: &Context) -> Result<&dyn Call<O>, Result<O, HandlerError>> {
-        let (route, kind) = self.routes.find(context.message());
-        let is_ignored = route == Routes::OTHER && self.ignore.is_some() && kind.is_ok();
-        if let Some(call) = self.calls[route].as_deref().filter(|_| !is_ignored) {
-            return Ok(call);
-        }
+    fn call(&self, route: usize, context: Context) -> BoxFuture<'_, Result<O, HandlerError>> {
+        let envelope = self.envelope.as_ref().filter(|_| !self.rule.is_filled_in(context.message()));
+        self.calls[route - 1].call(context, envelope)
+    }
+
+    /// Handles a message whose route no consumer has found.
+    async fn find_and_call(&self, context: Context) -> Result<O, HandlerError> {
         context.set_handled(false);
-        let kind = kind.map_err(|missing| Err(HandlerError::invalid_input(missing)))?;
-        let kind = shorten(&kind);
-        Err(match self.ignore {
-            Some(output) => {
-                self.unknown.ignore(kind, context);
+        let message = context.message();
+        let kind = match self.rule.choose(&self.routes, message, self.rule.read(message)) {
+            Choice::Route(route) => return self.call(route, context).await,
+            // A batch has the kind of its first message, and the others may have a route.
+            Choice::Unknown(kind) => refuse_spring_batch(message).map(|()| kind),
+            Choice::NoKind(reason) => Err(reason),
+        };
+        match (kind, self.ignore, &self.fallback) {
+            (Ok(kind), Some(output), _) => {
+                self.unknown.ignore(&kind, context.sighting());
                 Ok(output())
             }
-            None => Err(self.unknown.refuse(kind, context)),
-        })
+            (_, _, Some(fallback)) => fallback.call(context, None).await,
+            (Ok(kind), None, None) => Err(self.unknown.refuse(&kind, context.sighting())),
+            (Err(reason), _, None) => Err(HandlerError::invalid_input(reason)),
+        }
     }
 }
 
@@ -247,16 +315,9 @@ impl<S: Send + Sync + 'static, O: Send + 'static> Handler<Undecoded> for Router<
 
     // No `async fn`, because each layer of futures would copy the context.
     fn handle(&self, _: Undecoded, context: Context) -> impl Future<Output = Result<O, HandlerError>> + Send {
-        let found = context.route().and_then(|found| self.calls[self.routes.recall(found)?].as_deref());
-        match found {
-            Some(call) => call.call(context),
-            None => Box::pin(async move {
-                let call = match self.find_call(&context) {
-                    Ok(call) => call,
-                    Err(result) => return result,
-                };
-                call.call(context).await
-            }),
+        match context.route().and_then(|found| self.routes.recall(found)) {
+            Some(route) => self.call(route, context),
+            None => Box::pin(self.find_and_call(context)),
         }
     }
 

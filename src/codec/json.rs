@@ -50,9 +50,23 @@ pub(crate) fn json_of(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
         [] => Err("the body is empty, expected JSON".into()),
         // Confluent's framing is a zero, and the id of the schema in four bytes.
         [0, _, _, _, _, ..] => {
-            Err("the body is framed for a Schema Registry; see `windlass::codec` for its codecs".into())
+            refuse_spring_batch(message)?;
+            Err("the body starts with a zero byte, so it is not JSON in UTF-8; if it is framed for a Schema Registry, see \
+                 `windlass::codec` for its codecs".into())
         }
         _ => Ok(json),
+    }
+}
+
+/// Returns an error if the body has several messages, each after its length.
+pub(crate) fn refuse_spring_batch(message: &Message) -> Result<(), BoxError> {
+    match message.headers().get("springBatchFormat") {
+        Some(_) => {
+            Err("the body is a batch from Spring's `BatchingRabbitTemplate`, which windlass does not split; \
+                        publish with a plain `RabbitTemplate`"
+                .into())
+        }
+        None => Ok(()),
     }
 }
 

@@ -46,7 +46,7 @@ impl<H: Handler<T>, T: Send + 'static> Callee for OneByOne<H, T> {
         failures: &'a mut Failures,
     ) -> BoxFuture<'a, Results> {
         Box::pin(async move {
-            let payload = match self.1.decode(contexts[0].message()).await {
+            let payload = match self.1.decode_for(&contexts[0]).await {
                 Ok(payload) => payload,
                 Err(error) => {
                     failures.push((0, error));
@@ -70,7 +70,7 @@ impl<H: BatchHandler<T>, T: Send + 'static> Callee for Together<H, T> {
         failures: &'a mut Failures,
     ) -> BoxFuture<'a, Results> {
         Box::pin(async move {
-            let decoded = each(0..contexts.len(), |place| self.1.decode(contexts[place].message())).await;
+            let decoded = each(0..contexts.len(), |place| self.1.decode_for(&contexts[place])).await;
             let (mut payloads, mut valid) =
                 (Vec::with_capacity(decoded.len()), Vec::with_capacity(decoded.len()));
             for (place, (payload, context)) in decoded.into_iter().zip(contexts.drain(..)).enumerate() {

@@ -17,6 +17,7 @@ use crate::clock::within;
 use crate::consumer::outage::{Outage, RetryPosition, postponed};
 use crate::consumer::{RetryPolicy, default_on_result};
 use crate::error::{Chain, Escaped, Result};
+use crate::handler::unknown_kinds::Sighting;
 use crate::handler::{Decoder, HandlerError};
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT, is_suspect, too_many_deliveries};
@@ -66,7 +67,11 @@ impl Receiver {
         loop {
             self.wait_for_turn().await;
             let delivery = self.next_delivery().await?;
-            let error = match decoder.decode(delivery.message()).await {
+            let decoded = match decoder.check_kind(delivery.message(), || self.sighting()) {
+                Ok(()) => decoder.decode(delivery.message()).await,
+                Err(unknown) => Err(unknown),
+            };
+            let error = match decoded {
                 Ok(payload) => {
                     self.outage.succeed();
                     return Ok((payload, delivery.pass_to_loop()));
@@ -77,6 +82,15 @@ impl Receiver {
             if self.reads_dead_letters() {
                 self.tracker.source.clock().sleep(PAUSE).await;
             }
+        }
+    }
+
+    fn sighting(&self) -> Sighting<'_> {
+        let source = &self.tracker.source;
+        Sighting {
+            queue: source.queue_name(),
+            now: source.clock().now(),
+            has_exact_attempts: source.capabilities().exact_attempts,
         }
     }
 

@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::event::Record;
 use super::routes::Found;
+use super::unknown_kinds::Sighting;
 use crate::clock::{Clock, SystemClock};
 use crate::message::Message;
 
@@ -31,7 +32,6 @@ pub(crate) struct Origin {
     pub(crate) shutdown: CancellationToken,
     pub(crate) consumer: Option<Weak<dyn Stoppable>>,
     /// False if the broker counts each delivery as an attempt.
-    #[cfg_attr(not(feature = "json"), allow(dead_code))]
     pub(crate) has_exact_attempts: bool,
 }
 
@@ -92,9 +92,9 @@ impl Context {
         self.route
     }
 
-    #[cfg(feature = "json")]
-    pub(crate) fn has_exact_attempts(&self) -> bool {
-        self.origin.has_exact_attempts
+    pub(crate) fn sighting(&self) -> Sighting<'_> {
+        let Origin { queue, clock, has_exact_attempts, .. } = &*self.origin;
+        Sighting { queue, now: clock.now(), has_exact_attempts: *has_exact_attempts }
     }
 
     /// Records whether a router has passed the message to a handler.

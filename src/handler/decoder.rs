@@ -7,9 +7,11 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
+use super::context::Context;
 use super::error::HandlerError;
 use super::failure::chain;
 use super::guard::caught;
+use super::unknown_kinds::{Sighting, UnknownKinds};
 use crate::codec::Codec;
 use crate::error::{BoxError, Error, ErrorKind};
 use crate::message::Message;
@@ -18,7 +20,13 @@ use crate::message::Message;
 pub(crate) enum Decoder<T> {
     /// Needs no box for a future.
     Immediate(fn(&Message) -> Result<T, BoxError>),
-    Waiting(Arc<dyn DecodeAsync<T>>),
+    Waiting(Arc<dyn DecodeAsync<T>>, Option<Arc<OnlyKind>>),
+}
+
+/// The kind of a typed queue. Another kind can have the same fields, so decoding alone would not refuse it.
+pub(crate) struct OnlyKind {
+    kind: &'static str,
+    others: UnknownKinds,
 }
 
 pub(crate) trait DecodeAsync<T>: Send + Sync {
@@ -33,7 +41,9 @@ impl<T: 'static, C: Codec<T>> DecodeAsync<T> for C {
 
 impl<T: 'static> Decoder<T> {
     pub(crate) fn new(codec: impl Codec<T>) -> Self {
-        Self::Waiting(Arc::new(codec))
+        let fix = "this consumer takes only the kind of its typed queue, so use one `Router` for all kinds";
+        let only = codec.queue_kind().map(|kind| Arc::new(OnlyKind { kind, others: UnknownKinds::new(fix) }));
+        Self::Waiting(Arc::new(codec), only)
     }
 
     /// Decodes JSON. Leaves the body alone if the handler is a router.
@@ -51,11 +61,30 @@ impl<T: 'static> Decoder<T> {
         })
     }
 
+    /// Returns an error if the codec is a typed queue, and the message was published with another kind.
+    pub(crate) fn check_kind<'a>(
+        &self,
+        message: &Message,
+        sighting: impl FnOnce() -> Sighting<'a>,
+    ) -> Result<(), HandlerError> {
+        let Self::Waiting(_, Some(only)) = self else { return Ok(()) };
+        match message.kind() {
+            Some(kind) if kind != only.kind && !kind.is_empty() => Err(only.others.refuse(kind, sighting())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the payload for a consumer, after a [check of the kind](Self::check_kind).
+    pub(crate) async fn decode_for(&self, context: &Context) -> Result<T, HandlerError> {
+        self.check_kind(context.message(), || context.sighting())?;
+        self.decode(context.message()).await
+    }
+
     /// Returns the payload. A panic of the codec is an error, too.
     pub(crate) async fn decode(&self, message: &Message) -> Result<T, HandlerError> {
         match self {
             Self::Immediate(decode) => caught(|| decode(message))?.map_err(HandlerError::invalid_input),
-            Self::Waiting(codec) => {
+            Self::Waiting(codec, _) => {
                 match AssertUnwindSafe(caught(|| codec.start(message))?).catch_unwind().await {
                     Ok(decoded) => decoded.map_err(classify),
                     Err(panic) => Err(HandlerError::from_panic(panic)),
@@ -69,7 +98,7 @@ impl<T> Clone for Decoder<T> {
     fn clone(&self) -> Self {
         match self {
             Self::Immediate(decode) => Self::Immediate(*decode),
-            Self::Waiting(codec) => Self::Waiting(Arc::clone(codec)),
+            Self::Waiting(codec, only) => Self::Waiting(Arc::clone(codec), only.clone()),
         }
     }
 }

@@ -68,7 +68,8 @@ pub enum HandlerError {
         /// The error that carries the delay through wrappers.
         failure: Failure,
     },
-    /// No handler was called, because the router has no route for the kind of the message.
+    /// No handler was called, because the router has no route for the kind of the message, or the typed queue
+    /// has [another kind](crate::Queue::with_kind).
     #[non_exhaustive]
     UnknownKind {
         /// The kind.

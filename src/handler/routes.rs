@@ -4,19 +4,15 @@
 //! `Handler` returns the table of routes, and the wrappers of windlass forward it. Behind a program's own wrapper, a router
 //! still works, with one outage for all routes.
 
-// Only the router creates routes.
-#![cfg_attr(not(feature = "json"), allow(dead_code))]
-
-use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
+#[cfg(feature = "json")]
 use rustc_hash::FxHashMap;
 
 use super::guard::caught;
-use crate::error::BoxError;
 use crate::message::Message;
 
 /// The payload type of a [`Router`](crate::Router), whose routes decode the body themselves.
@@ -31,14 +27,18 @@ impl<'de> serde::Deserialize<'de> for Undecoded {
     }
 }
 
-/// Returns the kind of a message, or the reason why it has none.
-pub(crate) type FindKind = Arc<dyn Fn(&Message) -> Result<Cow<'_, str>, BoxError> + Send + Sync>;
+/// The rule of a router.
+pub(crate) trait FindRoute: Send + Sync {
+    /// Returns the route of a message, and its kind if that has no route.
+    fn find_route(&self, routes: &Routes, message: &Message) -> (usize, Option<Arc<str>>);
+}
 
 /// The kinds of a router. Each has a route with a number from 1. All other messages have the route [`Self::OTHER`].
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct Routes {
-    find_kind: FindKind,
+    pub(crate) rule: Arc<dyn FindRoute>,
+    #[cfg(feature = "json")]
     numbers: FxHashMap<Arc<str>, usize>,
     /// The kind of each route from 1.
     kinds: Vec<Arc<str>>,
@@ -52,14 +52,13 @@ pub struct Routes {
 ///
 /// It is the address of the route's kind. That also identifies the router, because a route can lead to another one.
 #[derive(Clone, Copy)]
-pub(crate) struct Found(NonZeroUsize);
+pub(crate) struct Found(#[cfg_attr(not(feature = "json"), allow(dead_code))] NonZeroUsize);
 
+/// The methods for the router.
+#[cfg(feature = "json")]
 impl Routes {
-    pub(crate) const OTHER: usize = 0;
-
-    pub(crate) fn new(find_kind: FindKind) -> Self {
-        let (numbers, kinds) = (FxHashMap::default(), Vec::new());
-        Self { find_kind, numbers, kinds, handlers: vec![None], mistake: None }
+    pub(crate) fn new(rule: Arc<dyn FindRoute>) -> Self {
+        Self { rule, numbers: FxHashMap::default(), kinds: Vec::new(), handlers: vec![None], mistake: None }
     }
 
     pub(crate) fn add(&mut self, kind: Arc<str>, handler: &str) {
@@ -80,6 +79,26 @@ impl Routes {
         self.handlers[Self::OTHER] = Some(handler.into());
     }
 
+    pub(crate) fn set_mistake(&mut self, text: String) {
+        self.mistake = Some(text);
+    }
+
+    /// Returns the route of a kind, if it has one.
+    #[inline]
+    pub(crate) fn number(&self, kind: &str) -> Option<usize> {
+        self.numbers.get(kind).copied()
+    }
+
+    /// Returns the route, if it is one of these.
+    pub(crate) fn recall(&self, Found(address): Found) -> Option<usize> {
+        let place = address.get().checked_sub(self.kinds.as_ptr().addr())? / size_of::<Arc<str>>();
+        (place < self.kinds.len()).then_some(place + 1)
+    }
+}
+
+impl Routes {
+    pub(crate) const OTHER: usize = 0;
+
     pub(crate) fn mistake(&self) -> Option<&str> {
         let is_empty = self.handlers.iter().all(Option::is_none);
         self.mistake.as_deref().or(is_empty.then_some("the router has no routes; add one with `route`"))
@@ -98,31 +117,13 @@ impl Routes {
         self.handlers.get(route)?.as_ref()
     }
 
-    /// Returns the route of a message, with its kind or the reason why it has none.
-    #[inline]
-    pub(crate) fn find<'a>(&self, message: &'a Message) -> (usize, Result<Cow<'a, str>, BoxError>) {
-        let kind = message.kind().map_or_else(|| (self.find_kind)(message), |kind| Ok(kind.into()));
-        let route = kind.as_ref().ok().and_then(|kind| self.numbers.get(&**kind));
-        (route.copied().unwrap_or(Self::OTHER), kind)
-    }
-
     /// Returns the route of a message, and its kind if that has no route. The router reports a failure at the call.
     pub(crate) fn find_early(&self, message: &Message) -> (usize, Option<Arc<str>>) {
-        match caught(|| self.find(message)) {
-            Ok((Self::OTHER, kind)) => (Self::OTHER, kind.ok().map(|kind| shorten(&kind).into())),
-            Ok((route, _)) => (route, None),
-            Err(_) => (Self::OTHER, None),
-        }
+        caught(|| self.rule.find_route(self, message)).unwrap_or((Self::OTHER, None))
     }
 
     pub(crate) fn found(&self, route: usize) -> Option<Found> {
         self.kind(route).map(|kind| Found(NonNull::from(kind).addr()))
-    }
-
-    /// Returns the route, if it is one of these.
-    pub(crate) fn recall(&self, Found(address): Found) -> Option<usize> {
-        let place = address.get().checked_sub(self.kinds.as_ptr().addr())? / size_of::<Arc<str>>();
-        (place < self.kinds.len()).then_some(place + 1)
     }
 }
 

@@ -60,6 +60,12 @@ impl Message {
         Self::identified(format!("{UNNAMED}{}", hash(&body)), body)
     }
 
+    /// Returns true if windlass has certainly not stored this message, because it stores an id with each one.
+    #[cfg(feature = "json")]
+    pub(crate) fn is_from_other_client(&self) -> bool {
+        self.id_origin == IdOrigin::Position && self.content.first_hash.is_none()
+    }
+
     pub(crate) fn is_unnamed(&self) -> bool {
         self.id().starts_with(UNNAMED)
     }

@@ -2,119 +2,191 @@
 
 use std::borrow::Cow;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use serde_json::value::RawValue;
 
+use super::cloud_events;
+use crate::codec::compression::plain_body;
 use crate::codec::json_of;
 use crate::error::BoxError;
-use crate::message::field::{fields, text};
+use crate::handler::caught;
+use crate::message::field::{find, text};
 use crate::message::{HeaderValue, Message};
 
-type Kind<'a> = Result<Cow<'a, str>, BoxError>;
+/// The start of the subjects that windlass chooses on NATS.
+const OWN_SUBJECTS: &str = "windlass.";
 
-/// The headers with the type of a CloudEvent in binary mode: on Kafka, on NATS, and both spellings of AMQP.
-const CLOUD_EVENT_TYPES: [&str; 4] = ["ce_type", "ce-type", "cloudEvents_type", "cloudEvents:type"];
+const NO_KIND: &str = "the message has no kind; publish it `with_kind`, or choose its place with `Router::by_header` or `by_field`";
 
-#[inline]
-fn header<'a>(message: &'a Message, name: &str) -> Option<Cow<'a, str>> {
-    match message.headers().get(name)? {
-        HeaderValue::Text(kind) => (!kind.is_empty()).then_some(kind.into()),
-        other => other.to_text().filter(|kind| !kind.is_empty()),
+/// The largest number of kinds in a list. A longer one is data.
+const MAX_LISTED: usize = 1_000;
+
+/// The content of the place that a router reads.
+pub(super) enum Reading<'a> {
+    /// A kind that a producer has set.
+    Kind(Cow<'a, str>),
+    /// Several of them, the most specific first.
+    Kinds(Vec<String>),
+    /// A text that a route can name, but that no producer has set as a kind. So it must not delete a message.
+    Placeholder { text: Cow<'a, str>, reason: BoxError },
+    /// The place has no kind.
+    Missing(BoxError),
+    /// The place may have a kind, but this process cannot read it.
+    Unreadable(BoxError),
+}
+
+impl<'a> Reading<'a> {
+    fn of(text: Cow<'a, str>) -> Self {
+        let is_empty = text.is_empty();
+        Self::unless(is_empty, text)
+    }
+
+    fn unless(is_placeholder: bool, text: Cow<'a, str>) -> Self {
+        if is_placeholder { Self::Placeholder { text, reason: NO_KIND.into() } } else { Self::Kind(text) }
+    }
+
+    /// Takes the error of a rule that looks into the body.
+    fn without_json(message: &Message, error: BoxError) -> Self {
+        if plain_body(message).is_ok() { Self::Missing(error) } else { Self::Unreadable(error) }
     }
 }
 
-fn routing_key(message: &Message) -> Option<Cow<'_, str>> {
-    message.route().filter(|route| !route.key.is_empty()).map(|route| route.key.as_str().into())
+/// Returns true for the name that windlass gives to a BullMQ job whose publisher has set none.
+fn is_default_name(message: &Message, name: &str) -> bool {
+    name == Message::DEFAULT_JOB_NAME
+        && message.headers().get(Message::JOB_NAME).and_then(HeaderValue::as_str) == Some(name)
+        && !message.is_from_other_client()
 }
 
-pub(super) fn of_broker(message: &Message) -> Kind<'_> {
+#[inline]
+fn header<'a>(message: &'a Message, name: &str) -> Option<Reading<'a>> {
+    let text = match message.headers().get(name)? {
+        HeaderValue::Text(kind) => kind.into(),
+        HeaderValue::List(values) => {
+            let kinds = Vec::from_iter(values.iter().filter_map(scalar).map(Cow::into_owned));
+            return (!kinds.is_empty()).then_some(Reading::Kinds(kinds));
+        }
+        other => scalar(other)?,
+    };
+    let is_default = name == Message::JOB_NAME && is_default_name(message, &text);
+    (!text.is_empty()).then(|| Reading::unless(is_default, text))
+}
+
+fn scalar(value: &HeaderValue) -> Option<Cow<'_, str>> {
+    match value {
+        HeaderValue::List(_) | HeaderValue::Table(_) => None,
+        _ => value.to_text().filter(|text| !text.is_empty()),
+    }
+}
+
+fn routing_key(message: &Message) -> Option<Reading<'_>> {
+    let key = &message.route()?.key;
+    (!key.is_empty()).then(|| Reading::unless(key.starts_with(OWN_SUBJECTS), key.into()))
+}
+
+pub(super) fn of_broker(message: &Message) -> Reading<'_> {
+    if let Some(kind) = message.kind().filter(|kind| !kind.is_empty()) {
+        return Reading::Kind(kind.into());
+    }
     #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
     if let Some(crate::message::amqp::Properties { kind: Some(kind), .. }) = message.metadata()
         && !kind.is_empty()
     {
-        return Ok(kind.into());
+        return Reading::Kind(kind.into());
     }
     let kind = header(message, Message::JOB_NAME).or_else(|| header(message, "detail-type"));
-    kind.or_else(|| routing_key(message)).ok_or_else(|| {
-        "the message has no kind; publish it `with_kind`, or choose its place with `Router::by_header` or `by_field`".into()
-    })
+    kind.or_else(|| routing_key(message)).unwrap_or_else(|| Reading::Missing(NO_KIND.into()))
 }
 
-pub(super) fn of_route(message: &Message) -> Kind<'_> {
+pub(super) fn of_route(message: &Message) -> Reading<'_> {
+    if let Some(key) = routing_key(message) {
+        return key;
+    }
     // A record has no `Route`, because a move to another broker and an export would keep it.
     #[cfg(feature = "kafka")]
     if let Some(crate::kafka::Record { topic, .. }) = message.metadata()
         && !topic.is_empty()
-        && routing_key(message).is_none()
     {
-        return Ok(Cow::Borrowed(topic));
+        return Reading::Kind(Cow::Borrowed(topic));
     }
-    routing_key(message)
-        .ok_or_else(|| "the message has no routing key; publish it to an exchange, or `with_kind`".into())
+    Reading::Missing("the message has no routing key; publish it to an exchange, or `with_kind`".into())
 }
 
 #[inline]
-pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Kind<'a> {
+pub(super) fn of_header<'a>(message: &'a Message, name: &str) -> Reading<'a> {
     // Clients of NATS and gateways from HTTP change the case.
     let in_other_case =
         || header(message, message.headers().names().find(|other| other.eq_ignore_ascii_case(name))?);
-    header(message, name)
-        .or_else(in_other_case)
-        .ok_or_else(|| format!("the message has no header `{name}` with its kind").into())
+    header(message, name).or_else(in_other_case).unwrap_or_else(|| {
+        Reading::Missing(format!("the message has no header `{name}` with its kind").into())
+    })
 }
 
-pub(super) fn of_field<'a>(message: &'a Message, path: &str) -> Kind<'a> {
-    Ok(message.field(path)?.ok_or_else(|| format!("the body has no field `{path}` with its kind"))?.into())
-}
-
-/// Returns the type of a CloudEvent in binary mode. The names of headers on NATS can have capitals.
-fn binary_type(message: &Message) -> Option<Cow<'_, str>> {
-    let is_type = |name: &str| CLOUD_EVENT_TYPES.iter().any(|known| known.eq_ignore_ascii_case(name));
-    message.headers().iter().find(|(name, _)| is_type(name))?.1.to_text()
-}
-
-/// Returns true if the content type announces a whole event, which then takes precedence over headers.
-fn is_structured(message: &Message) -> bool {
-    message.content_type().is_some_and(|text| text.starts_with("application/cloudevents"))
-}
-
-pub(super) fn of_cloud_event(message: &Message) -> Kind<'_> {
-    if let Some(kind) = binary_type(message).filter(|_| !is_structured(message)) {
-        return Ok(kind);
-    }
-    let no_event = |why: &dyn std::fmt::Display| {
-        format!("the message is no CloudEvent: it has no header `ce_type`, and {why}")
+/// Calls the program's function, which may return a name that windlass has chosen.
+pub(super) fn of_function(message: &Message, function: impl FnOnce() -> Option<String>) -> Reading<'static> {
+    let found = match message.kind() {
+        None => function(),
+        // Up to version 0.1.2, the function never saw such a message, so it may not expect one.
+        Some(_) => match caught(function) {
+            Ok(found) => found,
+            Err(panic) => {
+                return Reading::Unreadable(format!("the function of `Router::by`: {panic}").into());
+            }
+        },
     };
-    let json = json_of(message).map_err(|error| no_event(&error))?;
-    match fields(&json, ["specversion", "type"])
-        .map_err(|error| no_event(&format_args!("its body is {error}")))?
-    {
-        [Some(_), Some(kind)] => Ok(text(kind)?.into()),
-        _ => Err(no_event(&"its body lacks `specversion` or `type`").into()),
-    }
+    let Some(kind) = found else {
+        return Reading::Missing("the function of `Router::by` has found no kind".into());
+    };
+    let own_stream = message.route().and_then(|route| route.key.strip_prefix(OWN_SUBJECTS));
+    let is_from_subject =
+        own_stream.is_some_and(|stream| kind.split('.').all(|word| word == "windlass" || word == stream));
+    Reading::unless(kind.is_empty() || is_from_subject || is_default_name(message, &kind), kind.into())
 }
 
-/// Returns a message whose body is the data of a CloudEvent in JSON. `None` if the body is the data already.
-pub(super) fn data_of_cloud_event(message: &Message) -> Result<Option<Box<Message>>, BoxError> {
-    if binary_type(message).is_some() && !is_structured(message) {
-        return Ok(None);
+pub(super) fn of_cloud_event(message: &Message) -> Reading<'_> {
+    cloud_events::kind(message).map_or_else(|error| Reading::without_json(message, error), Reading::of)
+}
+
+pub(super) fn of_field(message: &Message, path: &str) -> Reading<'static> {
+    read_field(message, path).unwrap_or_else(|error| Reading::without_json(message, error))
+}
+
+fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxError> {
+    if message.is_tombstone() {
+        return Err(
+            format!("the record is a tombstone, which has no field `{path}`; add a `fallback`").into()
+        );
     }
-    // A message from `with_kind` need not be an event, or JSON. Its codec reports what is wrong with it.
-    let Ok(json) = json_of(message) else { return Ok(None) };
-    let Ok([Some(_), content_type, data, base64]) =
-        fields(&json, ["specversion", "datacontenttype", "data", "data_base64"])
-    else {
-        return Ok(None);
+    let json = json_of(message)?;
+    let Some(value) = find(&json, path)? else {
+        return Ok(Reading::Missing(format!("the body has no field `{path}` with its kind").into()));
     };
-    let content_type = content_type.map(text).transpose()?.unwrap_or_else(|| "application/json".to_owned());
-    let body = match (data, base64) {
-        (Some(data), _) if content_type.to_ascii_lowercase().contains("json") => data.get().into(),
-        (Some(data), _) => text(data)?.into_bytes(),
-        (None, Some(base64)) => {
-            STANDARD.decode(text(base64)?).map_err(|error| format!("invalid `data_base64`: {error}"))?
-        }
-        (None, None) => b"null".to_vec(),
-    };
-    let data = message.clone().with_body(body).with_content_type(content_type);
-    Ok(Some(Box::new(data.with_content_encoding("identity"))))
+    if is_scalar(value) {
+        return Ok(Reading::of(text(value)?.into()));
+    }
+    // A route can also name the whole JSON text, as for a NestJS pattern that is an object.
+    let whole = value.get().to_owned();
+    let mut kinds = listed_kinds(value)?;
+    if kinds.is_empty() {
+        let reason = format!("the field `{path}` is no text and no list of texts; name a field inside it");
+        return Ok(Reading::Placeholder { text: whole.into(), reason: reason.into() });
+    }
+    kinds.push(whole);
+    Ok(Reading::Kinds(kinds))
+}
+
+fn is_scalar(value: &RawValue) -> bool {
+    !value.get().starts_with(['[', '{'])
+}
+
+fn listed_kinds(value: &RawValue) -> serde_json::Result<Vec<String>> {
+    if !value.get().starts_with('[') || value.get().matches(',').nth(MAX_LISTED).is_some() {
+        return Ok(Vec::new());
+    }
+    let elements: Vec<Option<&RawValue>> = serde_json::from_str(value.get())?;
+    elements
+        .into_iter()
+        .flatten()
+        .filter(|element| is_scalar(element) && element.get() != r#""""#)
+        .map(text)
+        .collect()
 }

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 
-use super::kinds::data_of_cloud_event;
+use super::envelope::Envelope;
 use crate::error::BoxError;
 use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
 
@@ -51,22 +51,29 @@ where
 }
 
 pub(super) trait Call<O>: Send + Sync {
-    fn call(&self, context: Context) -> BoxFuture<'_, Result<O, HandlerError>>;
+    fn call<'a>(
+        &'a self,
+        context: Context,
+        envelope: Option<&'a Envelope>,
+    ) -> BoxFuture<'a, Result<O, HandlerError>>;
 }
 
 pub(super) struct Route<T, H> {
     pub(super) decoder: Decoder<T>,
     pub(super) handler: H,
-    pub(super) is_for_cloud_events: bool,
 }
 
 impl<T: Send + 'static, H: Handler<T>> Call<H::Output> for Route<T, H> {
-    fn call(&self, context: Context) -> BoxFuture<'_, Result<H::Output, HandlerError>> {
+    fn call<'a>(
+        &'a self,
+        context: Context,
+        envelope: Option<&'a Envelope>,
+    ) -> BoxFuture<'a, Result<H::Output, HandlerError>> {
         Box::pin(async move {
             context.set_handled(false);
-            let data = match self.is_for_cloud_events {
-                true => data_of_cloud_event(context.message()).map_err(HandlerError::invalid_input)?,
-                false => None,
+            let data = match envelope {
+                Some(envelope) => envelope.open(context.message()).map_err(HandlerError::invalid_input)?,
+                None => None,
             };
             let payload = self.decoder.decode(data.as_deref().unwrap_or(context.message())).await?;
             context.set_handled(true);

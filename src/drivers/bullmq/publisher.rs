@@ -17,8 +17,6 @@ use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 
-const DEFAULT_NAME: &str = "default";
-
 /// The highest number that BullMQ accepts as a priority.
 const LAST_PRIORITY: u32 = (1 << 21) - 1;
 
@@ -173,7 +171,7 @@ fn options(message: &Message, delay: Duration) -> Result<Value> {
 fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()> {
     let mut headers = message.headers().clone();
     let name = match headers.remove(NAME) {
-        None => message.kind().unwrap_or(DEFAULT_NAME).to_owned(),
+        None => message.kind().unwrap_or(Message::DEFAULT_JOB_NAME).to_owned(),
         Some(HeaderValue::Text(name)) => name,
         Some(_) => {
             return Err(invalid(format!("the header `{NAME}` is no text; set it to the name of the job")));

@@ -5,7 +5,8 @@ use std::mem::replace;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::handler::{Context, HandlerError};
+use super::error::HandlerError;
+use super::routes::shorten;
 
 const LOG: &str = "windlass::router";
 
@@ -24,8 +25,19 @@ const MAX_KINDS: usize = 10_000;
 /// The number of kinds that are logged.
 const MAX_LOGGED: usize = 100;
 
-#[derive(Default)]
-pub(super) struct UnknownKinds(Mutex<Seen>);
+pub(crate) struct UnknownKinds {
+    seen: Mutex<Seen>,
+    /// The end of the warning.
+    fix: &'static str,
+}
+
+/// The place and the time at which a message of an unknown kind is seen.
+pub(crate) struct Sighting<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) now: Instant,
+    /// False if the broker counts each delivery as an attempt.
+    pub(crate) has_exact_attempts: bool,
+}
 
 #[derive(Default)]
 struct Seen {
@@ -61,28 +73,34 @@ impl Seen {
 }
 
 impl UnknownKinds {
-    fn note(&self, kind: &str, context: &Context) -> (Duration, bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).note(kind, context.clock().now())
+    pub(crate) fn new(fix: &'static str) -> Self {
+        Self { seen: Mutex::default(), fix }
     }
 
-    pub(super) fn ignore(&self, kind: &str, context: &Context) {
-        if self.note(kind, context).1 {
-            let queue = context.queue();
+    fn note(&self, kind: &str, now: Instant) -> (Duration, bool) {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).note(kind, now)
+    }
+
+    #[cfg(feature = "json")]
+    pub(crate) fn ignore(&self, kind: &str, Sighting { queue, now, .. }: Sighting<'_>) {
+        let kind = shorten(kind);
+        if self.note(kind, now).1 {
             tracing::info!(target: LOG, queue, kind, "a kind has no route, so its messages are ignored");
         }
     }
 
     /// Returns the error that postpones or dead-letters a message of this kind.
-    pub(super) fn refuse(&self, kind: &str, context: &Context) -> HandlerError {
-        let (age, is_new) = self.note(kind, context);
+    pub(crate) fn refuse(&self, kind: &str, sighting: Sighting<'_>) -> HandlerError {
+        let kind = shorten(kind);
+        let (age, is_new) = self.note(kind, sighting.now);
         if is_new {
             tracing::warn!(
-                target: LOG, queue = context.queue(), kind,
-                "a kind has no route, so its messages wait 10 minutes for a newer process, and are then dead-lettered; \
-                 add a `route`, a `fallback` or `ignore_unknown`"
+                target: LOG, queue = sighting.queue, kind,
+                "a kind has no route, so its messages wait 10 minutes for a newer process, and are then dead-lettered; {}",
+                self.fix
             );
         }
-        let delay = delay(age, context.has_exact_attempts());
+        let delay = delay(age, sighting.has_exact_attempts);
         HandlerError::UnknownKind { kind: kind.to_owned(), retry_after: (age < PATIENCE).then_some(delay) }
     }
 }
