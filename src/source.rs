@@ -9,6 +9,8 @@ mod custom;
 mod dead_letter;
 pub(crate) mod defaults;
 mod drop_guard;
+#[cfg(any(feature = "amqp10", feature = "kafka", feature = "rabbitmq"))]
+mod foreign_failure;
 mod internals;
 mod keeper;
 mod options;

@@ -17,6 +17,11 @@ pub(crate) trait PrivateMethods: Sync {
     fn ping(&self) -> BoxFuture<'_, Result<()>>;
     fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<Survey>>;
     fn empty<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<()>>;
+    fn find_limits<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Vec<&'static str>>>;
 
     fn change<'a>(
         &'a self,

@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use super::Broker;
-use crate::error::Escaped;
+use crate::error::{Chain, ErrorKind, Escaped};
+use crate::source::SourceOptions;
 
 /// A command that copies messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +52,25 @@ impl Broker {
     pub fn caveats(&self, command: Copying, queue: &str) -> Vec<String> {
         let found = self.0.caveats.find.get().map(|find| find(command, queue));
         found.into_iter().flatten().map(Into::into).collect()
+    }
+
+    /// Returns a caveat for each setting of a queue that can remove a copy before a consumer takes it.
+    pub(crate) async fn find_limits(&self, queue: &str, options: &SourceOptions) -> Vec<String> {
+        // The command itself reports a closed broker or a missing queue.
+        let Ok(Some(backend)) = self.builtin("find queue") else { return Vec::new() };
+        let caveat = |setting| {
+            format!(
+                "queue \"{queue}\" has `{setting}`, so the broker removes the copies that no consumer takes in time; \
+                 start the consumers first"
+            )
+        };
+        match backend.find_limits(queue, options).await {
+            Ok(settings) => settings.into_iter().map(caveat).collect(),
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                vec![format!("queue \"{queue}\" may have a TTL that removes the copies: {}", Chain(&error))]
+            }
+        }
     }
 
     /// Logs the caveats that this connection has not logged yet.

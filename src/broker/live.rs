@@ -1,7 +1,6 @@
 //! Inspects and changes the messages of a queue in their place, without a delivery.
 
 // Each driver uses only some of these.
-#![cfg_attr(not(feature = "cli"), allow(dead_code))]
 
 use std::fmt;
 use std::time::Duration;

@@ -9,9 +9,9 @@ use bytes::Bytes;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Properties {
-    /// The exchange to which the message was first published. Ignored when publishing.
+    /// The exchange of the [route](super::Route). Ignored when publishing.
     pub exchange: String,
-    /// The routing key with which it was first published. Ignored when publishing.
+    /// The routing key of the route. Ignored when publishing.
     pub routing_key: String,
     /// The type of the message.
     pub kind: Option<String>,

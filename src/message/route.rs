@@ -1,8 +1,8 @@
 //! The way by which a message reached its queue.
 
-/// The exchange and the routing key with which a message was published. Retries and redrives keep them.
+/// The exchange and the routing key by which a message has reached its queue. Retries, dead letters and redrives keep them.
 ///
-/// On NATS, these are the stream and the subject.
+/// If a producer delays a message in a queue with a TTL, these are the ones with which it leaves that queue. On NATS, these are the stream and the subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Route {

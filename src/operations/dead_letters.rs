@@ -39,7 +39,8 @@
 //!
 //! Several queues can share a dead-letter queue that is not named `<queue>.dlq`. There, the dead letters of other
 //! queues are [counted](DeadLetters::count), but not listed, redriven or deleted. A message that names no queue is
-//! listed, and is redriven or deleted only if its [id](DeadLetters::id) is selected.
+//! listed, and is redriven or deleted only by its [id](DeadLetters::id), or with
+//! [`include_unknown_origin`](DeadLetters::include_unknown_origin).
 //!
 //! # Guarantees
 //!
@@ -106,6 +107,7 @@ pub struct DeadLetters {
     now: Option<SystemTime>,
     limit: usize,
     is_newest_first: bool,
+    includes_unknown_origin: bool,
     edit: Option<Edit>,
     rate: Option<u32>,
     stop: Shared<BoxFuture<'static, ()>>,
@@ -123,6 +125,7 @@ impl DeadLetters {
             now: None,
             limit: usize::MAX,
             is_newest_first: false,
+            includes_unknown_origin: false,
             edit: None,
             rate: None,
             stop: pending().boxed().shared(),
@@ -224,6 +227,14 @@ impl DeadLetters {
         Self { is_newest_first: true, ..self }
     }
 
+    /// Treats the messages that name no queue as dead letters of this one. For those that another framework has written,
+    /// such as Spring's `RepublishMessageRecoverer`.
+    ///
+    /// If several queues share the dead-letter queue, add a filter, or this queue gets the messages of all.
+    pub fn include_unknown_origin(self) -> Self {
+        Self { includes_unknown_origin: true, ..self }
+    }
+
     /// Sets changes that a redrive applies to each selected dead letter. The copy keeps its id.
     pub fn edit(self, edit: Edit) -> Self {
         Self { edit: Some(edit), ..self }
@@ -281,10 +292,10 @@ impl DeadLetters {
     /// Publishes the selected dead letters to their queue again, as first attempts, and deletes them from the
     /// dead-letter queue.
     ///
-    /// The copies keep the order of the dead letters. Logs the [caveats](Broker::caveats) of the broker first.
+    /// The copies keep the order of the dead letters. Logs the [caveats](Plan::caveats) first.
     ///
-    /// Keeps dead letters that come from another queue, or name none and are not selected by their [id](Self::id).
-    /// [`Summary::foreign`] counts them.
+    /// Keeps dead letters that come from another queue, or name none and are not selected by their [id](Self::id) or by
+    /// [`include_unknown_origin`](Self::include_unknown_origin). [`Summary::foreign`] counts them.
     ///
     /// # Errors
     ///
@@ -303,9 +314,10 @@ impl DeadLetters {
         self.run(Action::Delete, 0).await
     }
 
-    pub(crate) fn caveats(&self, action: Action) -> Vec<String> {
+    async fn caveats(&self, action: Action) -> Vec<String> {
         if action == Action::Redrive {
-            self.broker.caveats(Copying::Redrive, &self.queue)
+            let limits = self.broker.find_limits(&self.queue, &self.options).await;
+            [limits, self.broker.caveats(Copying::Redrive, &self.queue)].concat()
         } else {
             Vec::new()
         }
@@ -317,6 +329,7 @@ impl DeadLetters {
             filter: &self.filter,
             queue: &self.queue,
             may_be_shared: location.may_be_shared,
+            includes_unknown_origin: self.includes_unknown_origin,
             action,
             now,
         }
@@ -355,7 +368,7 @@ pub struct Summary {
     /// Dead letters that stay, because they come from another queue, or have no readable reason.
     pub foreign: u64,
     /// The [`foreign`](Self::foreign) dead letters that match the filter, and that no other queue is known to take. The
-    /// command takes one that names no queue if its [id](DeadLetters::id) is selected.
+    /// command takes one that names no queue by its [id](DeadLetters::id), or with [`DeadLetters::include_unknown_origin`].
     pub left_behind: u64,
     /// True if the command ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,

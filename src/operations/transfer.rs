@@ -169,6 +169,8 @@ impl Transfer {
             let mut progress = Progress { left: self.count().await?, ..Progress::default() };
             if progress.left > 0 {
                 self.from.warn_of(self.caveats(), &self.queue);
+                let limits = self.to.find_limits(&self.destination, &SourceOptions::default()).await;
+                self.to.warn_of(limits, &self.destination);
             }
             while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
                 progress.total = progress.moved + wanted;

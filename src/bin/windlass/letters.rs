@@ -20,6 +20,9 @@ use super::{editing, views};
 pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Dlq) -> Result<Output> {
     let (selection, progress, stop) = (command.selection(), Arc::new(Progress::new()), stop_signal());
     let mut letters = select(broker, options, selection).until(stop.clone().cancelled_owned());
+    if matches!(command, Dlq::Redrive { include_unknown_origin: true, .. }) {
+        letters = letters.include_unknown_origin();
+    }
     // The bar would mix with the lines of an export.
     if !matches!(command, Dlq::Export(_)) || !io::stdout().is_terminal() {
         let progress = Arc::clone(&progress);
@@ -171,7 +174,8 @@ fn report(summary: &Summary, done: &str) -> Output {
 }
 
 fn left_behind(Summary { left_behind: count, .. }: &Summary) -> Option<String> {
-    let fix = "select one that names no queue with `--id`, or export and publish them";
+    let fix = "select one that names no queue with `--id`, redrive all of these with `--include-unknown-origin`, or \
+               export and publish them";
     (*count > 0).then(|| format!("{count} dead letters stay, because they do not name this queue; {fix}"))
 }
 

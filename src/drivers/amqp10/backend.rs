@@ -122,6 +122,10 @@ impl BuiltinBackend for Amqp10Backend {
         self.manage("stats").count(queue).await.map(Survey::from)
     }
 
+    async fn find_limits(&self, View { queue, .. }: View<'_>) -> Result<Vec<&'static str>> {
+        Ok(self.manage("find queue").describe(queue).await?.declaration.removing_arguments().collect())
+    }
+
     async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
         self.manage("empty queue").empty(queue).await
     }

@@ -19,7 +19,7 @@ use crate::drivers::connecting::reconnect::Reconnecting;
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
-use crate::drivers::rabbitmq_rules::unanswered;
+use crate::drivers::rabbitmq_rules::{counted_for, unanswered};
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -103,7 +103,10 @@ impl Settling<'_> {
                 Purpose::Own(exclusive) => {
                     Box::pin(self.retry_as_copy(exclusive, token, message, *delay)).await?
                 }
-                _ => self.check_delays().map(|()| outcome::retry(token, message, *delay).into())?,
+                _ => {
+                    self.check_delays()?;
+                    outcome::retry(token, &self.driver.subscription.queue, message, *delay).into()
+                }
             },
             // This future is large.
             Action::DeadLetter(message) => Box::pin(self.dead_letter(token, message)).await?,
@@ -142,8 +145,8 @@ impl Settling<'_> {
         self.check_copy("retry", token)?;
         let name = &subscription.queue;
         let queue = self.receiver.description.get().map_or(name, |description| &description.name);
-        let retry =
-            Retry { exclusive, name, queue, copy: &message.clone().with_unsettled_deliveries(0), delay };
+        let copy = &counted_for(&message.clone().with_unsettled_deliveries(0), queue);
+        let retry = Retry { exclusive, name, queue, copy, delay };
         match wait_queues.store(&subscription.server, publisher, retry).await {
             // A requeue would repeat this attempt for ever.
             Err(error) if error.kind() == ErrorKind::Invalid => Err(refused(error)),

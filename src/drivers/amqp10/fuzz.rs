@@ -5,6 +5,7 @@ use super::message::{read, write};
 use super::options::Options;
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::fuzzing::{Parser, join, must};
+use crate::drivers::rabbitmq_rules::ReadFrom;
 use crate::error::Result;
 
 pub(crate) const MESSAGE: Parser = Parser { check, samples, extremes };
@@ -20,9 +21,10 @@ pub(crate) fn options(endpoint: Endpoint) -> Result<()> {
 
 /// The copy of a readable message is readable, and has its id and its body.
 fn check(input: &[u8]) -> Option<()> {
-    let (message, _) = read(decode(input).ok()?, true);
+    let from = ReadFrom { queue: "orders.dlq", has_dead_letters: true };
+    let (message, _) = read(decode(input).ok()?, from);
     let copy = write(&message, "", "/queues/orders").ok()?;
-    let (found, _) = read(must("read the copy", decode(&copy)), true);
+    let (found, _) = read(must("read the copy", decode(&copy)), from);
     assert_eq!((found.id(), found.body()), (message.id(), message.body()));
     Some(())
 }

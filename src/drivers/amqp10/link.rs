@@ -20,6 +20,7 @@ use super::message::read;
 use super::names;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq_rules::ReadFrom;
 use crate::drivers::rabbitmq_rules::declaration::stream_refused;
 use crate::drivers::rabbitmq_rules::pushed::Pushed;
 use crate::error::{Error, ErrorKind, Result};
@@ -270,7 +271,8 @@ impl Link {
         let (message, returned) = match decode(&payload) {
             Ok(message) => {
                 let is_requeued = message.header.as_ref().is_some_and(|header| !header.first_acquirer);
-                let (message, returned) = read(message, self.reads_dead_letters);
+                let from = ReadFrom { queue: &self.queue, has_dead_letters: self.reads_dead_letters };
+                let (message, returned) = read(message, from);
                 self.is_among_requeued = is_requeued && message.unsettled_deliveries() < Message::SUSPICIOUS;
                 (message, Some(returned))
             }

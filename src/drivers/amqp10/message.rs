@@ -11,8 +11,8 @@ use super::names;
 use super::sections::Sections;
 use crate::broker::Copying;
 use crate::drivers::rabbitmq_rules::{
-    self, ANNOTATION, ATTEMPT, Death, UNSETTLED, is_reserved, record_death, restored_expiration,
-    route_headers, take_counts, take_route, to_publish, withheld_headers,
+    self, ANNOTATION, Death, ReadFrom, add_history, count_headers, is_reserved, kept_expiration,
+    route_headers, take_counts, to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::{self, ForCopies};
@@ -37,7 +37,7 @@ pub(super) fn caveats(command: Copying, queue: &str) -> Vec<&'static str> {
 }
 
 /// Converts a received message. Also returns the broker's count of unsettled deliveries.
-pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Message, u32) {
+pub(super) fn read(received: Amqp<Body<Value>>, from: ReadFrom<'_>) -> (Message, u32) {
     let Amqp { header, message_annotations, properties, application_properties, body, footer, .. } = received;
     let (header, mut headers) = (header.unwrap_or_default(), Headers::new());
     let mut kept = Sections { body: Sections::kind_of(&body), footer, ..Sections::default() };
@@ -73,11 +73,11 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
             }
         }
     }
-    let (attempt, unsettled) = take_counts(&mut headers, header.delivery_count.into());
+    let (attempt, unsettled) = take_counts(&mut headers, header.delivery_count.into(), from);
     let (body, mut properties) = (Bytes::from(read_body(body)), properties.unwrap_or_default());
     let mut message = match take_id(&mut properties.message_id) {
         Some(id) => Message::identified(id, body),
-        None if is_dead_letter => Message::unnamed(body),
+        None if from.has_dead_letters => Message::unnamed(body),
         None => Message::without_id(body, !header.first_acquirer),
     };
     message = take_properties(message, &mut own, &mut properties);
@@ -87,17 +87,9 @@ pub(super) fn read(received: Amqp<Body<Value>>, is_dead_letter: bool) -> (Messag
     // A retry stays in its queue, so the broker counts it, too.
     message = message.with_returns(returns.saturating_sub(attempt.saturating_sub(1)));
     message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
-    if let Some(route) = take_route(&mut headers, &own.exchange, &own.routing_key, &deaths) {
-        (own.exchange, own.routing_key) = (route.exchange.clone(), route.key.clone());
-        message = message.with_route(route);
-    }
-    if !headers.is_empty() {
-        message = message.with_headers(headers);
-    }
     // A value that the client cannot encode is still copied in the form that handlers see.
     own.for_copies.sections = Sections { properties, ..kept }.encode().unwrap_or_default();
-    message = message.with_metadata(own);
-    (if is_dead_letter { record_death(message, &deaths) } else { message }, header.delivery_count)
+    (add_history(message, headers, own, &deaths, from), header.delivery_count)
 }
 
 /// Leaves those properties that a copy could not restore.
@@ -268,12 +260,8 @@ fn write_headers(message: &Message, exchange: &str, sections: &mut Sections) -> 
             application.insert(name.to_owned(), value);
         }
     }
-    for (name, count, normal) in
-        [(ATTEMPT, message.attempt(), 1), (UNSETTLED, message.unsettled_deliveries(), 0)]
-    {
-        if count > normal {
-            application.insert(name.to_owned(), count.into());
-        }
+    for (name, count) in count_headers(message) {
+        application.insert(name.to_owned(), count.into());
     }
     for (name, text) in route_headers(message, exchange).chain(withheld_headers(message)) {
         application.insert(name.to_owned(), text.into());
@@ -342,7 +330,7 @@ pub(super) fn write(message: &Message, exchange: &str, address: &str) -> Result<
     let invalid = || Error::new(ErrorKind::Invalid, "publish");
     let size =
         u32::try_from(message.body().len()).map_err(|_| invalid().with_message("the body exceeds 4 GiB"))?;
-    let header = write_header(own.priority, restored_expiration(message));
+    let header = write_header(own.priority, kept_expiration(message));
     sections
         .write(&header, &[DATA, &size.to_be_bytes(), message.body()])
         .map_err(|error| invalid().with_source(error))

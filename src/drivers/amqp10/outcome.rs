@@ -8,14 +8,15 @@ use fe2o3_amqp::types::primitives::{Symbol, Value};
 
 use super::link::Token;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::drivers::rabbitmq_rules::{ANNOTATION, ATTEMPT, UNSETTLED};
+use crate::drivers::rabbitmq_rules::{ANNOTATION, ATTEMPT, UNSETTLED, owner_header};
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
 
 /// Returns the outcome that delivers the message again after a delay, with its new attempt.
-pub(super) fn retry(token: &Token, message: &Message, delay: Duration) -> Modified {
+pub(super) fn retry(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
     let returned = i64::from(token.returned.unwrap_or(0));
-    let counts = [(ATTEMPT, message.attempt().into()), (UNSETTLED, (-returned).into())];
+    let (name, owner) = owner_header(message.attempt().into(), -returned, queue);
+    let counts = [(ATTEMPT, message.attempt().into()), (UNSETTLED, (-returned).into()), (name, owner.into())];
     let mut annotations = annotations(message, counts);
     if !delay.is_zero() {
         let time = SystemClock.wall() + delay.min(LONGEST_WAIT);

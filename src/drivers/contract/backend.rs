@@ -106,6 +106,11 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
         self.stats(view).map_ok(Survey::from)
     }
 
+    /// Returns the settings of a queue because of which the broker removes waiting messages, such as a TTL.
+    fn find_limits(&self, _: View<'_>) -> impl Future<Output = Result<Vec<&'static str>>> + Send {
+        ready(Ok(Vec::new()))
+    }
+
     /// Changes messages that a scan has found, and returns their number. There are at most 1,000 keys.
     fn change(&self, _: View<'_>, _: Change, _: &[Key]) -> impl Future<Output = Result<u64>> + Send {
         unsupported("change messages")
@@ -410,6 +415,14 @@ impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
 
     fn empty<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<()>> {
         self.run_with(queue, options, |view| self.0.empty(view))
+    }
+
+    fn find_limits<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a SourceOptions,
+    ) -> BoxFuture<'a, Result<Vec<&'static str>>> {
+        self.run_with(queue, options, |view| self.0.find_limits(view))
     }
 
     fn change<'a>(

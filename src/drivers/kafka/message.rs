@@ -31,6 +31,7 @@ use crate::broker::Copying;
 use crate::engine::json::{read_value, write_value};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
+use crate::source::DeadLetter;
 
 const CONTENT_TYPE: &str = "content-type";
 const CONTENT_ENCODING: &str = "content-encoding";
@@ -285,6 +286,11 @@ impl Stored {
         if let Some(id) = correlation_id {
             message = message.with_correlation_id(id);
         }
+        if topic.role == Role::DeadLetters
+            && let Some(record) = DeadLetter::of_other_framework(&message)
+        {
+            message = record.write_to(&message);
+        }
         let topic = shared(first_topic(topic, &public));
         let raw = public
             .into_iter()
@@ -304,7 +310,7 @@ fn first_topic<'a>(topic: &'a Topic, headers: &[RawHeader<'a>]) -> &'a str {
         Role::Retries => topic.owner.split_once('@').map(|(first, _group)| first),
         Role::DeadLetters => {
             let queue = headers.iter().rfind(|(name, _)| *name == ORIGIN_QUEUE);
-            queue.and_then(|(_, queue)| str::from_utf8((*queue)?).ok())
+            queue.and_then(|(_, queue)| str::from_utf8((*queue)?).ok()).filter(|queue| !queue.is_empty())
         }
     };
     first.unwrap_or(&topic.name)

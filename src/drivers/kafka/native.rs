@@ -5,11 +5,13 @@
 #![allow(unsafe_code)]
 
 pub(super) mod commits;
+mod headers;
 mod logs;
 mod requests;
 mod token;
 mod topic_ids;
 
+pub(super) use headers::raw_headers;
 pub(super) use logs::Logs;
 pub(super) use requests::Patience;
 pub(super) use token::{TokenSlot, set_token};

@@ -4,14 +4,14 @@
 //! allocator. So the polling thread creates no messages, and writes many small records into one block.
 
 use std::iter::from_fn;
-use std::panic::catch_unwind;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rdkafka::Message as _;
-use rdkafka::message::{BorrowedMessage, Header, Headers as _};
+use rdkafka::message::BorrowedMessage;
 use smallvec::SmallVec;
 
 use super::LOG;
+use super::native::raw_headers;
 
 /// The length that stands for null. No field of a record has 4 GiB.
 const NULL: u32 = u32::MAX;
@@ -111,17 +111,17 @@ fn pack(key_and_value: [Option<&[u8]>; 2], headers: &[RawHeader<'_>], block: Opt
 }
 
 fn headers<'a>(record: &'a BorrowedMessage<'_>) -> SmallVec<[RawHeader<'a>; 4]> {
-    let Some(headers) = record.headers() else { return SmallVec::new() };
-    let read = |index| {
-        // rdkafka panics on a name that is not UTF-8.
-        let header = catch_unwind(|| headers.get(index)).ok().map(|Header { key, value }| (key, value));
-        if header.is_none() {
-            let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
-            tracing::warn!(target: LOG, topic, partition, offset, "a header is left out: its name is not UTF-8");
+    let mut headers = SmallVec::new();
+    for (name, value) in raw_headers(record) {
+        match name.to_str() {
+            Ok(name) => headers.push((name, value)),
+            Err(_) => tracing::warn!(
+                target: LOG, topic = record.topic(), partition = record.partition(), offset = record.offset(),
+                "a header is left out: its name is not UTF-8"
+            ),
         }
-        header
-    };
-    (0..headers.count()).filter_map(read).collect()
+    }
+    headers
 }
 
 #[test]

@@ -118,6 +118,11 @@ impl BuiltinBackend for Nats {
         self.startup.if_first(count).await
     }
 
+    async fn find_limits(&self, View { queue, options }: View<'_>) -> Result<Vec<&'static str>> {
+        let has_age = self.publisher.copies_expire(&Names::new("find queue", queue, options)?).await?;
+        Ok(Vec::from_iter(has_age.then_some("max_age")))
+    }
+
     async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
         let count = || async {
             let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);

@@ -212,6 +212,16 @@ impl Publisher {
         self.send(&target, message, copy).await
     }
 
+    /// Returns true if copies go to a stream with `max_age`. Sources refuse a separate stream for redrives that has it.
+    pub(super) async fn copies_expire(&self, names: &Names) -> Result<bool> {
+        match self.stream(&names.queue).await {
+            Ok(stream) => Ok(stream.max_age > 0 && is_private(&stream, &names.group)),
+            // The publish reports the missing stream.
+            Err(error) if error.kind() == ErrorKind::Unroutable => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Like [`stream`](Self::stream), but the settings can be as old as [`REUSE`].
     async fn recent_stream(&self, queue: &str) -> Result<Arc<Stream>> {
         let mut recent = self.recent.lock().await;

@@ -124,6 +124,15 @@ impl BuiltinBackend for RabbitBackend {
         self.client.count("stats", queue).await.map(Survey::from)
     }
 
+    async fn find_limits(&self, View { queue, .. }: View<'_>) -> Result<Vec<&'static str>> {
+        check("find queue", queue)?;
+        let Some(declaration) = inspect(&self.client, "find queue", queue).await?.declaration else {
+            let text = "the broker does not show its arguments; allow the user to configure it";
+            return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
+        };
+        Ok(declaration.removing_arguments().collect())
+    }
+
     async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
         check("empty queue", queue)?;
         let purge = async |channel: &Channel| channel.queue_purge(queue.into(), Default::default()).await;

@@ -19,6 +19,7 @@ use super::profile::{Kind, is_requeued_as_copy};
 use crate::broker::Visitor;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq_rules::declaration::browsing_refused;
+use crate::drivers::rabbitmq_rules::{ReadFrom, counted_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
@@ -51,12 +52,13 @@ pub(super) async fn scan(
     let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
     let (reader, mut seen) = (Reader { client, channel: client.consuming.channel().await?, queue }, 0);
     let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
+    let from = ReadFrom { queue, has_dead_letters };
     let mut worn = Vec::new();
     // Also asks an empty queue, which may refuse to be browsed.
     while let wanted @ 1.. = visitor.wanted().min(total.max(1) - seen) {
         let page =
             reader.take(wanted, profile.kind).await.map_err(|error| error.with_context("queue", queue))?;
-        let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, has_dead_letters));
+        let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, from));
         let page: Vec<_> = page.into_iter().map(read).collect();
         if page.is_empty() {
             break;
@@ -174,7 +176,7 @@ impl Reader<'_> {
     /// Replaces deliveries with copies at the end of their queue. Stops after a failure.
     async fn replace(&self, deliveries: &[(u64, Message)]) {
         let replace = async |(tag, message): &(u64, Message)| {
-            self.client.publish(self.queue, message).await?;
+            self.client.publish(self.queue, &counted_for(message, self.queue)).await?;
             self.answer(self.channel.basic_ack(*tag, BasicAckOptions::default())).await
         };
         for part in deliveries.chunks(COPIES) {

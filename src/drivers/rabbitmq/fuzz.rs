@@ -12,7 +12,7 @@ use super::guard::{Guarded, repair};
 use super::message;
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::fuzzing::{Parser, assert_same, join, must};
-use crate::drivers::rabbitmq_rules::to_publish;
+use crate::drivers::rabbitmq_rules::{ReadFrom, to_publish};
 use crate::error::Result;
 use crate::message::Message;
 
@@ -65,7 +65,7 @@ fn receive(properties: &[u8]) -> Message {
     let properties: BasicProperties = must("read the properties", parse_properties(properties)).1;
     let mut delivery = Delivery::mock(1, "".into(), "orders".into(), true, "body".into());
     delivery.properties = properties;
-    message::received(delivery, true)
+    message::received(delivery, ReadFrom { queue: "orders.dlq", has_dead_letters: true })
 }
 
 fn sized(bytes: &[u8]) -> Vec<u8> {

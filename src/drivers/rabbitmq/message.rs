@@ -8,36 +8,28 @@ use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
 use crate::drivers::rabbitmq_rules::{
-    ATTEMPT, Death, UNSETTLED, record_death, restored_expiration, route_headers, take_counts, take_route,
-    to_publish, withheld_headers,
+    Death, ReadFrom, add_history, count_headers, kept_expiration, route_headers, take_counts, to_publish,
+    withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::ForCopies;
 pub use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message};
-use crate::source::DeadLetter;
 
-/// Converts a delivery. `is_dead_letter` is true if it comes from a dead-letter queue.
-pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
+/// Converts a delivery.
+pub(super) fn received(delivery: Delivery, from: ReadFrom<'_>) -> Message {
     let Delivery { exchange, routing_key, redelivered, properties, data, .. } = delivery;
     let mut headers = properties.headers().as_ref().map(read_table).unwrap_or_default();
     // On a first delivery, this header comes from the publisher.
     let returned = headers.get("x-delivery-count").and_then(HeaderValue::as_i64).filter(|_| redelivered);
-    let (attempt, unsettled) = take_counts(&mut headers, returned.unwrap_or(0));
+    let (attempt, unsettled) = take_counts(&mut headers, returned.unwrap_or(0), from);
     let deaths = Death::all_in(&headers);
-    // A dead letter with a record is a copy, which can have passed a dead-letter exchange.
-    let is_copy = is_dead_letter && DeadLetter::HEADERS.iter().any(|name| headers.get(name).is_some());
-    let route =
-        take_route(&mut headers, if is_copy { "" } else { exchange.as_str() }, routing_key.as_str(), &deaths);
     let text = |text: &Option<ShortString>| text.as_ref().map(|text| text.as_str().to_owned());
     let mut message = match text(properties.message_id()) {
         Some(id) => Message::identified(id, data.into()),
-        None if is_dead_letter => Message::unnamed(data.into()),
+        None if from.has_dead_letters => Message::unnamed(data.into()),
         None => Message::without_id(data.into(), redelivered),
     };
-    if !headers.is_empty() {
-        message = message.with_headers(headers);
-    }
     if let Some(text) = text(properties.content_type()) {
         message = message.with_content_type(text);
     }
@@ -47,21 +39,13 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
     if let Some(text) = text(properties.correlation_id()) {
         message = message.with_correlation_id(text);
     }
-    if let Some(route) = &route {
-        message = message.with_route(route.clone());
-    }
     message =
         message.with_attempt(attempt).with_unsettled_deliveries(unsettled).with_returns(redelivered.into());
     message =
         message.with_ready_at_millis(properties.timestamp().map(|seconds| seconds.saturating_mul(1_000)));
-    if is_dead_letter {
-        message = record_death(message, &deaths);
-    }
-    let delivered = || (exchange.as_str().to_owned(), routing_key.as_str().to_owned());
-    let (exchange, routing_key) = route.map_or_else(delivered, |route| (route.exchange, route.key));
-    message.with_metadata(Properties {
-        exchange,
-        routing_key,
+    let own = Properties {
+        exchange: exchange.as_str().to_owned(),
+        routing_key: routing_key.as_str().to_owned(),
         kind: text(properties.kind()),
         app_id: text(properties.app_id()),
         reply_to: text(properties.reply_to()),
@@ -73,7 +57,8 @@ pub(super) fn received(delivery: Delivery, is_dead_letter: bool) -> Message {
             cluster_id: text(properties.cluster_id()),
             sections: None,
         },
-    })
+    };
+    add_history(message, headers, own, &deaths, from)
 }
 
 /// Returns the AMQP properties of a message to `exchange`. Counts are headers, unless they have their first value.
@@ -90,12 +75,8 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
             table.insert(name.into(), text(value));
         }
     }
-    for (name, count, normal) in
-        [(ATTEMPT, message.attempt(), 1), (UNSETTLED, message.unsettled_deliveries(), 0)]
-    {
-        if count > normal {
-            table.insert(name.into(), AMQPValue::LongUInt(count));
-        }
+    for (name, count) in count_headers(message) {
+        table.insert(name.into(), AMQPValue::LongUInt(count));
     }
     let mut properties =
         BasicProperties::default().with_delivery_mode(2).with_message_id(short("the id", message.id())?);
@@ -122,7 +103,7 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
     if let Some(timestamp) = other.and_then(|other| other.timestamp) {
         properties = properties.with_timestamp(timestamp);
     }
-    if let Some(expiration) = restored_expiration(message) {
+    if let Some(expiration) = kept_expiration(message) {
         properties = properties.with_expiration(expiration.to_string().into());
     }
     Ok(properties)

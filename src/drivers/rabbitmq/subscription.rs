@@ -21,6 +21,7 @@ use super::errors::classify;
 use super::message::received;
 use super::profile::{Tenure, is_requeued_as_copy};
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::rabbitmq_rules::ReadFrom;
 use crate::drivers::rabbitmq_rules::pushed::Pushed;
 use crate::error::{Chain, Error, ErrorKind, Escaped};
 use crate::message::Message;
@@ -97,6 +98,7 @@ pub(super) struct Subscription {
     pub(super) fetched_at: Instant,
     /// True while the queue does not answer its probes.
     pub(super) is_silent: bool,
+    queue: String,
     pub(super) reading: Reading,
     pub(super) burst: Burst,
     pub(super) turnover: Turnover,
@@ -149,6 +151,7 @@ impl Wake for Signals {
 impl Subscription {
     pub(super) fn new(
         channel: Channel,
+        queue: String,
         reading: Reading,
         ceiling: Ceiling,
         place: &Arc<Mutex<Option<Self>>>,
@@ -159,6 +162,7 @@ impl Subscription {
         Self {
             generation: GENERATIONS.fetch_add(1, Ordering::Relaxed),
             channel,
+            queue,
             acks: Acks::default(),
             pushed: Pushed::new(),
             last_failures: None,
@@ -322,7 +326,7 @@ impl Subscription {
         }
         self.may_have_returns = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
-        let mut message = received(delivery, has_dead_letters);
+        let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
         self.last_failures = Some(message.unsettled_deliveries());
         // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
         if tenure == Tenure::Fixed && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {

@@ -83,7 +83,7 @@ impl Declaration {
     }
 
     /// Returns the arguments because of which the broker removes messages that were never delivered.
-    fn removing_arguments(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn removing_arguments(&self) -> impl Iterator<Item = &'static str> {
         let drops_head = self.text("x-overflow").is_none_or(|overflow| overflow == "drop-head");
         let lengths = ["x-max-length", "x-max-length-bytes"].into_iter().filter(move |_| drops_head);
         lengths.chain(["x-message-ttl"]).filter(|argument| self.number(argument).is_some())

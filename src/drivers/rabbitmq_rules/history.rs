@@ -1,7 +1,10 @@
-//! The past of a message: the route with which it was published, and the queues that have dead-lettered it.
+//! The past of a message: the route by which it has reached its queue, and the queues that have dead-lettered it.
 
 use std::time::{Duration, SystemTime};
 
+use super::ReadFrom;
+use super::properties::withhold_expiration;
+use super::wait::destination_of;
 use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message, Route};
 use crate::queue::is_dead_letter_queue;
@@ -54,8 +57,12 @@ impl Death {
 
     /// Returns true if this entry is only the end of a delay, in a queue `<queue>.wait.<milliseconds>`.
     fn ends_a_delay(&self) -> bool {
-        let delay = self.queue.rsplit_once(".wait.").map(|(_, delay)| delay);
-        self.reason == "expired" && delay.is_some_and(|delay| delay.parse::<u64>().is_ok())
+        self.is_expiry() && destination_of(&self.queue).is_some()
+    }
+
+    /// Returns false for a failure. An expiry can also be a timer, with which a producer delays its message.
+    fn is_expiry(&self) -> bool {
+        self.reason == "expired"
     }
 
     fn at(&self) -> SystemTime {
@@ -83,47 +90,108 @@ pub(crate) fn route_headers<'a>(
     route.into_iter().flat_map(|route| [(EXCHANGE, &*route.exchange), (ROUTING_KEY, &*route.key)])
 }
 
-/// Removes the [`route_headers`], and returns the first route of a delivery with this exchange and this key.
-pub(crate) fn take_route(
-    headers: &mut Headers,
-    exchange: &str,
-    key: &str,
+/// Completes a received message with its headers, its properties, its route, and the record of a dead letter.
+///
+/// `properties` has the exchange and the key of the delivery, and `deaths` has the newest entry first.
+pub(crate) fn add_history(
+    mut message: Message,
+    mut headers: Headers,
+    mut properties: Properties,
     deaths: &[Death],
+    from: ReadFrom<'_>,
+) -> Message {
+    if let Some(route) = take_route(&mut headers, &properties, deaths, from) {
+        properties.exchange.clone_from(&route.exchange);
+        properties.routing_key.clone_from(&route.key);
+        message = message.with_route(route);
+    }
+    if from.has_dead_letters {
+        withhold_expiration(&mut properties, &mut headers);
+    }
+    if !headers.is_empty() {
+        message = message.with_headers(headers);
+    }
+    message = message.with_metadata(properties);
+    if from.has_dead_letters { record_death(message, deaths) } else { message }
+}
+
+/// Removes the [`route_headers`], and returns the route by which a message has first reached the queue of its consumer.
+fn take_route(
+    headers: &mut Headers,
+    delivered: &Properties,
+    deaths: &[Death],
+    from: ReadFrom<'_>,
 ) -> Option<Route> {
-    let stored = (headers.remove(EXCHANGE), headers.remove(ROUTING_KEY));
-    // A message that the broker has moved arrives with the route of that move.
-    let first = deaths.iter().rev().min_by_key(|death| death.seconds);
-    let (exchange, key) = first.map_or((exchange, key), |death| (&death.exchange, &death.key));
+    let stored_exchange = headers.remove(EXCHANGE);
+    let stored_key = headers.remove(ROUTING_KEY);
+    let (exchange, key) = match (first_arrival(deaths, from), republished_route(headers, from)) {
+        // The entry is that of a timer before the failure.
+        (Some(death), Some(route)) if death.is_expiry() && !route.0.is_empty() => route,
+        (Some(death), _) => (&*death.exchange, &*death.key),
+        (None, Some(route)) => route,
+        (None, None) => (&*delivered.exchange, &*delivered.routing_key),
+    };
     if !exchange.is_empty() {
         return Some(Route::new(exchange, key));
     }
     // An annotation cannot have an empty value, so an empty key can be missing.
-    let key = stored.1.as_ref().and_then(HeaderValue::as_str).unwrap_or_default();
-    Some(Route::new(stored.0?.as_str()?, key))
+    let key = stored_key.as_ref().and_then(HeaderValue::as_str).unwrap_or_default();
+    Some(Route::new(stored_exchange?.as_str()?, key))
 }
 
-/// Adds a [`DeadLetter`] record to a message from a dead-letter queue, if the broker has moved it there without one.
-pub(crate) fn record_death(message: Message, deaths: &[Death]) -> Message {
-    let Some(death) = deaths.iter().find(|death| !death.ends_a_delay()) else { return message };
+/// Returns the entry with the route of a retry or a dead letter. `None` for any other message, also behind a timer.
+fn first_arrival<'a>(deaths: &'a [Death], from: ReadFrom<'_>) -> Option<&'a Death> {
+    let newest = deaths.first()?;
+    if !from.has_dead_letters {
+        let own = oldest(deaths.iter().filter(|death| death.queue == from.queue));
+        // Otherwise, the broker moves failed messages here, so this is a dead-letter queue, whatever its name.
+        if own.is_some() || newest.is_expiry() {
+            return own;
+        }
+    }
+    let failure = oldest(deaths.iter().filter(|death| !death.is_expiry()));
+    let expiry = deaths.iter().find(|death| !is_dead_letter_queue(&death.queue));
+    let origin = &failure.or(expiry).unwrap_or(newest).queue;
+    oldest(deaths.iter().filter(|death| death.queue == *origin))
+}
+
+fn oldest<'a>(deaths: impl DoubleEndedIterator<Item = &'a Death>) -> Option<&'a Death> {
+    deaths.rev().min_by_key(|death| death.seconds)
+}
+
+/// Returns the route of a dead letter that a consumer has published, perhaps through a dead-letter exchange.
+fn republished_route<'a>(headers: &'a Headers, from: ReadFrom<'_>) -> Option<(&'a str, &'a str)> {
+    if !from.has_dead_letters {
+        return None;
+    }
+    if DeadLetter::HEADERS.iter().any(|name| headers.get(name).is_some()) {
+        // Like a message from the default exchange, it has its route in our headers.
+        return Some(("", ""));
+    }
+    // Spring's `RepublishMessageRecoverer` writes these.
+    headers.get("x-original-exchange")?.as_str().zip(headers.get("x-original-routingKey")?.as_str())
+}
+
+/// Adds a [`DeadLetter`] record to a message that the broker or another framework has moved to a dead-letter queue.
+fn record_death(message: Message, deaths: &[Death]) -> Message {
+    let death = deaths.iter().find(|death| !death.ends_a_delay());
+    // Another framework copies the entries of earlier timers and retries.
+    if death.is_none_or(Death::is_expiry)
+        && let Some(record) = DeadLetter::of_other_framework(&message)
+    {
+        return record.write_to(&message);
+    }
+    let Some(death) = death else { return message };
     if DeadLetter::of(&message).is_some_and(|record| !death.outdates(&record)) {
         return message;
     }
     let cause = Cause::new(death.reason.clone()).with_detail("dead-lettered by RabbitMQ");
-    let record =
-        DeadLetter { cause, attempts: message.attempt(), queue: death.queue.clone(), at: death.at() };
-    match message.metadata::<Properties>().filter(|_| death.reason == "expired").cloned() {
-        // After a redrive, it would only expire again.
-        Some(mut own) => {
-            own.for_copies.expiration = None;
-            record.write_to(&message.with_metadata(own))
-        }
-        None => record.write_to(&message),
-    }
+    DeadLetter::new(cause, message.attempt(), &death.queue, death.at()).write_to(&message)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Death, record_death, route_headers, take_route};
+    use super::{Death, Properties, ReadFrom, record_death, route_headers, take_route};
     use crate::message::{Headers, Message, Route};
     use crate::source::{Cause, DeadLetter};
 
@@ -138,21 +206,35 @@ mod tests {
     }
 
     #[test]
-    fn the_first_route_is_found() {
+    fn the_route_is_that_of_the_first_arrival_in_the_queue_of_the_consumer() {
         let message = Message::new("").with_route(Route::new("stored", "k"));
         assert_eq!(route_headers(&message, "events").count(), 0);
-        for (delivered, deaths, first) in [
-            ("", vec![], "stored"),
-            ("events", vec![], "events"),
-            ("dlx", vec![death("a", "rejected", "", 1)], "stored"),
-            ("dlx", vec![death("b", "expired", "retry", 1), death("a", "rejected", "events", 1)], "events"),
-            ("dlx", vec![death("a", "rejected", "events", 1), death("b", "expired", "retry", 2)], "events"),
+        let timer = death("timer", "expired", "delays", 1);
+        let rejected = death("a", "rejected", "events", 2);
+        let expired = death("a", "expired", "events", 2);
+        let waited = death("retry", "expired", "retries", 2);
+        let copied = death("a", "rejected", "", 2);
+        for (queue, exchange, deaths, expected) in [
+            ("a", "", vec![], "stored"),
+            ("a", "events", vec![], "events"),
+            ("a", "events", vec![&timer], "events"),
+            ("a", "back", vec![&waited, &rejected, &timer], "events"),
+            ("b", "back", vec![&waited, &rejected], "back"),
+            ("a.dlq", "dlx", vec![&copied], "stored"),
+            ("a.dlq", "dlx", vec![&rejected, &waited, &timer], "events"),
+            ("a.dlq", "dlx", vec![&waited, &rejected], "events"),
+            ("a.dlq", "dlx", vec![&expired, &timer], "events"),
+            ("failed", "dlx", vec![&rejected, &timer], "events"),
         ] {
             let mut headers: Headers = route_headers(&message, "").collect();
-            assert_eq!(take_route(&mut headers, delivered, "k", &deaths), Some(Route::new(first, "k")));
+            let delivered =
+                Properties { exchange: exchange.into(), routing_key: "k".into(), ..Properties::default() };
+            let deaths = Vec::from_iter(deaths.into_iter().cloned());
+            let from = ReadFrom { queue, has_dead_letters: queue.ends_with(".dlq") };
+            let route = take_route(&mut headers, &delivered, &deaths, from);
+            assert_eq!(route, Some(Route::new(expected, "k")), "{queue}: {deaths:?}");
             assert!(headers.is_empty());
         }
-        assert_eq!(take_route(&mut Headers::new(), "dlx", "k", &[death("a", "expired", "", 1)]), None);
     }
 
     #[test]

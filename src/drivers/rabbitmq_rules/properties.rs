@@ -1,8 +1,8 @@
 //! The properties that a copy of a message cannot have.
 
 use crate::broker::Copying;
-use crate::message::Message;
 use crate::message::amqp::Properties;
+use crate::message::{Headers, Message};
 use crate::source::DeadLetter;
 
 /// Returns the headers that stand for the properties which a copy cannot have.
@@ -14,25 +14,31 @@ pub(crate) fn withheld_headers(message: &Message) -> impl Iterator<Item = (&'sta
     named.filter_map(|(name, value)| Some((name, value?)))
 }
 
-/// Returns the expiration in milliseconds, if a command returns the message to a queue of consumers.
-pub(crate) fn restored_expiration(message: &Message) -> Option<u32> {
+/// Moves the expiration of a dead letter into its header. After a redrive, that timer would delete the only copy.
+pub(super) fn withhold_expiration(properties: &mut Properties, headers: &mut Headers) {
+    let [name, ..] = Message::WITHHELD;
+    if let Some(expiration) = properties.for_copies.expiration.take() {
+        headers.insert(name, expiration);
+    }
+}
+
+/// Returns the expiration in milliseconds, if a command moves a message whose timer is running.
+pub(crate) fn kept_expiration(message: &Message) -> Option<u32> {
     if !message.is_copy() || DeadLetter::of(message).is_some() {
         return None;
     }
-    let [name, ..] = Message::WITHHELD;
-    let received = withheld_headers(message).find_map(|(found, value)| (found == name).then_some(value));
-    received.or_else(|| message.headers().get(name)?.as_str())?.parse().ok()
+    message.metadata::<Properties>()?.for_copies.expiration.as_ref()?.parse().ok()
 }
 
 /// Returns the caveats of both protocols.
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const ROUTE: &str = "a copy goes to this queue alone, and is persistent; it has no `CC`, and has its exchange, \
         routing key, `user_id` and `cluster_id` in headers that start with `windlass-`";
-    const EXPIRATION: &str = "an exported dead letter has its `expiration` in the header `windlass-expiration`, so \
-        that it cannot expire; a redrive restores the property";
+    const EXPIRATION: &str = "a copy has its `expiration` in the header `windlass-expiration`, so that it cannot \
+        expire; a `message-ttl` in a policy, which AMQP does not show, still applies";
     match command {
-        Copying::Redrive | Copying::Move => vec![ROUTE],
-        Copying::Import => vec![ROUTE, EXPIRATION],
+        Copying::Move => vec![ROUTE],
+        Copying::Redrive | Copying::Import => vec![ROUTE, EXPIRATION],
         Copying::Export => Vec::new(),
     }
 }

@@ -67,6 +67,12 @@ impl<'a> Wait<'a> {
     }
 }
 
+/// Returns `orders` for `orders.wait.1000`, and `None` for a name that no wait queue has.
+pub(super) fn destination_of(queue: &str) -> Option<&str> {
+    let (destination, delay) = queue.rsplit_once(".wait.")?;
+    delay.parse::<u64>().is_ok().then_some(destination)
+}
+
 #[test]
 fn delays_are_rounded_up_by_at_most_an_eighth() {
     let round = |millis| Wait::new(Duration::from_millis(millis), "q", None).delay;

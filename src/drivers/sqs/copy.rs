@@ -13,8 +13,9 @@
 //!   until the redrive. A message that is too large for its origin is redriven only if you select its id, or if only one
 //!   redrive policy has this target.
 //!
-//! The header `windlass-earlier-deliveries` of a copy adds to its attempt. If attributes are scarce, the headers
-//! `windlass-id` and `windlass-attribute-types` have the id, and the type of an attribute that has made room.
+//! The header `windlass-earlier-deliveries` of a copy adds to its attempt, in the queue that `windlass-counted-for` names.
+//! If attributes are scarce, the headers `windlass-id` and `windlass-attribute-types` have the id, and the type of an
+//! attribute that has made room.
 
 use super::message::{self, Attributes, EARLIER_DELIVERIES, GROUP, MAX_ATTRIBUTES, TYPES};
 use super::names::Name;
@@ -87,7 +88,8 @@ pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> 
         names.iter().filter(|name| !native.contains_key(**name)).for_each(|name| drop(headers.remove(name)));
         message.clone().with_headers(headers)
     };
-    let mut bare = without(&without(message, &DeadLetter::HEADERS), &[EARLIER_DELIVERIES]);
+    let mut bare =
+        without(&without(message, &DeadLetter::HEADERS), &[EARLIER_DELIVERIES, Message::COUNTED_FOR]);
     if sent.is_some_and(|sent| sent.group.is_some()) {
         bare = without(&bare, &[GROUP]);
     }

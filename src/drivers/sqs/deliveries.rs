@@ -21,7 +21,7 @@ use super::checks::Checks;
 use super::connection::{Effect, LIMIT};
 use super::copy;
 use super::errors::{is_denial, of_reply};
-use super::message::{EARLIER_DELIVERIES, incomplete, receives};
+use super::message::{incomplete, receives, with_earlier_deliveries};
 use super::publisher::{MAX_BYTES, Publisher, seconds};
 use super::queue::Queue;
 use super::receiver::Receiver;
@@ -231,10 +231,10 @@ impl Deliveries {
             }
             // SQS would move the message, although not all of its deliveries were failed attempts.
             (Action::Retry { message, .. }, Some(last)) if message.attempt() <= last.attempt() => {
-                Some(last.clone().with_header(EARLIER_DELIVERIES, last.attempt()))
+                Some(with_earlier_deliveries(last, last.attempt(), self.queue.name()))
             }
             (Action::Requeue, Some(last)) => {
-                Some(last.clone().with_header(EARLIER_DELIVERIES, last.attempt() - 1))
+                Some(with_earlier_deliveries(last, last.attempt() - 1, self.queue.name()))
             }
             _ => None,
         }

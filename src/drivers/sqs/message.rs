@@ -13,10 +13,11 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
 use super::copy::is_own;
+use super::names::Name;
 use super::{Properties, envelope};
 use crate::engine::json;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{HeaderValue, Message};
+use crate::message::{HeaderValue, Headers, Message};
 use crate::source::Body;
 
 /// The attribute with the id. Without room for it, a header in the properties has this name.
@@ -193,7 +194,7 @@ pub(super) fn received(received: &mut SqsMessage, queue: &str, option: &Body) ->
         message = message.with_id(id);
     }
     message = json::received(message, attribute(PROPERTIES), queue);
-    message = apply_own_headers(message, attribute(ID).is_some(), &mut sent);
+    message = apply_own_headers(message, queue, attribute(ID).is_some(), &mut sent);
     let attributes = received.message_attributes().into_iter().flatten();
     let group = system(received, System::MessageGroupId);
     // A dead letter can have a separate group. Then its properties have the original one.
@@ -230,13 +231,34 @@ fn system_attributes(received: &SqsMessage) -> Properties {
     }
 }
 
+/// Returns a copy that has this number of earlier deliveries, but only in `queue`. Other programs copy attributes to their own
+/// messages.
+pub(super) fn with_earlier_deliveries(message: &Message, count: u32, queue: Name<'_>) -> Message {
+    let owner = format!("{count} {}", queue.native());
+    message.clone().with_header(EARLIER_DELIVERIES, count).with_header(Message::COUNTED_FOR, owner)
+}
+
+fn take_earlier_deliveries(headers: &mut Headers, queue: Name<'_>) -> Option<u32> {
+    let owner = headers.remove(Message::COUNTED_FOR);
+    let count = u32::try_from(headers.remove(EARLIER_DELIVERIES)?.as_i64()?).ok()?;
+    // Up to version 0.1.2, a process changes only the count, which then applies in any queue.
+    let owner = owner.as_ref().and_then(|owner| owner.as_str()?.strip_prefix(&format!("{count} ")));
+    let is_own = |owner: &str| {
+        owner == queue.native() || Some(owner) == Name::new(&queue.native()).native_origin().as_deref()
+    };
+    owner.is_none_or(is_own).then_some(count)
+}
+
 /// Applies and removes the headers that describe a copy.
-fn apply_own_headers(mut message: Message, has_id: bool, sent: &mut Properties) -> Message {
-    if [EARLIER_DELIVERIES, ID, TYPES].iter().all(|name| message.headers().get(name).is_none()) {
+fn apply_own_headers(mut message: Message, queue: &str, has_id: bool, sent: &mut Properties) -> Message {
+    if [EARLIER_DELIVERIES, Message::COUNTED_FOR, ID, TYPES]
+        .iter()
+        .all(|name| message.headers().get(name).is_none())
+    {
         return message;
     }
     let mut headers = message.headers().clone();
-    let earlier = headers.remove(EARLIER_DELIVERIES).and_then(|count| count.as_i64()?.try_into().ok());
+    let earlier = take_earlier_deliveries(&mut headers, Name::new(queue));
     if !has_id && let Some(HeaderValue::Text(id)) = headers.remove(ID) {
         message = message.with_id(id);
     }
@@ -249,7 +271,9 @@ fn apply_own_headers(mut message: Message, has_id: bool, sent: &mut Properties) 
 
 #[cfg(test)]
 mod tests {
-    use super::{PROPERTIES, attributes, body, read_body};
+    use super::{
+        Body, Name, PROPERTIES, SqsMessage, attributes, body, read_body, received, with_earlier_deliveries,
+    };
     use crate::engine::json;
     use crate::message::Message;
 
@@ -267,6 +291,20 @@ mod tests {
             assert!(sent(refused.as_bytes()).starts_with("data:;base64,"), "{refused:?}");
         }
         assert_eq!(read_body("data:;base64,?".to_owned()), "data:;base64,?");
+    }
+
+    #[test]
+    fn earlier_deliveries_count_only_in_their_queue() {
+        let copy = with_earlier_deliveries(&Message::new("{}"), 3, Name::new("orders"));
+        let released = Message::new("{}").with_header("windlass-earlier-deliveries", 3);
+        for (message, queue, attempt) in
+            [(&copy, "orders", 4), (&copy, "orders.dlq", 4), (&copy, "parcels", 1), (&released, "parcels", 4)]
+        {
+            let attributes = attributes(message, Default::default()).unwrap();
+            let mut sent = SqsMessage::builder().body("{}").set_message_attributes(Some(attributes)).build();
+            let found = received(&mut sent, queue, &Body::Standard);
+            assert_eq!((found.attempt(), found.headers().is_empty()), (attempt, true), "{queue}");
+        }
     }
 
     #[test]

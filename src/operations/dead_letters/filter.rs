@@ -59,6 +59,7 @@ pub(super) struct Selector<'a> {
     pub(super) queue: &'a str,
     /// True if other queues may have their dead letters in the same place.
     pub(super) may_be_shared: bool,
+    pub(super) includes_unknown_origin: bool,
     /// `None` for a command that only looks.
     pub(super) action: Option<Action>,
     /// The time from which ages count. It is fixed, so that a long run selects the same as a short one.
@@ -91,11 +92,12 @@ impl Selector<'_> {
     pub(super) fn judge(&self, message: &Message) -> Verdict {
         let letter = DeadLetter::of(message);
         let origin = letter.as_ref().map(|letter| &*letter.queue).filter(|queue| !queue.is_empty());
-        let is_named = || self.filter.conditions.ids.iter().any(|id| id == message.id());
+        let is_adopted =
+            || self.includes_unknown_origin || self.filter.conditions.ids.iter().any(|id| id == message.id());
         match (origin.map(|queue| origin_of(queue).unwrap_or(queue) == self.queue), self.action) {
             (Some(false), _) if self.may_be_shared => Verdict::Neighbour,
-            (None, Some(_)) if self.may_be_shared && !is_named() => Verdict::Neighbour,
-            (None, Some(Action::Redrive)) if !is_named() => Verdict::Foreign,
+            (None, Some(_)) if self.may_be_shared && !is_adopted() => Verdict::Neighbour,
+            (None, Some(Action::Redrive)) if !is_adopted() => Verdict::Foreign,
             (Some(false), Some(Action::Redrive)) => Verdict::Foreign,
             _ if self.filter.matches(message, letter.as_ref(), self.now) => Verdict::Selected,
             _ => Verdict::Kept,

@@ -32,7 +32,7 @@ impl DeadLetters {
         }
         let Some((found, keys, copies)) = self.find_keys(action).await? else { return Ok(None) };
         if !copies.is_empty() {
-            self.broker.warn_of(self.caveats(action), &self.queue);
+            self.broker.warn_of(self.caveats(action).await, &self.queue);
         }
         let (backend, clock) = (self.broker.only_builtin("delete messages")?, &*self.broker.clock());
         let (mut summary, mut copies) = (Summary { done: 0, ..found }, copies.into_iter());

@@ -32,8 +32,7 @@ pub struct Plan {
     letters: DeadLetters,
     action: Action,
     breakdown: Breakdown,
-    /// True if the edit replaces a compressed body.
-    decompresses: bool,
+    caveats: Vec<String>,
 }
 
 impl DeadLetters {
@@ -76,7 +75,9 @@ impl DeadLetters {
             (letters.filter.conditions.fingerprints, letters.is_newest_first) =
                 (Some(Arc::new(found)), false);
             let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));
-            Ok(Plan { letters, action, breakdown: tally.finish(summary), decompresses })
+            let mut caveats = self.caveats(action).await;
+            caveats.extend(decompresses.then(|| "the new body is not compressed, unlike the old one".into()));
+            Ok(Plan { letters, action, breakdown: tally.finish(summary), caveats })
         })
     }
 }
@@ -87,10 +88,10 @@ impl Plan {
         &self.breakdown
     }
 
-    /// Returns the [caveats](crate::Broker::caveats) of the run.
+    /// Returns the [caveats](crate::Broker::caveats) of the run, and the limits of the queue that can remove its
+    /// copies, such as a TTL.
     pub fn caveats(&self) -> Vec<String> {
-        const PLAIN: &str = "the new body is not compressed, unlike the old one";
-        self.letters.caveats(self.action).into_iter().chain(self.decompresses.then(|| PLAIN.into())).collect()
+        self.caveats.clone()
     }
 
     /// Changes the [rate](DeadLetters::rate) of the run.

@@ -32,7 +32,7 @@ impl DeadLetters {
             }
             let total = self.count_in(location).await?.max(known);
             if total > 0 {
-                self.broker.warn_of(self.caveats(action), &self.queue);
+                self.broker.warn_of(self.caveats(action).await, &self.queue);
             }
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
             source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));

@@ -37,6 +37,10 @@ pub(crate) enum Dlq {
         #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
 
+        /// Also redrive dead letters that name no queue, such as those that Spring has written
+        #[arg(long)]
+        include_unknown_origin: bool,
+
         /// Count the dead letters that would be redriven, and change nothing
         #[arg(long)]
         dry_run: bool,

@@ -36,7 +36,13 @@ impl RabbitDriver {
         };
         let channel = self.client.consuming.channel().await?;
         self.set_vigil(None);
-        *self.lock() = Some(Subscription::new(channel, reading, self.ceiling.clone(), &self.subscription));
+        *self.lock() = Some(Subscription::new(
+            channel,
+            self.queue.clone(),
+            reading,
+            self.ceiling.clone(),
+            &self.subscription,
+        ));
         Ok(())
     }
 

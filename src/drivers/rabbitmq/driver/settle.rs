@@ -7,7 +7,7 @@ use futures::future::join_all;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::contract::driver::BuiltinDriver;
-use crate::drivers::rabbitmq_rules::Wait;
+use crate::drivers::rabbitmq_rules::{Wait, counted_for};
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
@@ -106,7 +106,8 @@ impl RabbitDriver {
                 return self.with(token, |open| open.restore(message, token));
             }
             if is_requeued_as_copy(message, reading.safe_requeues) {
-                match self.replace(token, &self.queue(), None, &message.clone().with_id_origin()).await {
+                let copy = counted_for(message, &self.queue).with_id_origin();
+                match self.replace(token, &self.queue(), None, &copy).await {
                     Ok(()) => return Ok(()),
                     Err(_) if self.setup().profile.is_unlimited() => {}
                     Err(_) => return self.with(token, |open| open.restore(message, token)),
@@ -124,14 +125,15 @@ impl RabbitDriver {
 
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
         let copy = copy.clone().with_unsettled_deliveries(0);
+        let counted = counted_for(&copy, &self.queue);
         let replaced = if delay.is_zero() {
-            self.replace(token, &self.queue(), None, &copy).await
+            self.replace(token, &self.queue(), None, &counted).await
         } else {
             let (queue, is_subscribed) = (self.queue(), matches!(self.access, Access::Subscribed(_)));
             // If a node is down, the wait queues of an earlier connection may be, too.
             let connection = is_subscribed.then_some(token.generation);
             let wait = Wait::new(delay, &queue, connection);
-            self.replace(token, &wait.queue(), Some(&wait), &copy).await
+            self.replace(token, &wait.queue(), Some(&wait), &counted).await
         };
         match replaced {
             Err(error) if error.kind() == ErrorKind::Invalid => {
