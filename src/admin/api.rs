@@ -6,25 +6,15 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::redirect::Policy;
+use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, StatusCode, Url};
-use rustls::ClientConfig;
 use serde_json::{Value, json};
 
 use super::{Admin, Deployment, Hidden};
 use crate::clock::{Clock, within};
-use crate::connection::Verify;
-use crate::error::{BoxError, Chain, Error, ErrorKind, Result};
-use crate::network::tls::{self, Trust};
-
-/// The largest answer. The description of a queue lists all its consumers.
-const MAX_ANSWER_BYTES: usize = 16 * 1024 * 1024;
-
-/// RabbitMQ closes unused connections after 60 s. A request on a closing connection would fail.
-const MAX_IDLE: Duration = Duration::from_secs(20);
-
-/// The longest part of the broker's reason that an error repeats, in characters.
-const MAX_REASON: usize = 500;
+use crate::error::{Error, ErrorKind, Result};
+use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
+use crate::network::passwords::Passwords;
 
 /// A connection to the management API for one call of [`Admin`].
 pub(super) struct Api {
@@ -33,7 +23,7 @@ pub(super) struct Api {
     user: Hidden,
     password: Hidden,
     /// Texts that no error may contain. A server can repeat what it was sent.
-    secrets: Vec<String>,
+    secrets: Passwords,
     timeout: Duration,
     clock: Arc<dyn Clock>,
     operation: &'static str,
@@ -58,24 +48,20 @@ impl Api {
             .ok_or_else(|| {
                 invalid("`url` must look like https://host:15671; user and password are separate arguments")
             })?;
-        let tls = tls_config(admin)
+        let identity = admin.client_certificate.as_ref().map(|(chain, key)| (&chain[..], &*key.0));
+        let tls = http::tls_config(admin.ca.as_deref(), identity)
             .map_err(|error| invalid("the TLS settings cannot be used").with_source(error))?;
-        let client = Client::builder()
-            // A proxy from the environment, or the target of a redirect, would receive the password.
-            .no_proxy()
-            .redirect(Policy::none())
-            .pool_idle_timeout(MAX_IDLE)
-            .tls_backend_preconfigured(tls)
-            .build()
-            .map_err(|error| Error::new(ErrorKind::Other, operation).with_source(error.without_url()))?;
+        let client = http::client(tls, HeaderMap::new())
+            .map_err(|error| Error::new(ErrorKind::Other, operation).with_source(error))?;
         let (user, password) = (&admin.user.0, &admin.password.0);
         let header = BASE64.encode(format!("{user}:{password}"));
         let service = [&deployment.password, &deployment.user].into_iter().flatten();
         let secrets = [&header, password, user].into_iter().chain(service.map(|hidden| &hidden.0));
+        let secrets = Vec::from_iter(secrets.flat_map(|secret| [secret.clone(), in_json(secret)]));
         Ok(Self {
             client,
             url,
-            secrets: secrets.filter(|secret| !secret.is_empty()).cloned().collect(),
+            secrets: Passwords::new(secrets.iter()),
             user: admin.user.clone(),
             password: admin.password.clone(),
             timeout: admin.timeout,
@@ -145,34 +131,25 @@ impl Api {
         if let Some(body) = body {
             request = request.json(body);
         }
-        let mut response = request.send().await.map_err(|error| self.disconnected(error))?;
-        let mut answer = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| self.disconnected(error))? {
-            answer.extend_from_slice(&chunk);
-            if answer.len() > MAX_ANSWER_BYTES {
-                let text = format!("the answer is larger than {MAX_ANSWER_BYTES} bytes; {NOT_RABBITMQ}");
-                return Err(self.error(ErrorKind::Other).with_message(text).with_transient(false));
-            }
-        }
-        Ok((response.status(), answer))
+        http::send(request).await.map_err(|failure| self.unanswered(failure))
     }
 
     fn error(&self, kind: ErrorKind) -> Error {
         Error::new(kind, self.operation).with_context("url", self.url.as_str())
     }
 
-    fn disconnected(&self, error: reqwest::Error) -> Error {
-        let error = error.without_url();
-        // rustls writes both `invalid peer certificate` and `CertificateRequired`.
-        if Chain(&error).to_string().contains("ertificate") {
-            let text = "the certificate was refused; see `Admin::ca` and `Admin::client_certificate`";
-            return self
-                .error(ErrorKind::Refused)
-                .with_message(text)
-                .with_transient(false)
-                .with_source(error);
+    fn unanswered(&self, failure: Failure) -> Error {
+        match failure {
+            Failure::Certificate(error) => {
+                let text = "the certificate was refused; see `Admin::ca` and `Admin::client_certificate`";
+                self.error(ErrorKind::Refused).with_message(text).with_transient(false).with_source(error)
+            }
+            Failure::Disconnected(error) => self.error(ErrorKind::Disconnected).with_source(error),
+            Failure::TooLarge => {
+                let text = format!("the answer is larger than {MAX_BYTES} bytes; {NOT_RABBITMQ}");
+                self.error(ErrorKind::Other).with_message(text).with_transient(false)
+            }
         }
-        self.error(ErrorKind::Disconnected).with_source(error)
     }
 
     /// Maps an answer other than 2xx to an error, with the broker's reason.
@@ -188,19 +165,11 @@ impl Api {
         let reason = match (&answer["reason"], &answer["error"]) {
             (Value::Null, Value::Null) => NOT_RABBITMQ.to_owned(),
             (Value::Null, reason) | (reason, _) => {
-                self.without_secrets(reason.as_str().map_or_else(|| reason.to_string(), str::to_owned))
+                let reason = reason.as_str().map_or_else(|| reason.to_string(), str::to_owned);
+                self.secrets.hide(&reason).chars().take(MAX_REASON).collect()
             }
         };
         self.error(kind).with_message(format!("{status}: {reason}")).with_transient(transient)
-    }
-
-    fn without_secrets(&self, mut text: String) -> String {
-        for secret in &self.secrets {
-            // The body of a request contains the secret in the spelling of JSON.
-            let quoted = Value::from(secret.as_str()).to_string();
-            text = text.replace(&quoted[1..quoted.len() - 1], "[hidden]").replace(secret, "[hidden]");
-        }
-        text.chars().take(MAX_REASON).collect()
     }
 }
 
@@ -217,18 +186,8 @@ impl Request {
     }
 }
 
-/// Creates the TLS settings. Names the crypto provider, because the program may have installed none.
-fn tls_config(admin: &Admin) -> Result<ClientConfig, BoxError> {
-    let certificates = |name, pem: &[u8]| {
-        tls::certificates_in(pem).ok_or(format!("`{name}` contains no certificate in PEM format"))
-    };
-    let own = admin.ca.as_ref().map(|ca| certificates("ca", ca)).transpose()?.unwrap_or_default();
-    let identity = match &admin.client_certificate {
-        Some((chain, key)) => Some((
-            certificates("client_certificate", chain)?,
-            tls::key_in(key.0.as_bytes()).ok_or("`client_certificate` has no private key in PEM format")?,
-        )),
-        None => None,
-    };
-    Ok(tls::client_config(rustls::DEFAULT_VERSIONS, own, Trust::FileAndSystem, Verify::Full, identity)?)
+/// Returns a secret as the body of a request spells it.
+fn in_json(secret: &str) -> String {
+    let quoted = Value::from(secret).to_string();
+    quoted[1..quoted.len() - 1].to_owned()
 }

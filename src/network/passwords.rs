@@ -1,4 +1,4 @@
-//! Removes passwords from the texts of a registered driver, whose client library may quote its URL.
+//! Removes passwords from the texts of others. A client library may quote its URL, and a server what it was sent.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

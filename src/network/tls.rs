@@ -1,18 +1,24 @@
-//! Loads certificates, and explains why a connection cannot be encrypted.
+//! Builds the TLS settings of a client from its certificates.
 
+#[cfg(any(feature = "_socket", feature = "postgres", feature = "sqs"))]
+mod errors;
+#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
+mod files;
 mod verifier;
 
-use std::error::Error as StdError;
-use std::io;
-use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+
+#[cfg(any(feature = "_socket", feature = "postgres", feature = "sqs"))]
+pub(crate) use errors::explain;
+#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
+pub(crate) use files::Encryption;
 
 use self::verifier::Verifier;
-use crate::connection::{Tls, Verify};
+use crate::connection::Verify;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The authorities of the system. They are read once, because they are in hundreds of files.
@@ -28,48 +34,12 @@ type Versions = [&'static rustls::SupportedProtocolVersion];
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Trust {
     FileAndSystem,
+    #[cfg(any(feature = "kafka", feature = "redis"))]
     FileOnly,
 }
 
-/// The loaded form of [`Tls`].
-#[derive(Clone)]
-pub(crate) struct Encryption {
-    pub(crate) config: Arc<ClientConfig>,
-    server_name: Option<String>,
-}
-
-impl Encryption {
-    /// Reads the files. Call it for each connect, because certificates are replaced.
-    pub(crate) fn load(tls: &Tls, trust: Trust) -> Result<Self> {
-        Self::load_for(rustls::DEFAULT_VERSIONS, tls, trust)
-    }
-
-    /// Reads the files, and allows only these versions of TLS.
-    pub(crate) fn load_for(versions: &Versions, tls: &Tls, trust: Trust) -> Result<Self> {
-        let own = tls.ca_file.as_deref().map(certificates).transpose()?.unwrap_or_default();
-        let identity = match (&tls.certificate_file, &tls.key_file) {
-            (None, None) => None,
-            (Some(certificate), Some(file)) => Some((certificates(certificate)?, key(file)?)),
-            _ => return Err(invalid("set both the certificate file and the key file, or none of them")),
-        };
-        let config = client_config(versions, own, trust, tls.verify.unwrap_or_default(), identity)?;
-        Ok(Self { config: Arc::new(config), server_name: tls.server_name.clone() })
-    }
-
-    /// Returns the name that the certificate of this host must have.
-    pub(crate) fn server_name(&self, host: &str) -> Result<ServerName<'static>> {
-        let name = self.server_name.as_deref().unwrap_or(host);
-        ServerName::try_from(name.to_owned()).map_err(|_| {
-            invalid(format!(
-                "no certificate can have the name `{}`; set `tls_server_name`",
-                name.escape_debug()
-            ))
-        })
-    }
-}
-
 /// Returns the settings of a client that trusts its `own` certificates.
-pub(crate) fn client_config(
+pub(super) fn client_config(
     versions: &Versions,
     own: Vec<CertificateDer<'static>>,
     trust: Trust,
@@ -98,66 +68,13 @@ pub(crate) fn client_config(
     }
 }
 
-pub(crate) fn certificates_in(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
+pub(super) fn certificates_in(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok().filter(|found| !found.is_empty())
 }
 
 /// Returns the first private key. Drops the error of the parser, which could quote the key.
-pub(crate) fn key_in(pem: &[u8]) -> Option<PrivateKeyDer<'static>> {
+pub(super) fn key_in(pem: &[u8]) -> Option<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(pem).ok()
-}
-
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    certificates_in(&read(file)?)
-        .ok_or_else(|| invalid(format!("`{}` holds no certificates in PEM format", file.display())))
-}
-
-fn key(file: &Path) -> Result<PrivateKeyDer<'static>> {
-    key_in(&read(file)?).ok_or_else(|| {
-        invalid(format!("`{}` holds no private key in PEM format, or an encrypted one", file.display()))
-    })
-}
-
-fn read(file: &Path) -> Result<Vec<u8>> {
-    if file.to_string_lossy().contains("-----BEGIN") {
-        return Err(invalid("a setting has the content of a PEM file; set the path of the file instead"));
-    }
-    std::fs::read(file)
-        .map_err(|error| invalid(format!("cannot read `{}`", file.display())).with_source(error))
-}
-
-/// Returns an error with the fix, if TLS has caused `error`. Waiting does not help against it.
-pub(crate) fn explain(error: &(dyn StdError + 'static)) -> Option<Error> {
-    let Some(cause) = error.downcast_ref::<rustls::Error>() else {
-        // `source` skips the errors that these two wrap.
-        if let Some(shared) = error.downcast_ref::<Arc<dyn StdError + Send + Sync>>() {
-            return explain(&**shared);
-        }
-        return match error.downcast_ref::<io::Error>() {
-            Some(error) => explain(error.get_ref()?),
-            None => explain(error.source()?),
-        };
-    };
-    let fix = match cause {
-        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
-            "set `tls_server_name` to the name in the certificate, or turn off the check with `tls_verify=none`"
-        }
-        rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
-            "renew the certificate of the server, or turn off the check with `tls_verify=none`"
-        }
-        rustls::Error::InvalidCertificate(_) => {
-            "set `tls_ca_file` to the certificate of the server or of its authority, or turn off the check with \
-             `tls_verify=none`"
-        }
-        rustls::Error::AlertReceived(
-            AlertDescription::CertificateRequired
-            | AlertDescription::BadCertificate
-            | AlertDescription::UnknownCA,
-        ) => "set `tls_certificate_file` and `tls_key_file` to a certificate that the server accepts",
-        _ => "check that the server uses TLS 1.2 or later on this port",
-    };
-    let text = format!("cannot encrypt the connection: {cause}; {fix}");
-    Some(Error::new(ErrorKind::Disconnected, "connect").with_message(text).with_transient(false))
 }
 
 fn invalid(text: impl Into<String>) -> Error {

@@ -11,11 +11,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
-use reqwest::redirect::Policy;
 use reqwest::{RequestBuilder, StatusCode, Url};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -23,29 +19,22 @@ use serde_json::json;
 use super::registry::{Login, SchemaRegistry};
 use super::schema::{Registered, Schema, SchemaId};
 use crate::clock::{Clock, within};
-use crate::error::{BoxError, Chain, Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
+use crate::network::passwords::Passwords;
 
 const OPERATION: &str = "use schema registry";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 const NO_REGISTRY: &str = "check that the URL is that of a schema registry";
 
-/// The limit for a reply, and for all references of a schema together. A registry takes schemas of about 1 MB.
-const MAX_BYTES: usize = 16 * 1024 * 1024;
-
 /// The longest chain of schemas that refer to each other.
 const MAX_REFERENCE_DEPTH: usize = 32;
-
-/// The longest part of the registry's reason that an error repeats, in characters.
-const MAX_REASON: usize = 500;
-
-/// Shorter than the idle time of the registry, because a request on a closing connection would fail.
-const MAX_IDLE: Duration = Duration::from_secs(20);
 
 pub(super) struct Client {
     http: reqwest::Client,
     pub(super) url: Url,
     /// Texts that no error may contain. A server can repeat what it was sent.
-    secrets: Vec<String>,
+    secrets: Passwords,
     pub(super) timeout: Duration,
     pub(super) clock: Arc<dyn Clock>,
 }
@@ -108,19 +97,13 @@ impl Client {
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
             secrets.push(token);
-            secrets.retain(|secret| !secret.is_empty());
         }
-        let tls = tls_config(&url, registry.ca.as_deref()).map_err(|error| {
+        let tls = http::tls_config(registry.ca.as_deref(), None).map_err(|error| {
             invalid("`ca` cannot be used; pass certificates in PEM format").with_source(error)
         })?;
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(Policy::none())
-            .pool_idle_timeout(MAX_IDLE)
-            .default_headers(headers)
-            .tls_backend_preconfigured(tls)
-            .build()
-            .map_err(|error| Error::new(ErrorKind::Other, OPERATION).with_source(error.without_url()))?;
+        let http = http::client(tls, headers)
+            .map_err(|error| Error::new(ErrorKind::Other, OPERATION).with_source(error))?;
+        let secrets = Passwords::new(secrets.iter());
         Ok(Self { http, url, secrets, timeout: registry.timeout, clock: Arc::clone(&registry.clock) })
     }
 
@@ -242,32 +225,31 @@ impl Client {
 
     /// Sends a request. `missing` explains a reply with 404.
     async fn send<T: DeserializeOwned>(&self, request: RequestBuilder, missing: &str) -> Result<T> {
-        let mut response = request.send().await.map_err(|error| self.disconnected(error))?;
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| self.disconnected(error))? {
-            body.extend_from_slice(&chunk);
-            if body.len() > MAX_BYTES {
-                let text = format!("the reply is larger than {MAX_BYTES} bytes; {NO_REGISTRY}");
-                return Err(self.error(ErrorKind::Other, text));
-            }
-        }
-        if !response.status().is_success() {
-            return Err(self.refusal(response.status(), &body, missing));
+        let (status, body) = http::send(request).await.map_err(|failure| self.unanswered(failure))?;
+        if !status.is_success() {
+            return Err(self.refusal(status, &body, missing));
         }
         // The error of serde would quote the reply, which may repeat a secret.
         serde_json::from_slice(&body)
             .map_err(|_| self.error(ErrorKind::Other, format!("the reply has no schema; {NO_REGISTRY}")))
     }
 
-    fn disconnected(&self, error: reqwest::Error) -> Error {
-        let error = error.without_url();
-        // rustls writes both `invalid peer certificate` and `CertificateRequired`.
-        let text = if Chain(&error).to_string().contains("ertificate") {
-            "a certificate was refused; check the host in the URL, or pass the authority to `SchemaRegistry::ca`"
-        } else {
-            "the registry is unreachable; check that it runs, and its URL"
-        };
-        self.error(ErrorKind::Disconnected, text).with_source(error)
+    fn unanswered(&self, failure: Failure) -> Error {
+        match failure {
+            Failure::Certificate(error) => {
+                let text = "a certificate was refused; check the host in the URL, or pass the authority to \
+                            `SchemaRegistry::ca`";
+                self.error(ErrorKind::Disconnected, text).with_source(error)
+            }
+            Failure::Disconnected(error) => {
+                let text = "the registry is unreachable; check that it runs, and its URL";
+                self.error(ErrorKind::Disconnected, text).with_source(error)
+            }
+            Failure::TooLarge => {
+                let text = format!("the reply is larger than {MAX_BYTES} bytes; {NO_REGISTRY}");
+                self.error(ErrorKind::Other, text)
+            }
+        }
     }
 
     fn refusal(&self, status: StatusCode, body: &[u8], missing: &str) -> Error {
@@ -293,7 +275,7 @@ impl Client {
             _ => (ErrorKind::Other, "check the state and the log of the registry"),
         };
         let reason = refusal
-            .filter(|refusal| !self.secrets.iter().any(|secret| refusal.message.contains(secret)))
+            .filter(|refusal| self.secrets.hide(&refusal.message) == refusal.message)
             .map(|refusal| format!(" ({:?})", refusal.message.chars().take(MAX_REASON).collect::<String>()));
         self.error(kind, format!("the registry replied {status}{}; {fix}", reason.unwrap_or_default()))
     }
@@ -308,24 +290,4 @@ pub(super) fn is_outage(error: &Error) -> bool {
         ErrorKind::NotFound => error.message().is_some_and(|text| text.ends_with(NO_REGISTRY)),
         _ => true,
     }
-}
-
-fn tls_config(url: &Url, ca: Option<&[u8]>) -> Result<ClientConfig, BoxError> {
-    let mut roots = RootCertStore::empty();
-    if let Some(pem) = ca {
-        for certificate in CertificateDer::pem_slice_iter(pem) {
-            // The error of the parser quotes a line, which may be part of a key.
-            roots.add(certificate.map_err(|_| "a section is malformed")?)?;
-        }
-        if roots.is_empty() {
-            return Err("it has no certificate".into());
-        }
-    }
-    if url.scheme() == "https" {
-        // If the store of the system is unreadable and needed, the handshake fails with a hint at `ca`.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    #[allow(deprecated)] // since rustls 0.23.48, because ring has no post-quantum algorithms
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
 }

@@ -1,0 +1,77 @@
+//! Loads the certificate files that the settings of a broker name.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::ClientConfig;
+#[cfg(feature = "_socket")]
+use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::{Trust, Versions, certificates_in, client_config, invalid, key_in};
+use crate::connection::Tls;
+use crate::error::Result;
+
+/// The loaded form of [`Tls`].
+#[derive(Clone)]
+pub(crate) struct Encryption {
+    // Kafka only checks the files, because librdkafka encrypts with OpenSSL.
+    #[cfg_attr(not(any(feature = "_socket", feature = "postgres", feature = "sqs")), allow(dead_code))]
+    pub(crate) config: Arc<ClientConfig>,
+    #[cfg(feature = "_socket")]
+    server_name: Option<String>,
+}
+
+impl Encryption {
+    /// Reads the files. Call it for each connect, because certificates are replaced.
+    pub(crate) fn load(tls: &Tls, trust: Trust) -> Result<Self> {
+        Self::load_for(rustls::DEFAULT_VERSIONS, tls, trust)
+    }
+
+    /// Reads the files, and allows only these versions of TLS.
+    pub(crate) fn load_for(versions: &Versions, tls: &Tls, trust: Trust) -> Result<Self> {
+        let own = tls.ca_file.as_deref().map(certificates).transpose()?.unwrap_or_default();
+        let identity = match (&tls.certificate_file, &tls.key_file) {
+            (None, None) => None,
+            (Some(certificate), Some(file)) => Some((certificates(certificate)?, key(file)?)),
+            _ => return Err(invalid("set both the certificate file and the key file, or none of them")),
+        };
+        let config = client_config(versions, own, trust, tls.verify.unwrap_or_default(), identity)?;
+        Ok(Self {
+            config: Arc::new(config),
+            #[cfg(feature = "_socket")]
+            server_name: tls.server_name.clone(),
+        })
+    }
+
+    /// Returns the name that the certificate of this host must have.
+    #[cfg(feature = "_socket")]
+    pub(crate) fn server_name(&self, host: &str) -> Result<ServerName<'static>> {
+        let name = self.server_name.as_deref().unwrap_or(host);
+        ServerName::try_from(name.to_owned()).map_err(|_| {
+            invalid(format!(
+                "no certificate can have the name `{}`; set `tls_server_name`",
+                name.escape_debug()
+            ))
+        })
+    }
+}
+
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    certificates_in(&read(file)?)
+        .ok_or_else(|| invalid(format!("`{}` holds no certificates in PEM format", file.display())))
+}
+
+fn key(file: &Path) -> Result<PrivateKeyDer<'static>> {
+    key_in(&read(file)?).ok_or_else(|| {
+        invalid(format!("`{}` holds no private key in PEM format, or an encrypted one", file.display()))
+    })
+}
+
+fn read(file: &Path) -> Result<Vec<u8>> {
+    if file.to_string_lossy().contains("-----BEGIN") {
+        return Err(invalid("a setting has the content of a PEM file; set the path of the file instead"));
+    }
+    std::fs::read(file)
+        .map_err(|error| invalid(format!("cannot read `{}`", file.display())).with_source(error))
+}
