@@ -18,6 +18,7 @@
 // The shared parts.
 pub(crate) mod connecting;
 pub(crate) mod contract;
+#[cfg(any(feature = "nats", feature = "postgres", feature = "redis", feature = "sqlite"))]
 mod exclusive;
 #[cfg(feature = "json")]
 pub(crate) mod exports;

@@ -161,12 +161,12 @@ impl Message {
         self.content.is_edited
     }
 
-    #[allow(dead_code)] // only JSON needs it
+    #[cfg_attr(not(feature = "json"), allow(dead_code))]
     pub(crate) fn large_numbers(&self) -> &[u64] {
         &self.content.large_numbers
     }
 
-    #[allow(dead_code)] // only JSON needs it
+    #[cfg_attr(not(feature = "json"), allow(dead_code))]
     pub(crate) fn with_large_numbers(self, mut numbers: Vec<u64>) -> Self {
         numbers.sort_unstable();
         self.edit(|content| content.large_numbers = numbers)

@@ -18,8 +18,8 @@ pub use schemes::register_scheme;
 use crate::broker::{Broker, Catalog, Deploy};
 use crate::clock::is_tokio_paused;
 use crate::connection::{ConnectionEvent, Credentials, Settings};
-use crate::drivers::connecting::dialer::Dialer;
 use crate::drivers::connecting::endpoint::{Endpoint, GetCredentials, OnEvent};
+use crate::drivers::connecting::first_connect::FirstConnect;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Dialect, split_scheme};
 use crate::precompiled::Precompiled;
@@ -172,11 +172,12 @@ impl Connector {
     async fn run_registered(self, scheme: &str) -> Result<Broker> {
         let (connect, url) = (schemes::find_registered(scheme)?, self.settings.url.clone());
         self.run(Dialect::STANDARD, |endpoint| async move {
-            let (dialer, request) = (Dialer::silent(&endpoint), ConnectRequest::new(url, endpoint));
+            let first_connect = FirstConnect::new(&endpoint);
+            let request = ConnectRequest::new(url, endpoint);
             let attempt = || async {
                 connect(request.clone()).await.map_err(|error| request.passwords().conceal(error))
             };
-            dialer.start(attempt).await
+            first_connect.run(attempt).await
         })
         .await
     }

@@ -300,6 +300,15 @@ pub(crate) fn missing_exchange(operation: &'static str, exchange: &str) -> Error
     Error::new(ErrorKind::NotFound, operation).with_message(text)
 }
 
+/// Returns the error for a name that is in use.
+pub(crate) fn taken(operation: &'static str, queue: &str) -> Error {
+    let text = match operation {
+        "claim" => "a queue with this name exists; use another name, or wait until its owner has closed it",
+        _ => "another source has claimed this queue; use another name, or wait until that source has closed",
+    };
+    Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text).with_context("queue", queue)
+}
+
 const DEAD_LETTER_SUFFIX: &str = ".dlq";
 
 /// Returns the default name of the queue for the dead letters of `queue`. For a dead-letter queue, this is the same name.

@@ -1,7 +1,5 @@
 //! Inspects and changes the messages of a queue in their place, without a delivery.
 
-// Each driver uses only some of these.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -32,6 +30,7 @@ impl Key {
         if let Self::Number(number) = self { Some(*number) } else { None }
     }
 
+    #[cfg(any(feature = "bullmq", feature = "redis"))]
     pub(crate) fn text(&self) -> Option<&[u8]> {
         if let Self::Text(text) = self { Some(text) } else { None }
     }
@@ -61,14 +60,17 @@ pub(crate) enum Hold {
 }
 
 impl Hold {
+    #[cfg(any(feature = "postgres", feature = "redis", feature = "sqlite"))]
     pub(crate) const MILLIS: i64 = 60_000;
 }
 
 /// A fact without which the counts of a queue would mislead.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Remark {
+    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     Paused,
     /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     NewGroup(Vec<String>),
     /// The group has no position, and begins at the end. So its backlog stays 0 until a consumer has run.
     NoStart,
@@ -125,6 +127,7 @@ impl Presence {
     }
 
     /// For a broker whose only trace of a consumer is a lease that has not ended.
+    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code))]
     pub(crate) fn by_leases(stats: &QueueStats) -> Self {
         if stats.in_flight > Some(0) { Self::Present } else { Self::Silent }
     }

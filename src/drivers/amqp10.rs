@@ -11,6 +11,7 @@ mod errors;
 mod exclusive;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+mod in_order;
 mod link;
 mod management;
 mod message;

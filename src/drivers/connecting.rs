@@ -1,6 +1,8 @@
 //! Turns settings into a connection to a broker, and replaces it after a loss.
 
+#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 pub(crate) mod dialer;
 pub(crate) mod endpoint;
-#[cfg(feature = "_network")]
+pub(crate) mod first_connect;
+#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
 pub(crate) mod reconnect;

@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | `publish` | adds the message | `Unroutable`, then [`Owners::sweep`] |
 //! | `broadcast` | adds a copy to each queue of the topic, then [`Owners::sweep`] | adds nothing |
-//! | `source`, `create_queue` | [`taken`] | `source` is `NotFound`, and `create_queue` replaces it |
+//! | `source`, `create_queue` | [`taken`](crate::queue::taken) | `source` is `NotFound`, and `create_queue` replaces it |
 //! | `delete_queue` | deletes it with its owner, which then creates it again | deletes it |
 //! | `list_queues`, `stats`, `scan` | as for any queue | as for a missing queue |
 //!
@@ -62,6 +62,7 @@ impl Ownership {
     }
 
     /// Returns the queue for dead letters. All subscribers of a topic share it.
+    #[cfg_attr(not(any(feature = "nats", feature = "postgres", feature = "sqlite")), allow(dead_code))]
     pub(crate) fn dead_letter_queue(&self) -> String {
         dead_letter_queue(self.name())
     }
@@ -98,15 +99,6 @@ pub(crate) trait Registry: Send + Sync + 'static {
     fn remove_expired(&self) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Returns the error for a name that is in use.
-pub(crate) fn taken(operation: &'static str, queue: &str) -> Error {
-    let text = match operation {
-        "claim" => "a queue with this name exists; use another name, or wait until its owner has closed it",
-        _ => "another source has claimed this queue; use another name, or wait until that source has closed",
-    };
-    Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text).with_context("queue", queue)
-}
-
 /// The exclusive queues of one connection. A backend has one, and starts no task itself.
 ///
 /// To open a source, call [`claim`](Self::claim) or [`subscribe`](Self::subscribe), create the ordinary driver for
@@ -135,6 +127,7 @@ impl<R: Registry> Owners<R> {
         Arc::new(Self { registry, clock, lease, tasks, closing, sweeps })
     }
 
+    #[cfg(any(feature = "nats", feature = "redis"))]
     pub(crate) fn registry(&self) -> &R {
         &self.registry
     }

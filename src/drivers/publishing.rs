@@ -4,6 +4,8 @@
 pub(crate) mod batcher;
 #[cfg(any(feature = "nats", feature = "sqs"))]
 pub(crate) mod deduplication;
+#[cfg(any(feature = "_socket", feature = "kafka", feature = "postgres", feature = "sqs"))]
+pub(crate) mod outcome;
 pub(crate) mod size;
-#[cfg(feature = "_network")]
+#[cfg(any(feature = "_socket", feature = "kafka"))]
 pub(crate) mod window;

@@ -135,7 +135,7 @@ impl HeaderValue {
         str::from_utf8(bytes).map_or_else(|_| Bytes::copy_from_slice(bytes).into(), Self::from)
     }
 
-    #[allow(dead_code)] // only some drivers need it
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))] // only some drivers need it
     pub(crate) fn as_bytes(&self) -> Option<&[u8]> {
         match self {
             Self::RawText(bytes) | Self::Bytes(bytes) => Some(bytes),

@@ -37,8 +37,6 @@ pub(crate) enum Identity<'a> {
     None,
 }
 
-// Each driver uses only some of the constructors.
-#[cfg_attr(not(feature = "cli"), allow(dead_code))]
 impl Message {
     /// The header of a copy with `invented <id>` or `position <hash> <id>`.
     pub(crate) const ID_ORIGIN: &str = "windlass-id-origin";
@@ -50,12 +48,14 @@ impl Message {
     }
 
     /// Creates a delivery whose id is its place in the broker.
+    #[cfg(any(test, feature = "bullmq", feature = "kafka", feature = "nats", feature = "redis"))]
     pub(crate) fn at_position(position: String, body: Bytes) -> Self {
         Self { id_origin: IdOrigin::Position, ..Self::identified(position, body) }
     }
 
     /// Creates a dead letter that its publisher gave no id. It gets the same one with each delivery, so that it can be
     /// selected. Equal bodies share it.
+    #[cfg(any(test, feature = "amqp10", feature = "rabbitmq"))]
     pub(crate) fn unnamed(body: Bytes) -> Self {
         Self::identified(format!("{UNNAMED}{}", hash(&body)), body)
     }

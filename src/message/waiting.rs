@@ -10,8 +10,6 @@ use super::{HeaderValue, Message};
 /// The length at which the error is cut. A retry must fit wherever a dead letter does.
 const MAX_ERROR_CHARACTERS: usize = 250;
 
-// Each driver uses only some of these.
-#[cfg_attr(not(feature = "cli"), allow(dead_code))]
 impl Message {
     pub(crate) const LAST_ERROR: &str = "windlass-last-error";
 
@@ -43,6 +41,7 @@ impl Message {
     }
 
     /// Returns the message in the form in which a retry is stored.
+    #[cfg(any(feature = "kafka", feature = "postgres", feature = "redis", feature = "sqlite"))]
     pub(crate) fn with_error_header(&self) -> Self {
         self.last_error()
             .into_iter()

@@ -20,6 +20,7 @@ pub(crate) struct Url {
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
     /// A password that is not UTF-8, in a [`Dialect`] that allows it. `password` overrides it.
+    #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     pub(crate) binary_password: Option<Vec<u8>>,
     pub(crate) hosts: Vec<Host>,
     /// The hosts before the settings have overridden them.
@@ -128,6 +129,7 @@ impl Url {
     }
 
     /// Removes a parameter and parses it. `expected` completes "must be".
+    #[cfg_attr(not(any(feature = "_socket", feature = "sqs")), allow(dead_code))]
     pub(crate) fn take_as<T: FromStr>(&mut self, name: &str, expected: &str) -> Result<Option<T>> {
         self.take(name).map(|value| value.parse().map_err(|_| wrong_value(name, expected))).transpose()
     }

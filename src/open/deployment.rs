@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{Connector, invalid, schemes};
 use crate::admin::{Admin, Deployment, Scope};
 use crate::broker::Deploy;
-use crate::drivers::connecting::dialer::Dialer;
 use crate::drivers::connecting::endpoint::Endpoint;
+use crate::drivers::connecting::first_connect::FirstConnect;
 use crate::error::Result;
 use crate::network::url::Url;
 use crate::queue::is_dead_letter_queue;
@@ -74,7 +74,7 @@ async fn prepare(admin: Admin, deployment: Deployment, endpoint: Endpoint) -> Re
     })?;
     deployment.check("open")?;
     let access = deployment.access();
-    Dialer::silent(&endpoint).start(|| admin.apply_within(Scope::Missing, &access)).await?;
+    FirstConnect::new(&endpoint).run(|| admin.apply_within(Scope::Missing, &access)).await?;
     Ok(Some(Box::new(move |queues| {
         // A deployment has a dead-letter queue only as a part of its queue.
         let queues = queues.iter().filter(|queue| !is_dead_letter_queue(queue));

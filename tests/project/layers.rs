@@ -132,6 +132,18 @@ fn each_log_of_a_driver_names_its_public_target() {
     }
 }
 
+/// Code that only some features need has a `cfg`, or an `allow` on the single item.
+#[test]
+fn no_module_allows_dead_code() {
+    for file in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src")) {
+        let text = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
+        for (line, next) in text.lines().zip(text.lines().skip(1)) {
+            let is_blanket = line.starts_with("#![") || next.starts_with("impl") || next.contains("mod ");
+            assert!(!(is_blanket && line.contains("dead_code")), "{}: {line}", file.display());
+        }
+    }
+}
+
 #[test]
 fn wrong_imports_are_found() {
     assert_eq!(imports("use crate::engine::Engine; // crate::memory").collect::<Vec<_>>(), ["engine"]);

@@ -1,4 +1,4 @@
-//! Chooses among the hosts of a broker, repeats the first connect, and reports the events of all connections.
+//! Chooses among the hosts of a broker, and reports the events of all connections.
 
 use std::error::Error as _;
 use std::pin::pin;
@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::endpoint::{Endpoint, OnEvent, STARTUP_LIMIT};
-use crate::backoff::Backoff;
-use crate::clock::{Clock, SystemClock, within};
+use super::endpoint::{Endpoint, OnEvent};
+use super::first_connect::FirstConnect;
+use crate::clock::{SystemClock, within};
 use crate::connection::ConnectionEvent;
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::network::url::{Address, Clarity, invalid};
-
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(2));
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::network::url::{Address, invalid};
 
 /// Logs an event of the connection with this purpose.
 pub(crate) type Log = fn(&ConnectionEvent, &'static str);
@@ -36,8 +34,7 @@ pub(crate) use log_events;
 pub(crate) struct Dialer {
     log: Log,
     on_event: Option<OnEvent>,
-    startup_limit: Duration,
-    clarity: Clarity,
+    first_connect: FirstConnect,
     /// The index of the host to try first: the last one that worked, or the one after a silent host.
     first_host: AtomicUsize,
     /// True after [`start`](Self::start) has succeeded.
@@ -47,58 +44,25 @@ pub(crate) struct Dialer {
 
 impl Dialer {
     pub(crate) fn new(endpoint: &Endpoint, log: Log) -> Arc<Self> {
-        Self::reporting_to(endpoint, log, endpoint.on_event.clone())
-    }
-
-    /// Creates a dialer that reports no events.
-    pub(crate) fn silent(endpoint: &Endpoint) -> Arc<Self> {
-        Self::reporting_to(endpoint, |_, _| {}, None)
-    }
-
-    fn reporting_to(endpoint: &Endpoint, log: Log, on_event: Option<OnEvent>) -> Arc<Self> {
         Arc::new(Self {
             log,
-            on_event,
-            startup_limit: endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT),
-            clarity: endpoint.url.clarity,
+            on_event: endpoint.on_event.clone(),
+            first_connect: FirstConnect::new(endpoint),
             first_host: AtomicUsize::new(0),
             has_started: AtomicBool::new(false),
             lost_connections: AtomicU64::new(0),
         })
     }
 
-    /// Opens the first connection. Tries again after transient errors, until the time for the startup is over.
+    /// Creates a dialer that reports no events.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn silent(endpoint: &Endpoint) -> Arc<Self> {
+        Self::new(&Endpoint { on_event: None, ..endpoint.clone() }, |_, _| {})
+    }
+
+    /// Opens the [first connection](FirstConnect::run).
     pub(crate) async fn start<T, F: Future<Output = Result<T>>>(&self, connect: impl Fn() -> F) -> Result<T> {
-        let mut last_error = Error::new(ErrorKind::Timeout, "connect");
-        let connecting = Box::pin(async {
-            let mut attempt = 0_u32;
-            loop {
-                match connect().await.map_err(|error| self.clarity.conceal(error)) {
-                    // A missing database or virtual host does not appear by itself.
-                    Err(error) if error.is_transient() && error.kind() != ErrorKind::NotFound => {
-                        last_error = error;
-                    }
-                    done => return done,
-                }
-                // About once a minute.
-                if attempt.is_multiple_of(30) {
-                    let error = Chain(&last_error);
-                    tracing::warn!(target: "windlass::broker::connect", error = %Escaped(&error), "cannot connect; trying again");
-                }
-                attempt = attempt.saturating_add(1);
-                SystemClock.sleep(PAUSES.delay(attempt, 0)).await;
-            }
-        });
-        let connected = match self.startup_limit {
-            Duration::ZERO => Some(connecting.await),
-            limit => within(&SystemClock, limit, connecting).await,
-        };
-        let connected = connected.unwrap_or_else(|| {
-            let details = last_error.message().map(|text| format!("{text}; ")).unwrap_or_default();
-            Err(last_error
-                .with_message(format!("{details}check that the broker runs, and the host in the URL")))
-        });
-        connected.inspect(|_| self.has_started.store(true, Ordering::Relaxed))
+        self.first_connect.run(connect).await.inspect(|_| self.has_started.store(true, Ordering::Relaxed))
     }
 
     /// Marks the error of a connect as transient if the same settings have worked before. Then a password or a file is
@@ -109,6 +73,16 @@ impl Dialer {
     }
 
     /// Connects to the first host that works. `limit` applies to each one.
+    #[cfg_attr(
+        not(any(
+            feature = "amqp10",
+            feature = "bullmq",
+            feature = "postgres",
+            feature = "rabbitmq",
+            feature = "redis"
+        )),
+        allow(dead_code)
+    )]
     pub(crate) async fn any<T, F: Future<Output = Result<T>>>(
         &self,
         hosts: &[Address],
@@ -138,6 +112,7 @@ impl Dialer {
     }
 
     /// Lets [`any`](Self::any) start after a host that accepts connections, but cannot serve them.
+    #[cfg(any(feature = "amqp10", feature = "bullmq", feature = "rabbitmq", feature = "redis"))]
     pub(crate) fn pass_over(&self, hosts: &[Address], host: &Address) {
         if let Some(index) = hosts.iter().position(|known| known == host) {
             self.first_host.store(index + 1, Ordering::Relaxed);
@@ -145,6 +120,7 @@ impl Dialer {
     }
 
     /// Returns the number of connections that have been [lost](Watch::lose).
+    #[cfg(any(feature = "_socket", feature = "postgres", feature = "sqs"))]
     pub(crate) fn lost_connections(&self) -> u64 {
         self.lost_connections.load(Ordering::Relaxed)
     }
@@ -200,10 +176,12 @@ impl Watch {
     }
 
     /// Notes that this program ends the connection, which is no loss.
+    #[cfg_attr(not(any(feature = "_socket", feature = "postgres")), allow(dead_code))]
     pub(crate) fn end(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
+    #[cfg(any(feature = "bullmq", feature = "postgres", feature = "redis"))]
     pub(crate) fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Relaxed)
     }

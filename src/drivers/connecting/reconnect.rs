@@ -61,6 +61,7 @@ impl<L: Link> Reconnecting<L> {
     }
 
     /// Returns the number of connections that the broker has lost, for any purpose.
+    #[cfg(feature = "nats")]
     pub(crate) fn lost_connections(&self) -> u64 {
         self.dialer.lost_connections()
     }
@@ -106,6 +107,7 @@ impl<L: Link> Reconnecting<L> {
     }
 
     /// Stops connecting for good. Returns the connection if it is usable, for an orderly end.
+    #[cfg_attr(not(any(feature = "_socket", feature = "postgres")), allow(dead_code))]
     pub(crate) fn close(&self) -> Option<Arc<L>> {
         let last = replace(&mut *self.lock(), State::Closed);
         last.usable()

@@ -159,6 +159,16 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
         unsupported("claim")
     }
 
+    #[cfg_attr(
+        not(any(
+            feature = "_socket",
+            feature = "kafka",
+            feature = "postgres",
+            feature = "sqs",
+            feature = "sqlite"
+        )),
+        allow(dead_code)
+    )]
     fn into_broker(self) -> Broker {
         self.into_broker_with(Self::FACTS)
     }

@@ -63,7 +63,19 @@ pub(crate) struct Fetch {
 /// The number of unsettled messages that a broker may push, and the limits of the source.
 #[derive(Clone, Copy)]
 pub(crate) struct Credit {
+    #[cfg_attr(
+        not(any(
+            feature = "amqp10",
+            feature = "nats",
+            feature = "postgres",
+            feature = "rabbitmq",
+            feature = "redis",
+            feature = "sqlite"
+        )),
+        allow(dead_code)
+    )]
     pub(crate) count: usize,
+    #[cfg_attr(not(any(feature = "amqp10", feature = "nats", feature = "rabbitmq")), allow(dead_code))]
     pub(crate) limits: Prefetch,
 }
 
@@ -120,6 +132,16 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
     }
 
     /// Looks for the first time, and returns the source.
+    #[cfg_attr(
+        not(any(
+            feature = "_socket",
+            feature = "kafka",
+            feature = "postgres",
+            feature = "sqs",
+            feature = "sqlite"
+        )),
+        allow(dead_code)
+    )]
     fn open(self) -> impl Future<Output = Result<Arc<dyn MessageSource>>> + Send {
         async { Ok(Arc::new(Engine::open(AsDriver(self), Arc::new(SystemClock)).await?) as _) }
     }

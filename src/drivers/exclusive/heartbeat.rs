@@ -7,9 +7,10 @@ use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{LOG, Owners, Ownership, RELEASE_LIMIT, Registry, random, taken};
+use super::{LOG, Owners, Ownership, RELEASE_LIMIT, Registry, random};
 use crate::clock::after;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::queue::taken;
 
 /// The time limit for acquiring, renewing or checking a lease. It is shorter than that of the engine for a fetch.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(9);

@@ -15,11 +15,10 @@ use crate::drivers::contract::backend::{
 };
 use crate::drivers::contract::driver::AsDriver;
 use crate::drivers::contract::facts::Routing;
-use crate::drivers::exclusive::taken;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::{is_dead_letter_queue, missing_exchange};
+use crate::queue::{is_dead_letter_queue, missing_exchange, taken};
 use crate::source::MessageSource;
 
 pub(super) struct Connection {

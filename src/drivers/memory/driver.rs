@@ -10,10 +10,10 @@ use super::store::{Operation, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::drivers::exclusive::taken;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::queue::taken;
 use crate::source::{Capabilities, Settlement};
 
 /// The time limit for a dead letter to another broker.

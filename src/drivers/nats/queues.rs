@@ -10,9 +10,8 @@ use super::connection::Session;
 use super::names::{self, Address, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::{checks, claims, twins};
 use crate::clock::{Clock, SystemClock, after};
-use crate::drivers::exclusive::taken;
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
+use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing, taken};
 
 pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 

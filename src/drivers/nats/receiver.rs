@@ -19,9 +19,9 @@ use super::queues::{self, Queue, is_private};
 use super::wire::Frame;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::contract::driver::Fetch;
-use crate::drivers::exclusive::taken;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
+use crate::queue::taken;
 
 /// The time for which a fetch waits for a message. It is short, because a release waits for the fetch, and a message
 /// that arrives meanwhile loses an attempt. After an empty fetch, the source waits without taking a message.

@@ -25,7 +25,8 @@ use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, Pu
 use crate::drivers::contract::driver::BuiltinDriver;
 use crate::drivers::exclusive::{Owner, Owners};
 use crate::drivers::publishing::batcher::Batcher;
-use crate::drivers::retention::{Retention, Trimmer};
+use crate::drivers::retention::Retention;
+use crate::drivers::retention::trimmer::Trimmer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;

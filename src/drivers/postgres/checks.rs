@@ -14,10 +14,9 @@ use super::policies::{hidden_rows, without_policy};
 use super::queues::{live_queues, name_missing};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::exclusive::taken;
 use crate::engine::{Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::missing;
+use crate::queue::{missing, taken};
 
 /// The number of dead rows in one queue that deserves a warning.
 const TOO_MANY: u32 = 10_000;

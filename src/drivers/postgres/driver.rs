@@ -24,12 +24,11 @@ use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
-use crate::drivers::exclusive::taken;
-use crate::drivers::retention::Trimmer;
+use crate::drivers::retention::trimmer::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::queue::missing;
+use crate::queue::{missing, taken};
 use crate::source::Capabilities;
 
 /// The pauses before a locked message is tried again, in milliseconds. A dropped transaction needs a moment to roll

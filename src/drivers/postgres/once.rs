@@ -15,7 +15,7 @@ use super::schema;
 use super::session::Session;
 use crate::broker::Published;
 use crate::drivers::contract::backend::PublishOnce;
-use crate::drivers::publishing::window::after_sending;
+use crate::drivers::publishing::outcome::after_sending;
 use crate::error::{Error, ErrorKind, Result};
 
 const OPERATION: &str = "publish once";

@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 use super::connection::Connection;
 use super::schema;
 use super::statements::{PURGE, RowKey, TRIM, row_key_columns};
-use crate::drivers::retention::{Trim, Trimmed};
+use crate::drivers::retention::trimmer::{Trim, Trimmed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use self::backlog::{Backlog, Batch, Ticket};
 pub(crate) use self::backlog::{Item, Limits};
-use super::window::{after_sending, is_unknown, not_answered, not_sent, until};
+use super::outcome::{after_sending, is_unknown, not_answered, not_sent, until};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -103,6 +103,7 @@ impl<O: Outlet> Batcher<O> {
     }
 
     /// Returns true if no message waits or is in flight.
+    #[cfg_attr(not(feature = "sqs"), allow(dead_code))]
     pub(crate) fn is_idle(&self) -> bool {
         !self.shared.lock().has_task()
     }

@@ -1,4 +1,4 @@
-//! Limits the number of unconfirmed messages and the time for publishing, and decides when an outcome is unknown.
+//! Limits the number of unconfirmed messages and the time for publishing.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::clock::{Clock, SystemClock, after, within};
-use crate::error::{Error, ErrorKind, Result};
+use super::outcome::{after_sending, not_answered, not_sent, until};
+use crate::clock::{Clock, SystemClock, after};
+use crate::error::Result;
 
 /// A place in a [`Window`]. Dropping it lets the next message in.
 pub(crate) type Place = OwnedSemaphorePermit;
@@ -32,6 +33,7 @@ impl Window {
     }
 
     /// Returns true if no message has a place.
+    #[cfg(feature = "rabbitmq")]
     pub(crate) fn is_empty(&self) -> bool {
         self.places.available_permits() == self.size as usize
     }
@@ -86,29 +88,6 @@ impl Window {
     }
 }
 
-/// Returns true if the broker may have stored a message despite this error.
-pub(crate) fn is_unknown(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Other)
-}
-
-/// Returns the error for the caller of a message that was sent.
-pub(crate) fn after_sending(error: Error) -> Error {
-    if is_unknown(&error) { Error::new(ErrorKind::Unconfirmed, "publish").with_source(error) } else { error }
-}
-
-pub(super) fn until<F: Future>(end: Instant, work: F) -> impl Future<Output = Option<F::Output>> {
-    within(&SystemClock, end.saturating_duration_since(SystemClock.now()), work)
-}
-
-pub(super) fn not_answered() -> Error {
-    Error::new(ErrorKind::Unconfirmed, "publish").with_message("the broker did not answer in time")
-}
-
-pub(super) fn not_sent() -> Error {
-    let text = "not sent in time; the broker does not answer, or accepts no messages";
-    Error::new(ErrorKind::Disconnected, "publish").with_message(text)
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::ready;
@@ -117,7 +96,8 @@ mod tests {
     use futures::FutureExt;
     use futures::future::join_all;
 
-    use super::{Clock, Error, ErrorKind, SystemClock, Window};
+    use super::{Clock, SystemClock, Window};
+    use crate::error::{Error, ErrorKind};
 
     const LIMIT: Duration = Duration::from_secs(5);
 

@@ -31,6 +31,7 @@ pub(crate) struct Death {
 
 impl Death {
     /// Reads the header `x-death`, which has the newest entry first.
+    #[cfg(feature = "rabbitmq")]
     pub(crate) fn all_in(headers: &Headers) -> Vec<Self> {
         let Some(HeaderValue::List(entries)) = headers.get("x-death") else { return Vec::new() };
         entries.iter().filter_map(Self::read).collect()

@@ -36,6 +36,7 @@ impl<T> Pushed<T> {
         self.messages.is_empty() && self.overflow.is_empty()
     }
 
+    #[cfg(feature = "rabbitmq")]
     pub(crate) fn first(&self) -> Option<&Message> {
         self.messages.front().map(|(message, _)| message)
     }
@@ -54,6 +55,7 @@ impl<T> Pushed<T> {
     }
 
     /// Returns a fetched message to its place, behind those that are `earlier`. Ignores the limit.
+    #[cfg(feature = "rabbitmq")]
     pub(crate) fn restore(&mut self, message: Message, token: T, earlier: impl Fn(&T) -> bool) {
         self.bytes += message.size();
         self.messages.insert(self.messages.partition_point(|(_, other)| earlier(other)), (message, token));
@@ -79,6 +81,7 @@ impl<T> Pushed<T> {
         surplus.into_iter().map(|(_, token)| token).chain(take(&mut self.overflow)).collect()
     }
 
+    #[cfg(feature = "amqp10")]
     pub(crate) fn retain(&mut self, stays: impl Fn(&T) -> bool) {
         self.messages.retain(|(_, token)| stays(token));
         self.overflow.retain(stays);

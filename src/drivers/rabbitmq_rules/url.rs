@@ -26,6 +26,7 @@ pub(crate) struct Parameters {
     pub(crate) heartbeat_seconds: Option<u16>,
     /// The time limit for each host.
     pub(crate) connect_timeout_ms: Option<u64>,
+    #[cfg_attr(not(feature = "rabbitmq"), allow(dead_code))]
     pub(crate) channel_max: Option<u16>,
     /// The name of the connections in the management UI.
     pub(crate) name: Option<String>,

@@ -23,7 +23,7 @@ use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_worth_repeating};
 use crate::drivers::redis_client::listener::{Listener, SAFETY_INTERVAL};
 use crate::drivers::redis_client::lua::milliseconds;
-use crate::drivers::retention::Trimmer;
+use crate::drivers::retention::trimmer::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;

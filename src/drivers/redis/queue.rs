@@ -14,12 +14,11 @@ use redis::{Cmd, FromRedisValue, cmd};
 
 use super::names::{DEFAULT_GROUP, Stream};
 use super::{LOG, scripts};
-use crate::drivers::exclusive::taken;
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_denial, may_pass};
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::missing;
+use crate::queue::{missing, taken};
 use crate::source::Body;
 
 #[derive(Clone)]

@@ -5,7 +5,8 @@ use std::sync::{Arc, Once};
 use super::queue::Queue;
 use super::{LOG, scripts};
 use crate::drivers::redis_client::lua::milliseconds;
-use crate::drivers::retention::{Retention, Trim, Trimmed, Trimmer};
+use crate::drivers::retention::Retention;
+use crate::drivers::retention::trimmer::{Trim, Trimmed, Trimmer};
 use crate::error::Result;
 
 /// The reply of `retention.lua`.

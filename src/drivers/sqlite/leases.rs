@@ -12,10 +12,10 @@ use super::transaction::{Transaction, millis};
 use crate::backoff::Backoff;
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::Fetch;
-use crate::drivers::exclusive::{Ownership, taken};
+use crate::drivers::exclusive::Ownership;
 use crate::engine::{Action, json};
 use crate::error::{Error, ErrorKind, Result};
-use crate::queue::missing;
+use crate::queue::{missing, taken};
 
 /// The delays of messages whose handler succeeded and did not commit.
 const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));

@@ -5,9 +5,8 @@ use super::errors::{Failure, Outcome};
 use super::jobs::Access;
 use super::schema;
 use super::transaction::Transaction;
-use crate::drivers::exclusive::taken;
 use crate::error::Result;
-use crate::queue::dead_letter_queue;
+use crate::queue::{dead_letter_queue, taken};
 
 /// The number of messages that one transaction deletes, so that other writers get their turn.
 const BATCH: usize = 2_000;

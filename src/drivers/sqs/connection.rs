@@ -23,7 +23,7 @@ use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::connecting::dialer::{Dialer, Watch, log_events};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::connecting::reconnect::{Link, Reconnecting};
-use crate::drivers::publishing::window::is_unknown;
+use crate::drivers::publishing::outcome::is_unknown;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::{Address, Dialect, Url, invalid};
 

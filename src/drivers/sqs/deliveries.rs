@@ -26,7 +26,7 @@ use super::publisher::{MAX_BYTES, Publisher, seconds};
 use super::queue::Queue;
 use super::receiver::Receiver;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::publishing::window::is_unknown;
+use crate::drivers::publishing::outcome::is_unknown;
 use crate::engine::Action;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;

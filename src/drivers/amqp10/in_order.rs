@@ -7,10 +7,10 @@ use crate::source::{Delivery, Internals, MessageSource, Nack, Prefetch, Receipt}
 
 /// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
 /// would return, and later ones would overtake them.
-pub(crate) struct InOrder<S>(S);
+pub(super) struct InOrder<S>(S);
 
 impl<S: MessageSource> InOrder<S> {
-    pub(crate) fn new(source: S) -> Self {
+    pub(super) fn new(source: S) -> Self {
         source.set_prefetch(Prefetch::default().with_ordered(true));
         Self(source)
     }

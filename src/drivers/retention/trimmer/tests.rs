@@ -5,9 +5,6 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::*;
-use crate::connection::Settings;
-use crate::drivers::connecting::endpoint::Endpoint;
-use crate::network::url::Dialect;
 
 const LIMITS: Retention = Retention { max_age: None, max_messages: Some(1) };
 
@@ -73,19 +70,4 @@ async fn nothing_is_trimmed_without_limits_or_by_a_reader_of_dead_letters() {
         trimmer.close().await;
         assert_eq!(store.calls.load(SeqCst), 0, "{queue}");
     }
-}
-
-#[test]
-fn limits_are_checked_and_other_brokers_refuse_them() {
-    let read = |query: &str| {
-        Endpoint::new(Settings::new(format!("a://?dead_letter_max_{query}")), Dialect::STANDARD)
-    };
-    assert_eq!(read("messages=1").unwrap().retention, LIMITS);
-    assert_eq!(read("age_days=3650").unwrap().retention.max_age, Some(Duration::from_secs(315_360_000)));
-    for wrong in ["age_days=0", "age_days=3651", "messages=0", "messages=-1"] {
-        let error = read(wrong).err().unwrap();
-        assert!(error.to_string().contains("dead_letter_max_"), "{error}");
-    }
-    assert!(LIMITS.check_broker(Some("memory")).is_ok());
-    assert!(LIMITS.check_broker(None).is_err() && Retention::default().check_broker(None).is_ok());
 }
