@@ -50,9 +50,9 @@ pub(crate) async fn start(broker: &Broker, orders: Orders) -> windlass::Result<C
     broker.create_queues((CREATED, PARCELS)).await?;
     let router = Router::new()
         .with_state(orders)
-        .route("order.created", created)
-        .route("order.paid", paid)
-        .route("order.cancelled", cancelled);
+        .route_for(&CREATED, created)
+        .route_for(&PAID, paid)
+        .route_for(&CANCELLED, cancelled);
     QueueConsumer::new(broker.source("orders").await?, Forward::with(broker.clone(), router))
         .max_concurrent(16)
         .ordered_by(field_key("order"))

@@ -10,7 +10,7 @@
 //! | then, for | read |
 //! |---|---|
 //! | handlers | [`prefetch`] (concurrency and order), [`limits`], [`batches`], [`once`], [`http`], [`testing`] |
-//! | brokers | [`brokers`], [`connecting`], [`existing_queues`], [`from_a_client_loop`] |
+//! | brokers | [`brokers`], [`connecting`], [`existing_queues`], [`producers`], [`from_a_client_loop`] |
 //! | operation | [`on_call`], [`monitoring`], [`outages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
 //! | windlass itself | [`architecture`], [`writing_a_source`], [`writing_a_driver`] |
 
@@ -50,6 +50,8 @@ pub mod outages {}
 pub mod performance {}
 #[doc = include_str!("guide/prefetch.md")]
 pub mod prefetch {}
+#[doc = include_str!("guide/producers.md")]
+pub mod producers {}
 #[doc = include_str!("guide/production.md")]
 pub mod production {}
 #[doc = include_str!("guide/shutdown.md")]

@@ -14,6 +14,7 @@ use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
     label = "not a handler for this route",
     note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, and can have the state first",
     note = "the state of this router is `{S}`; set it with `with_state` before the route",
+    note = "with a typed queue or a codec, `T` must be its payload",
     note = "all routes of a router have the same `O`, and `E` converts to a boxed error"
 )]
 pub trait IntoHandler<S, T, O, M> {

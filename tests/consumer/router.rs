@@ -22,14 +22,14 @@ use windlass::{
 use crate::outages::{Kind, open};
 use crate::support::{Logs, log_to};
 
-type Calls = Arc<Mutex<Vec<String>>>;
+pub(crate) type Calls = Arc<Mutex<Vec<String>>>;
 
-async fn number(calls: Calls, number: u32, context: Context) -> io::Result<()> {
+pub(crate) async fn number(calls: Calls, number: u32, context: Context) -> io::Result<()> {
     calls.lock().unwrap().push(format!("number {number}, attempt {}", context.attempt()));
     Ok(())
 }
 
-async fn any(calls: Calls, value: Value, _: Context) -> io::Result<()> {
+pub(crate) async fn any(calls: Calls, value: Value, _: Context) -> io::Result<()> {
     calls.lock().unwrap().push(value.to_string());
     Ok(())
 }
@@ -43,36 +43,36 @@ async fn decline(_: u32, _: Context) -> anyhow::Result<()> {
     Err(HandlerError::terminal("declined").into())
 }
 
-struct Shop {
+pub(crate) struct Shop {
     clock: ControlledClock,
-    memory: MemoryBroker,
-    queue: MemoryQueue,
-    calls: Calls,
+    pub(crate) memory: MemoryBroker,
+    pub(crate) queue: MemoryQueue,
+    pub(crate) calls: Calls,
 }
 
 impl Shop {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let clock = ControlledClock::new();
         let memory = MemoryBroker::with_clock(clock.clone());
         Self { clock, queue: memory.queue("orders"), memory, calls: Calls::default() }
     }
 
-    fn routes(&self, router: Router) -> Router<Calls> {
+    pub(crate) fn routes(&self, router: Router) -> Router<Calls> {
         router.with_state(Arc::clone(&self.calls)).route("number", number).route("any", any)
     }
 
-    fn publish(&self, kind: &str, body: &str) {
+    pub(crate) fn publish(&self, kind: &str, body: &str) {
         self.queue.publish(Message::from(body).with_kind(kind));
     }
 
     /// Lets time pass. Returns the calls since the last time.
-    async fn after(&self, seconds: u64) -> Vec<String> {
+    pub(crate) async fn after(&self, seconds: u64) -> Vec<String> {
         self.clock.advance(Duration::from_secs(seconds)).await;
         std::mem::take(&mut self.calls.lock().unwrap())
     }
 
     /// Returns the kind and the cause of each dead letter.
-    fn dead(&self) -> Vec<String> {
+    pub(crate) fn dead(&self) -> Vec<String> {
         let causes =
             self.queue.dead_letters().into_iter().map(|letter| DeadLetter::of(&letter).unwrap().cause);
         causes.map(|cause| format!("{}: {cause}", cause.kind().unwrap_or("-"))).collect()
@@ -80,7 +80,10 @@ impl Shop {
 }
 
 /// Returns the calls and the dead letters for these messages.
-async fn routed(router: Router, messages: impl IntoIterator<Item = Message>) -> (Vec<String>, Vec<String>) {
+pub(crate) async fn routed(
+    router: Router,
+    messages: impl IntoIterator<Item = Message>,
+) -> (Vec<String>, Vec<String>) {
     let shop = Shop::new();
     messages.into_iter().for_each(|message| shop.queue.publish(message));
     let router = shop.routes(router).route_with_codec("bytes", Raw, bytes);
@@ -114,7 +117,7 @@ async fn each_kind_has_its_own_payload_type_and_shows_in_events_and_dead_letters
 }
 
 #[tokio::test]
-async fn the_kind_comes_from_the_chosen_place_unless_windlass_has_set_one() {
+async fn the_kind_comes_from_the_chosen_place_and_the_published_one_fills_in() {
     let seven = || Message::new("7");
     let keyed = |key| seven().with_route(Route::new("events", key));
     let cases = [
@@ -124,7 +127,7 @@ async fn the_kind_comes_from_the_chosen_place_unless_windlass_has_set_one() {
         (Router::by_routing_key(), keyed("number").with_header("windlass-job-name", "any")),
         (Router::by_header("event"), keyed("any").with_header("event", "number")),
         (Router::by_header("event"), seven().with_header("event", Bytes::from("number"))),
-        (Router::by_header("event"), seven().with_header("event", "any").with_kind("number")),
+        (Router::by_header("event"), seven().with_header("event", "number").with_kind("any")),
         (Router::by_header("event"), seven().with_header("Event", "number")),
         (Router::by_field("type"), seven().with_kind("number")),
         (Router::by_cloud_events(), seven().with_kind("number")),

@@ -35,6 +35,7 @@ macro_rules! handler_tests {
                 a_message_for_later_returns_as_the_same_attempt: $broker,
                 a_busy_tenant_does_not_hold_up_the_others: $broker,
                 a_dead_letter_keeps_its_kind_until_a_redrive: $broker,
+                a_message_without_a_kind_is_not_ignored: $broker,
                 a_failing_route_and_an_unknown_kind_hold_up_no_other: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
@@ -134,6 +135,18 @@ pub async fn a_busy_tenant_does_not_hold_up_the_others(broker: &Broker) {
     unblock.cancel();
     finish(broker, queue, consumer, 80).await;
     assert_eq!(journal.calls().len(), 80);
+}
+
+/// On NATS and BullMQ, such a message has a subject or a name that windlass has chosen.
+pub async fn a_message_without_a_kind_is_not_ignored(broker: &Broker) {
+    let queue = "handlers-no-kind";
+    let source = filled(broker, queue, 1).await;
+    broker.publish(queue, Message::new("1").with_kind("noise")).await.unwrap();
+    let bill = async |_: u32, _: Context| Ok::<_, HandlerError>(());
+    let router = windlass::Router::new().route("bill", bill).ignore_unknown();
+    let consumer = QueueConsumer::new(source, router).start().unwrap();
+    finish(broker, queue, consumer.clone(), 2).await;
+    assert_eq!((consumer.stats().acked, consumer.stats().dead_lettered), (1, 1));
 }
 
 /// The kind is in a header of the producer, so only the record can name it.

@@ -16,6 +16,7 @@ mod foreign;
 mod ledger;
 mod mixed;
 mod permissions;
+mod producers;
 mod routing;
 mod shared;
 mod stored;

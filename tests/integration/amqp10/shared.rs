@@ -9,12 +9,13 @@ use windlass::message::{HeaderValue, Headers};
 use windlass::source::{Cause, DeadLetter, Delivery, Nack};
 use windlass::{Broker, Message, MessageSource};
 
+use crate::foreign::{Foreign, text};
 use crate::support::rabbit::Node;
-use crate::support::{Proxy, receive, until, until_some};
+use crate::support::{Logs, Proxy, log_to, receive, until, until_some};
 use crate::url;
 
 /// Returns a broker for each protocol: first AMQP 1.0.
-async fn brokers() -> [Broker; 2] {
+pub(crate) async fn brokers() -> [Broker; 2] {
     let uri = Node::shared().await.uri();
     [windlass::open(&url(&uri)).await.unwrap(), windlass::open(&uri).await.unwrap()]
 }
@@ -173,4 +174,49 @@ async fn long_headers_stay_text() {
     old.publish("long-header", Message::new("").with_header("token", token.as_str())).await.unwrap();
     let (_source, delivery) = receive_from(&new, "long-header").await;
     assert_eq!(delivery.message.headers().get("token"), Some(&token.as_str().into()));
+}
+
+#[tokio::test]
+async fn both_drivers_give_the_same_warnings_about_a_queue() {
+    let (foreign, _) = Foreign::connect().await;
+    let brokers = brokers().await;
+    let unlimited = ("x-delivery-limit", (-1).into());
+    let ttl = ("x-message-ttl", 60_000.into());
+    let length = ("x-max-length", 10.into());
+    let cases: [(&[_], &[_]); 6] = [
+        (&[], &["20 lost connections"]),
+        (
+            &[
+                length.clone(),
+                ("x-max-length-bytes", 999.into()),
+                ttl.clone(),
+                ("x-delivery-limit", 50.into()),
+            ],
+            &["`x-max-length`", "`x-max-length-bytes`", "`x-message-ttl`", "`x-delivery-limit`"],
+        ),
+        (&[unlimited.clone(), length, ("x-overflow", text("reject-publish"))], &[]),
+        (&[ttl.clone(), ("x-dead-letter-exchange", text("amq.direct"))], &[]),
+        (&[unlimited.clone(), ttl, ("x-dead-letter-exchange", text(""))], &["`x-message-ttl`"]),
+        (
+            &[unlimited, ("x-delayed-retry-type", text("all")), ("x-delayed-retry-min", 1_000.into())],
+            &["`x-delayed-retry-type`"],
+        ),
+    ];
+    for (case, (arguments, expected)) in cases.into_iter().enumerate() {
+        let queue = format!("warned-{case}");
+        foreign.quorum(&queue, arguments).await;
+        foreign.classic(&format!("{queue}.dlq")).await;
+        let warnings = warnings_about(&brokers[0], &queue).await;
+        assert_eq!(warnings, warnings_about(&brokers[1], &queue).await);
+        assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
+        assert!(warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part)), "{warnings:?}");
+    }
+}
+
+async fn warnings_about(broker: &Broker, queue: &str) -> Vec<String> {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    broker.source(queue).await.unwrap().close().await.unwrap();
+    let logs = logs.text().replace("amqp10", "rabbitmq");
+    logs.lines().filter(|line| line.starts_with("WARN")).map(str::to_owned).collect()
 }

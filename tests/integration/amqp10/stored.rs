@@ -32,7 +32,9 @@ async fn messages_retries_and_dead_letters_are_written_as_in_format_2() {
 
     store(&raw, "stored", b"").await;
     nack_next(&broker, "stored", Nack::retry("test")).await;
-    assert_stored(&take(&raw, "stored").await, ANNOTATED_ATTEMPT_2);
+    let retry = take(&raw, "stored").await;
+    assert_stored(&retry, ANNOTATED_ATTEMPT_2);
+    assert_eq!(retry.header("x-opt-header-windlass-counted-for"), Some(&crate::foreign::text("2 0 stored")));
 
     store(&raw, "stored", ATTEMPT_2).await;
     nack_next(&broker, "stored", Nack::retry("test")).await;

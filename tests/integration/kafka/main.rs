@@ -24,6 +24,7 @@ mod offsets;
 mod origins;
 mod ownership;
 mod permissions;
+mod producers;
 mod publishing;
 mod read_only;
 mod rebalances;

@@ -61,3 +61,14 @@ async fn the_dashboard_shows_kinds_and_redrives_one() {
     web.confirm(&web.plan("plan-redrive?name=orders&message_kind=order.paid").await).await;
     site.expect_counts("orders", 2, 2).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flag_redrives_the_dead_letters_that_name_no_queue() {
+    let site = shop().await;
+    site.broker.publish("orders.dlq", "of another program").await.unwrap();
+    let of_other_queue = letter("e", "terminal", "declined").with_header("windlass-origin-queue", "parcels");
+    site.broker.publish("orders.dlq", of_other_queue).await.unwrap();
+    site.program.run("dlq redrive orders").await.expect(0, &["4 of 6", "--include-unknown-origin"]);
+    assert_eq!(site.program.json("dlq redrive orders --include-unknown-origin").await["redriven"], 1);
+    site.expect_counts("orders", 5, 1).await;
+}

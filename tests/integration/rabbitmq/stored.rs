@@ -71,7 +71,9 @@ async fn messages_and_retries_are_written_as_in_both_formats() {
 
     store(&raw, "stored", b"").await;
     nack_next(&broker, "stored", Nack::retry_after(Duration::from_secs(3_500), "test")).await;
-    assert_stored(&take(&raw, "stored.wait.3600000").await, ATTEMPT_2);
+    let retry = take(&raw, "stored.wait.3600000").await;
+    assert_stored(&retry, ATTEMPT_2);
+    assert_eq!(retry.header("windlass-counted-for"), Some(&AMQPValue::LongString("2 0 stored".into())));
 }
 
 /// The broker refuses a declaration with other arguments.
@@ -121,5 +123,7 @@ async fn properties_that_a_copy_cannot_have_are_written_and_read_as_in_format_4(
 
     assert!(raw.publish_with("withheld.dlq", b"{}", letter.properties).await);
     DeadLetters::new(&broker, "withheld").redrive().await.unwrap();
-    assert_eq!(*take(&raw, "withheld").await.properties.expiration(), Some("3600000".into()));
+    let copy = take(&raw, "withheld").await;
+    assert_eq!(copy.header("windlass-expiration"), Some(&AMQPValue::LongString("3600000".into())));
+    assert_eq!(copy.properties.expiration(), &None);
 }

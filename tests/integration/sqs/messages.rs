@@ -4,9 +4,10 @@ use aws_sdk_sqs::Client;
 use aws_sdk_sqs::primitives::Blob;
 use aws_sdk_sqs::types::{MessageAttributeValue, QueueAttributeName};
 use windlass::message::HeaderValue;
-use windlass::source::{Cause, DeadLetter, Nack};
+use windlass::source::{Body, Cause, DeadLetter, Nack, SourceOptions};
 use windlass::{Broker, Message};
 
+use crate::support::producers::{call, captured, router};
 use crate::support::receive;
 use crate::{broker, config, new_queue, shared_server};
 
@@ -100,6 +101,25 @@ async fn a_dead_letter_that_fits_nowhere_does_not_hold_up_other_messages() {
         broker.publish(&queue, "next").await.unwrap();
         let delivery = receive(&source).await;
         assert_eq!(delivery.message.body(), "next");
+        source.ack(delivery.receipt).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_event_from_s3_reaches_its_route_with_and_without_raw_delivery() {
+    let (broker, queue, client, url) = queue("s3").await;
+    let source = broker.source_with(&queue, &SourceOptions::default().with_body(Body::Sns)).await.unwrap();
+    for name in ["created", "created_raw"] {
+        let sent = captured("s3", name);
+        client
+            .send_message()
+            .queue_url(&url)
+            .message_body(sent["body"].as_str().unwrap())
+            .send()
+            .await
+            .unwrap();
+        let delivery = receive(&source).await;
+        assert_eq!(call(router("s3"), delivery.message).await, "uploaded orders/7.json");
         source.ack(delivery.receipt).await.unwrap();
     }
 }

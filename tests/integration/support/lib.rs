@@ -16,6 +16,8 @@ pub mod kafka;
 pub mod nats;
 pub mod outages;
 pub mod processes;
+#[path = "../../support/producers.rs"]
+pub mod producers;
 mod proxy;
 mod pump;
 #[cfg(feature = "rabbitmq")]

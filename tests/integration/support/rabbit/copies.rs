@@ -114,7 +114,7 @@ impl Peer for Lapin {
 
     fn impossible(&self, way: Way) -> Vec<(&'static str, &'static str)> {
         let mut parts = vec![("user_id", "`user_id`")];
-        if way != Way::Move && (way != Way::Redrive || self.is_amqp10) {
+        if way != Way::Move {
             parts.push(("expiration", "`expiration`"));
         }
         if self.is_amqp10 && !matches!(way, Way::Retry | Way::DeadLetter) {

@@ -63,11 +63,13 @@ pub async fn take(raw: &Raw, queue: &str) -> RawMessage {
     until_some("a message arrives", || raw.get(queue)).await
 }
 
-/// Checks that the message has exactly these additional headers, apart from those of the broker.
+/// Checks that the message has exactly these additional headers, apart from those of the broker, and from
+/// `windlass-counted-for`, which released processes only pass on.
 #[track_caller]
 pub fn assert_stored(message: &RawMessage, headers: &[u8]) {
     let mut own = message.properties.headers().as_ref().unwrap().inner().clone();
     own.retain(|name, _| !name.as_str().starts_with("x-") || name.as_str().starts_with("x-opt-header-"));
+    own.retain(|name, _| !name.as_str().ends_with("windlass-counted-for"));
     let found = message.properties.clone().with_headers(FieldTable::from(own));
     let found: Vec<u8> = gen_properties(&found)(Vec::new().into()).unwrap().into_inner().0;
     assert_eq!(found.escape_ascii().to_string(), properties(headers).escape_ascii().to_string());
