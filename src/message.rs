@@ -232,7 +232,8 @@ impl Message {
         self.content.correlation_id.as_deref()
     }
 
-    /// Returns the exchange and the routing key. `None` if the message was published directly to a queue.
+    /// Returns the exchange and the routing key. `None` if the message was published directly to a queue, unless it is a
+    /// copy of one that had a route.
     ///
     /// On NATS, returns the stream and the subject.
     pub fn route(&self) -> Option<&Route> {

@@ -315,12 +315,17 @@ impl DeadLetters {
     }
 
     async fn caveats(&self, action: Action) -> Vec<String> {
-        if action == Action::Redrive {
-            let limits = self.broker.find_limits(&self.queue, &self.options).await;
-            [limits, self.broker.caveats(Copying::Redrive, &self.queue)].concat()
-        } else {
-            Vec::new()
+        const UNKNOWN_ROUTE: &str = "a dead letter that records no route keeps the routing key with which it has reached \
+            the dead-letter queue; if the consumers ignore unknown keys, check those keys first";
+        if action != Action::Redrive {
+            return Vec::new();
         }
+        let mut caveats = self.broker.find_limits(&self.queue, &self.options).await;
+        caveats.extend(self.broker.caveats(Copying::Redrive, &self.queue));
+        if self.includes_unknown_origin && self.broker.system() == "rabbitmq" {
+            caveats.push(UNKNOWN_ROUTE.into());
+        }
+        caveats
     }
 
     fn selector(&self, location: &Location, action: Option<Action>) -> Selector<'_> {

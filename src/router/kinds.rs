@@ -60,6 +60,11 @@ fn is_default_name(message: &Message, name: &str) -> bool {
 #[inline]
 fn header<'a>(message: &'a Message, name: &str) -> Option<Reading<'a>> {
     let text = match message.headers().get(name)? {
+        // SNS delivers an attribute of the type `String.Array` as JSON.
+        HeaderValue::Text(text) if text.starts_with('[') => {
+            let listed = serde_json::from_str(text).and_then(|list| of_json(list, name));
+            return Some(listed.unwrap_or_else(|_| Reading::Kind(text.into())));
+        }
         HeaderValue::Text(kind) => kind.into(),
         HeaderValue::List(values) => {
             let kinds = Vec::from_iter(values.iter().filter_map(scalar).map(Cow::into_owned));
@@ -108,7 +113,7 @@ pub(super) fn of_route(message: &Message) -> Reading<'_> {
     {
         return Reading::Kind(Cow::Borrowed(topic));
     }
-    Reading::Missing("the message has no routing key; publish it to an exchange, or `with_kind`".into())
+    Reading::Missing("the message has no routing key; let it arrive through an exchange, also after a delay, or publish it `with_kind`".into())
 }
 
 #[inline]
@@ -160,6 +165,10 @@ fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxErro
     let Some(value) = find(&json, path)? else {
         return Ok(Reading::Missing(format!("the body has no field `{path}` with its kind").into()));
     };
+    Ok(of_json(value, path)?)
+}
+
+fn of_json(value: &RawValue, place: &str) -> serde_json::Result<Reading<'static>> {
     if is_scalar(value) {
         return Ok(Reading::of(text(value)?.into()));
     }
@@ -167,7 +176,7 @@ fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxErro
     let whole = value.get().to_owned();
     let mut kinds = listed_kinds(value)?;
     if kinds.is_empty() {
-        let reason = format!("the field `{path}` is no text and no list of texts; name a field inside it");
+        let reason = format!("`{place}` is no text and no list of texts; name a field inside it");
         return Ok(Reading::Placeholder { text: whole.into(), reason: reason.into() });
     }
     kinds.push(whole);

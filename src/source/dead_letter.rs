@@ -53,7 +53,7 @@ impl DeadLetter {
     ///
     /// If the broker itself has dead-lettered a message, it gets a record when it is read from a dead-letter queue. So does a
     /// dead letter of Spring, MassTransit, NServiceBus or Kafka Connect on RabbitMQ or Kafka. It has the cause `exception`,
-    /// and no queue.
+    /// and no time. That of Spring AMQP names no queue.
     pub fn of(message: &Message) -> Option<Self> {
         let text = |name| message.headers().get(name).and_then(HeaderValue::as_str);
         let mut cause = Cause::new(text(CAUSE)?.to_owned());

@@ -115,7 +115,13 @@ async fn the_first_element_of_a_list_that_has_a_route_is_the_kind() {
     let kinds = ["refund", "any", "number"];
     let body = json!({"type": kinds});
     let message = Message::from(&body).with_header("type", Vec::from(kinds.map(HeaderValue::from)));
-    for router in [Router::by_field("type"), Router::by_field("type.1"), Router::by_header("type")] {
+    let message = message.with_header("from_sns", body["type"].to_string());
+    for router in [
+        Router::by_field("type"),
+        Router::by_field("type.1"),
+        Router::by_header("from_sns"),
+        Router::by_header("type"),
+    ] {
         assert_eq!(routed(router.ignore_unknown(), [message.clone()]).await.0, [body.to_string()]);
     }
 }

@@ -7,6 +7,7 @@
 //! A source that opens during an alarm checks its queue after it. Until then, its retries wait in the process, and its dead
 //! letters stay in the queue.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,8 @@ use crate::drivers::contract::backend::View;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, QueueAddress};
 use crate::engine::{Findings, Look};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::message::amqp::Properties;
 use crate::queue::{missing, missing_exchange};
 use crate::source::SourceOptions;
 
@@ -27,7 +30,10 @@ const REFUSAL_TIME: Duration = Duration::from_secs(15 * 60);
 
 /// The result of the last look that the broker has answered.
 #[derive(Default)]
-pub(super) struct Checks(Mutex<Option<Seen>>);
+pub(super) struct Checks {
+    seen: Mutex<Option<Seen>>,
+    has_warned_of_expiry: AtomicBool,
+}
 
 struct Seen {
     queue: Description,
@@ -44,7 +50,7 @@ struct DeadLetterCheck {
 
 impl Checks {
     fn lock(&self) -> MutexGuard<'_, Option<Seen>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a property of the queue, or `None` if the broker has had an alarm at each look.
@@ -55,6 +61,21 @@ impl Checks {
     /// Returns an error if the last look has found that the broker would drop the dead letters that it moves.
     pub(super) fn check_native_dead_letters(&self) -> Result<()> {
         self.lock().as_ref().map_or(Ok(()), |seen| seen.dead_letters.found.clone().map(drop))
+    }
+
+    /// Warns once if the broker may delete a retry. It stays in its queue, so the timer of its producer goes on.
+    pub(super) fn warn_if_retry_expires(&self, queue: &str, retry: &Message) {
+        let expires = retry.metadata::<Properties>().is_some_and(|own| own.for_copies.expiration.is_some());
+        if expires
+            && self.read(|found| found.dead_letter_target(queue).is_none()) == Some(true)
+            && !self.has_warned_of_expiry.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                target: LOG, queue, id = retry.id(),
+                "a retry keeps the `expiration` of its message, so the broker may delete it; to keep it, set a \
+                 dead-letter exchange, unless a policy has one, or use `amqp://`"
+            );
+        }
     }
 
     /// Repeats the last warnings if the broker cannot be asked.

@@ -105,7 +105,9 @@ impl Settling<'_> {
                 }
                 _ => {
                     self.check_delays()?;
-                    outcome::retry(token, &self.driver.subscription.queue, message, *delay).into()
+                    let Subscription { queue, checks, .. } = &*self.driver.subscription;
+                    checks.warn_if_retry_expires(queue, message);
+                    outcome::retry(token, queue, message, *delay).into()
                 }
             },
             // This future is large.

@@ -125,13 +125,14 @@ fn take_route(
 ) -> Option<Route> {
     let stored_exchange = headers.remove(EXCHANGE);
     let stored_key = headers.remove(ROUTING_KEY);
-    let (exchange, key) = match (first_arrival(deaths, from), republished_route(headers, from)) {
-        // The entry is that of a timer before the failure.
-        (Some(death), Some(route)) if death.is_expiry() && !route.0.is_empty() => route,
-        (Some(death), _) => (&*death.exchange, &*death.key),
-        (None, Some(route)) => route,
-        (None, None) => (&*delivered.exchange, &*delivered.routing_key),
-    };
+    let (exchange, key) =
+        match (first_arrival(deaths, &delivered.exchange, from), republished_route(headers, from)) {
+            // The entry is that of a timer before the failure.
+            (Some(death), Some(route)) if death.is_expiry() && !route.0.is_empty() => route,
+            (Some(death), _) => (&*death.exchange, &*death.key),
+            (None, Some(route)) => route,
+            (None, None) => (&*delivered.exchange, &*delivered.routing_key),
+        };
     if !exchange.is_empty() {
         return Some(Route::new(exchange, key));
     }
@@ -141,9 +142,14 @@ fn take_route(
 }
 
 /// Returns the entry with the route of a retry or a dead letter. `None` for any other message, also behind a timer.
-fn first_arrival<'a>(deaths: &'a [Death], from: ReadFrom<'_>) -> Option<&'a Death> {
+fn first_arrival<'a>(deaths: &'a [Death], exchange: &str, from: ReadFrom<'_>) -> Option<&'a Death> {
     let newest = deaths.first()?;
     if !from.has_dead_letters {
+        // No queue has returned it since it left this one. So a program has published it with these headers, and has
+        // chosen a key of the same exchange.
+        if newest.queue == from.queue && newest.exchange == exchange {
+            return None;
+        }
         let own = oldest(deaths.iter().filter(|death| death.queue == from.queue));
         // Otherwise, the broker moves failed messages here, so this is a dead-letter queue, whatever its name.
         if own.is_some() || newest.is_expiry() {

@@ -219,3 +219,36 @@ async fn a_dead_letter_from_spring_has_its_cause_and_is_redriven_with_its_route(
         );
     }
 }
+
+/// rabbitmq/rabbitmq-server#10709.
+#[tokio::test]
+async fn a_message_that_copies_the_history_of_a_dead_letter_has_its_own_key() {
+    let (foreign, _) = Foreign::connect().await;
+    let to_failed = json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"});
+    foreign.raw.declare("orders", QueueType::Quorum, to_table(&to_failed)).await;
+    foreign.classic("failed").await;
+    foreign.fanout("shop", &["orders"]).await;
+    foreign.publish_to("shop", "order.created", BasicProperties::default()).await;
+    let channel = foreign.raw.channel().await;
+    let get = async || channel.basic_get("orders".into(), BasicGetOptions::default()).await.unwrap();
+    until_some("the message arrives", get).await.reject(BasicRejectOptions::default()).await.unwrap();
+    let copied = take(&foreign.raw, "failed").await.properties;
+    for broker in brokers().await {
+        foreign.publish_to("shop", "order.failed", copied.clone()).await;
+        assert_eq!(ack_next(&broker, "orders").await.route(), Some(&Route::new("shop", "order.failed")));
+    }
+}
+
+#[tokio::test]
+async fn a_retry_that_can_expire_gets_one_warning() {
+    let (foreign, broker) = Foreign::connect().await;
+    foreign.quorum("orders", &[]).await;
+    foreign.publish_to("", "orders", BasicProperties::default().with_expiration("600000".into())).await;
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let source = broker.source("orders").await.unwrap();
+    for _ in 0..2 {
+        source.nack(receive(&source).await.receipt, Nack::retry("test")).await.unwrap();
+    }
+    one_warning(&logs, "a retry keeps the `expiration`");
+}

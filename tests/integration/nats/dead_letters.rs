@@ -153,3 +153,13 @@ async fn a_header_that_names_other_messages_as_its_parts_deletes_none_of_them() 
     until("the good one is left", async || bodies(&broker.browse("orders", 5).await.unwrap()) == ["good"])
         .await;
 }
+
+#[tokio::test]
+async fn a_redrive_warns_of_the_maximum_age_of_its_stream() {
+    let (nats, broker) = with_queue().await;
+    let caveats =
+        async || DeadLetters::new(&broker, "orders").plan_redrive().await.unwrap().caveats().concat();
+    assert!(!caveats().await.contains("max_age"));
+    nats.plain().await.edit_stream("orders", json!({ "max_age": 3_600_000_000_000_u64 })).await;
+    assert!(caveats().await.contains("has `max_age`"));
+}
