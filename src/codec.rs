@@ -78,19 +78,20 @@ mod lz4;
 mod optional;
 #[cfg(feature = "protobuf")]
 mod protobuf;
+mod schema_id;
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
-#[cfg(feature = "confluent-avro")]
-pub use confluent::ConfluentAvro;
 #[cfg(feature = "confluent-json")]
 pub use confluent::ConfluentJson;
 #[cfg(feature = "confluent-protobuf")]
 pub use confluent::ConfluentProtobuf;
 #[cfg(any(feature = "confluent-avro", feature = "confluent-json", feature = "confluent-protobuf"))]
 pub use confluent::SchemaRegistry;
+#[cfg(feature = "confluent-avro")]
+pub use confluent::{ConfluentAvro, RecordViewer};
 pub use decompress::Decompress;
 #[cfg(feature = "json")]
 pub(crate) use json::{decode as decode_json, json_of, refuse_spring_batch};
@@ -99,6 +100,7 @@ pub use lz4::Lz4;
 pub use optional::Optional;
 #[cfg(feature = "protobuf")]
 pub use protobuf::Protobuf;
+pub use schema_id::SchemaId;
 
 use crate::error::BoxError;
 use crate::message::Message;

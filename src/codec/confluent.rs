@@ -14,6 +14,8 @@ mod registry;
 mod schema;
 #[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
 mod varint;
+#[cfg(feature = "confluent-avro")]
+mod viewer;
 
 #[cfg(feature = "confluent-avro")]
 pub use avro::ConfluentAvro;
@@ -22,3 +24,5 @@ pub use json::ConfluentJson;
 #[cfg(feature = "confluent-protobuf")]
 pub use protobuf::ConfluentProtobuf;
 pub use registry::SchemaRegistry;
+#[cfg(feature = "confluent-avro")]
+pub use viewer::RecordViewer;

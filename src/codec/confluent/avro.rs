@@ -4,8 +4,12 @@
 //! a setting for the whole process lowers that. It cannot read a required field into an `Option`, so a type cannot follow a
 //! schema that makes a field optional. serde_avro_fast can, but has the MPL, which `deny.toml` does not allow.
 
+mod decimal;
+mod decoder;
 mod float;
+mod forms;
 mod input;
+mod json;
 mod logical;
 mod mismatch;
 mod reader;
@@ -23,14 +27,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::de::value::UnitDeserializer;
 
+use self::decoder::Decoder;
 use self::mismatch::Mismatch;
-use self::types::Types;
+use self::types::Kind;
+pub(super) use self::types::Types;
 use self::value::Value;
 use super::cache::Cache;
 use super::client::Client;
 use super::frame::{self, Frame};
 use super::registry::SchemaRegistry;
 use super::schema::{CANNOT_PUBLISH, Registered};
+use super::varint;
 use crate::codec::Codec;
 use crate::codec::optional::tombstone;
 use crate::error::{BoxError, Result};
@@ -75,14 +82,35 @@ use crate::message::Message;
 /// | `enum` | an enum with the symbols as variants, or a `String` |
 /// | a union with `null` | `Option` |
 /// | a union of several types | an enum with variants that are named after them, such as `Card(Card)`, `Long(i64)` and `Null` |
-/// | `decimal`, up to 38 digits | a type that serde stores as text, such as `String` or `rust_decimal::Decimal`, or `f64` |
+/// | `decimal`, `big-decimal` | a type that serde stores as text, such as `String` or `rust_decimal::Decimal`, or `f64` |
 /// | `uuid` | `Uuid`, `String` |
 /// | `date`, `time-*`, `timestamp-*`, `local-timestamp-*` | the number, or a type that serde stores as ISO 8601, as in chrono and jiff |
 ///
 /// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep.
 ///
 /// A fraction is rounded to the precision of a float or a decimal, and a time is rounded down to its unit. Any other value
-/// that a type cannot hold is an error. Inside `flatten` and untagged enums, use numbers for all dates and times, or for none.
+/// that a type cannot hold is an error. Inside an untagged enum, use numbers for all dates and times or for none, and likewise
+/// for decimals. With `flatten`, `tag` and `untagged`, a record may be read several times, so a plain struct is faster.
+///
+/// # Debezium and Kafka Connect
+///
+/// Their dates, times and decimals, including `VariableScaleDecimal`, convert like those above. A `timestamp` column has no
+/// time zone, so read it into a type such as `NaiveDateTime`. [`decode_key`](Self::decode_key) returns the primary key.
+///
+/// # Several kinds of records in a topic
+///
+/// A struct reads any record whose fields fit, so it can take a cancelled order for a new one. To prevent that, call
+/// [`require_name`](Self::require_name), or use an enum whose variants are named after the records:
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// enum Event {
+///     OrderCreated { id: i64 },
+///     // A full name also checks the namespace.
+///     #[serde(rename = "shop.OrderCancelled")]
+///     Cancelled { id: i64 },
+/// }
+/// ```
 ///
 /// # Unions
 ///
@@ -106,6 +134,7 @@ use crate::message::Message;
 pub struct ConfluentAvro {
     cache: Arc<Cache<Types>>,
     publishing: Option<Arc<Registered<Types>>>,
+    required_name: Option<Arc<str>>,
 }
 
 impl ConfluentAvro {
@@ -113,9 +142,16 @@ impl ConfluentAvro {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the URL, the token, the `ca` or the `timeout` of `registry` is invalid.
+    /// `Invalid` if a setting of `registry` is invalid.
     pub fn new(registry: &SchemaRegistry) -> Result<Self> {
-        Ok(Self { cache: Cache::new(Client::new(registry)?), publishing: None })
+        Ok(Self { cache: Cache::new(Client::new(registry)?), publishing: None, required_name: None })
+    }
+
+    /// Returns a codec that reads and writes only records with this full name, such as `shop.OrderCreated`, and
+    /// tombstones. Any other record is invalid, even if its fields fit.
+    #[must_use]
+    pub fn require_name(&self, name: impl Into<String>) -> Self {
+        Self { required_name: Some(name.into().into()), ..self.clone() }
     }
 
     /// Returns a codec that also publishes, with the schema that is now the newest of `subject`. The subject of a topic is
@@ -126,7 +162,7 @@ impl ConfluentAvro {
     /// `NotFound` if the subject does not exist, `Invalid` if it has no valid Avro schema, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_latest_schema(&self, subject: &str) -> Result<Self> {
-        Ok(Self { publishing: Some(Arc::new(self.cache.client.latest(subject).await?)), ..self.clone() })
+        Ok(self.publishing(subject, self.cache.client.latest(subject).await?))
     }
 
     /// Returns a codec that also publishes, with `schema`. Registers it if `subject` does not have it yet.
@@ -136,8 +172,62 @@ impl ConfluentAvro {
     /// `Invalid` if the schema is invalid or incompatible, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
-        let registered = self.cache.client.register(subject, schema).await?;
-        Ok(Self { publishing: Some(Arc::new(registered)), ..self.clone() })
+        Ok(self.publishing(subject, self.cache.client.register(subject, schema).await?))
+    }
+
+    /// Returns the full name of the record in a message, such as `shop.OrderCreated`. If the schema is a union, that is the
+    /// name of the branch. Returns `None` for a tombstone, and for a value that is no record.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the message is no Avro with a schema id, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn record_name(&self, message: &Message) -> Result<Option<String>> {
+        if message.is_tombstone() {
+            return Ok(None);
+        }
+        let frame = Frame::read(message).map_err(frame::invalid)?;
+        let types = self.cache.fetch(frame.id).await?;
+        Ok(name_of(&types, frame.payload()).map_err(frame::invalid)?.map(str::to_owned))
+    }
+
+    /// Decodes the Kafka key of a message, with the schema that the key names. For a tombstone, it tells what was deleted.
+    ///
+    /// ```
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct OrderKey { id: i64 }
+    /// # async fn example(codec: windlass::codec::ConfluentAvro, context: windlass::Context) -> windlass::Result<()> {
+    /// let key: OrderKey = codec.decode_key(context.message()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the key is missing or does not fit `K`, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn decode_key<K: Serialize + DeserializeOwned>(&self, message: &Message) -> Result<K> {
+        let frame = Frame::read_key(message).map_err(frame::invalid)?;
+        let types = self.cache.fetch(frame.id).await?;
+        read(&frame, &types).map_err(frame::invalid)
+    }
+
+    fn publishing(&self, subject: &str, schema: Registered<Types>) -> Self {
+        Self { cache: self.cache.for_subject(subject), publishing: Some(Arc::new(schema)), ..self.clone() }
+    }
+
+    fn check_name(&self, types: &Types, payload: &[u8]) -> Result<(), BoxError> {
+        let Some(required) = self.required_name.as_deref() else { return Ok(()) };
+        let found = match name_of(types, payload)? {
+            Some(name) if name == required => return Ok(()),
+            Some(name) => format!("a `{name}`"),
+            None => "no record".into(),
+        };
+        Err(format!(
+            "the value is {found}, expected a `{required}`; check the name in `require_name`, \
+             or use an enum with a variant for each record"
+        )
+        .into())
     }
 
     fn write(&self, payload: &Value) -> Result<Message, BoxError> {
@@ -146,15 +236,17 @@ impl ConfluentAvro {
         }
         let Registered { id, schema } = self.publishing.as_deref().ok_or(CANNOT_PUBLISH)?;
         let mut body = frame::start(*id);
+        let start = body.len();
         writer::write(schema, payload, &mut body)
             .map_err(|mismatch| format!("the payload does not fit schema {id}: {mismatch}"))?;
+        self.check_name(schema, &body[start..])?;
         Ok(Message::new(body))
     }
 
     /// Reads a body without a registry.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn read_with<T: DeserializeOwned>(schema: &str, body: &[u8]) -> Result<T, BoxError> {
-        Ok(reader::read(&<Types as super::schema::Schema>::parse(schema, &[])?, body)?)
+        Ok(Decoder::new(&<Types as super::schema::Schema>::parse(schema, &[])?, body).search()?)
     }
 }
 
@@ -168,7 +260,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentAvro {
             return read_tombstone();
         }
         let frame = Frame::read(message)?;
-        read(&frame, &*self.cache.get(frame.id)?)
+        let types = self.cache.get(frame.id)?;
+        self.check_name(&types, frame.payload())?;
+        read(&frame, &types)
     }
 
     async fn decode_async(&self, message: &Message) -> Result<T, BoxError> {
@@ -177,13 +271,31 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentAvro {
         }
         let frame = Frame::read(message)?;
         let types = self.cache.fetch(frame.id).await?;
+        self.check_name(&types, frame.payload())?;
         read(&frame, &types)
     }
 }
 
-fn read<T: DeserializeOwned>(frame: &Frame<'_>, types: &Types) -> Result<T, BoxError> {
-    reader::read(types, frame.payload())
-        .map_err(|mismatch| format!("invalid Avro for schema {}: {mismatch}", frame.id).into())
+fn read<T: Serialize + DeserializeOwned>(frame: &Frame<'_>, types: &Types) -> Result<T, BoxError> {
+    Decoder::new(types, frame.payload()).decode().map_err(|mismatch| unreadable(frame, &mismatch))
+}
+
+pub(super) fn to_json(frame: &Frame<'_>, types: &Types) -> Result<String, BoxError> {
+    json::transcode(types, frame.payload()).map_err(|mismatch| unreadable(frame, &mismatch))
+}
+
+fn unreadable(frame: &Frame<'_>, mismatch: &Mismatch) -> BoxError {
+    format!("invalid Avro for schema {}: {mismatch}", frame.id).into()
+}
+
+/// Returns the full name of the value, if it is a record.
+fn name_of<'a>(types: &'a Types, mut payload: &[u8]) -> Result<Option<&'a str>, BoxError> {
+    let mut of = types.root();
+    if let Kind::Union(branches) = &of.kind {
+        let branch = varint::read(&mut payload).and_then(|index| branches.get(usize::try_from(index).ok()?));
+        of = &types[*branch.ok_or("the body names no branch of its union; check the producer")?];
+    }
+    Ok(matches!(of.kind, Kind::Record(_)).then_some(&of.name))
 }
 
 fn read_tombstone<T: DeserializeOwned>() -> Result<T, BoxError> {

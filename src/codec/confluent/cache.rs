@@ -9,8 +9,9 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use tokio::sync::Semaphore;
 
 use super::client::{Client, is_outage};
-use super::schema::{Schema, SchemaId};
+use super::schema::Schema;
 use crate::clock::after;
+use crate::codec::SchemaId;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const LOG: &str = "windlass::codec";
@@ -53,6 +54,11 @@ impl<S: Schema> Cache<S> {
         let state =
             Mutex::new(State { schemas, uses: 0, failures, lookups, timeout: None, down_since: None });
         Arc::new(Self { client, requests: Semaphore::new(MAX_REQUESTS), state })
+    }
+
+    /// Returns the cache for the context of `subject`. An id means another schema in each context.
+    pub(super) fn for_subject(self: &Arc<Self>, subject: &str) -> Arc<Self> {
+        self.client.in_context_of(subject).map_or_else(|| Arc::clone(self), Self::new)
     }
 
     /// Returns a schema without a request.

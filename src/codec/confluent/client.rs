@@ -10,31 +10,36 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
+use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::registry::{Login, SchemaRegistry};
-use super::schema::{Registered, Schema, SchemaId};
+use super::schema::{Registered, Schema};
 use crate::clock::{Clock, within};
+use crate::codec::SchemaId;
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::http::{self, Failure, MAX_BYTES, MAX_REASON};
 use crate::network::passwords::Passwords;
 
 const OPERATION: &str = "use schema registry";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
-const NO_REGISTRY: &str = "check that the URL is that of a schema registry";
+const NO_REGISTRY: &str =
+    "check that the URL is that of a schema registry, on Apicurio with a path such as `/apis/ccompat/v6`";
 
 /// The longest chain of schemas that refer to each other.
 const MAX_REFERENCE_DEPTH: usize = 32;
 
+#[derive(Clone)]
 pub(super) struct Client {
     http: reqwest::Client,
     pub(super) url: Url,
     /// Texts that no error may contain. A server can repeat what it was sent.
-    secrets: Passwords,
+    secrets: Arc<Passwords>,
+    /// The prefix for subjects that name no context, such as `:.staging:`.
+    context: Option<String>,
     pub(super) timeout: Duration,
     pub(super) clock: Arc<dyn Clock>,
 }
@@ -82,47 +87,74 @@ impl Client {
         if registry.timeout.is_zero() {
             return Err(invalid("`timeout` is 0 s; use a longer time"));
         }
-        let mut headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MEDIA_TYPE))]);
-        let mut secrets = Vec::new();
-        if let Some(login) = &registry.login {
-            let (scheme, token) = match login {
-                Login::Bearer(token) => ("Bearer", token.trim().to_owned()),
-                Login::Basic { user, password } => {
-                    secrets.extend([user.clone(), password.clone()]);
-                    ("Basic", BASE64.encode(format!("{user}:{password}")))
-                }
-            };
-            let mut value = HeaderValue::try_from(format!("{scheme} {token}"))
-                .map_err(|_| invalid("`bearer_token` contains control characters; remove them"))?;
-            value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
-            secrets.push(token);
+        if registry.context.as_ref().is_some_and(|name| name.contains(':')) {
+            return Err(invalid("`context` contains a colon; pass only its name, such as `.staging`"));
         }
-        let tls = http::tls_config(registry.ca.as_deref(), None).map_err(|error| {
-            invalid("`ca` cannot be used; pass certificates in PEM format").with_source(error)
+        let context =
+            registry.context.as_ref().map(|name| format!(":.{}:", name.strip_prefix('.').unwrap_or(name)));
+        let (headers, secrets) = headers(registry).map_err(|text| invalid(&text))?;
+        let identity = registry.client_certificate.as_ref().map(|(chain, key)| (&chain[..], &**key));
+        let tls = http::tls_config(registry.ca.as_deref(), identity).map_err(|error| {
+            let text = "`ca` or `client_certificate` cannot be used; pass their content in PEM format";
+            invalid(text).with_source(error)
         })?;
         let http = http::client(tls, headers)
             .map_err(|error| Error::new(ErrorKind::Other, OPERATION).with_source(error))?;
-        let secrets = Passwords::new(secrets.iter());
-        Ok(Self { http, url, secrets, timeout: registry.timeout, clock: Arc::clone(&registry.clock) })
+        let secrets = Arc::new(Passwords::new(secrets.iter()));
+        Ok(Self {
+            http,
+            url,
+            secrets,
+            context,
+            timeout: registry.timeout,
+            clock: Arc::clone(&registry.clock),
+        })
+    }
+
+    /// Returns a client for the context that `subject` names, if that is another one.
+    #[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
+    pub(super) fn in_context_of(&self, subject: &str) -> Option<Self> {
+        let context = context_of(subject).filter(|context| self.context.as_deref() != Some(context))?;
+        Some(Self { context: Some(context.into()), ..self.clone() })
     }
 
     /// Returns the schema with this id. The caller sets the time limit, with [`in_time`](Self::in_time).
+    #[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
     pub(super) async fn fetch<S: Schema>(&self, id: SchemaId) -> Result<S> {
+        let context = self.context.as_deref();
+        match self.get(id, context).await {
+            // Any body that starts with the byte 1 seems to have a GUID, and older registries lack that route. If the
+            // route for numbers works, the URL is right, and the record must not be postponed forever.
+            Err(error) if matches!(id, SchemaId::Guid(_)) && is_wrong_url(&error) => {
+                let probe = self.get(SchemaId::Number(i32::MAX.unsigned_abs()), context).await;
+                let text = "the record names its schema by a GUID, which the registry does not support; \
+                            check that the producer uses this registry";
+                Err(probe.err().filter(is_outage).unwrap_or_else(|| self.error(ErrorKind::NotFound, text)))
+            }
+            stored => self.parse(stored?, context).await,
+        }
+    }
+
+    /// Requests a schema. `subject` chooses the context of the id, and can be just the prefix of one.
+    async fn get(&self, id: SchemaId, subject: Option<&str>) -> Result<Stored> {
         let folder = if matches!(id, SchemaId::Guid(_)) { "guids" } else { "ids" };
-        let request = self.http.get(self.url_of(&["schemas", folder, &id.to_string()]));
+        let mut url = self.url_of(&["schemas", folder, &id.to_string()]);
+        if let Some(subject) = subject {
+            url.query_pairs_mut().append_pair("subject", subject);
+        }
         let missing = "the schema does not exist; check that the producer uses this registry";
-        self.parse(self.send(request, missing).await?).await
+        self.send(self.http.get(url), missing).await
     }
 
     /// Returns the newest schema of a subject.
     pub(super) async fn latest<S: Schema>(&self, subject: &str) -> Result<Registered<S>> {
+        let subject = &*qualify(subject, self.context.as_deref());
         let work = async {
             let request = self.http.get(self.url_of(&["subjects", subject, "versions", "latest"]));
             let missing =
                 "the subject does not exist; check its name, or register a schema with `with_schema`";
             let Version { id, stored } = self.send(request, missing).await?;
-            Ok(Registered { id, schema: self.parse(stored).await? })
+            Ok(Registered { id, schema: self.parse(stored, context_of(subject)).await? })
         };
         self.in_time(work).await.map_err(|error| error.with_context("subject", subject))
     }
@@ -133,6 +165,7 @@ impl Client {
         struct Reply {
             id: u32,
         }
+        let subject = &*qualify(subject, self.context.as_deref());
         let body = json!({ "schemaType": S::TYPE, "schema": text }).to_string();
         let post =
             |path| self.http.post(self.url_of(path)).header(CONTENT_TYPE, MEDIA_TYPE).body(body.clone());
@@ -145,7 +178,8 @@ impl Client {
                 found => found?,
             };
             // Consumers get the registry's version of the text, so publish with that one.
-            Ok(Registered { id, schema: self.fetch(SchemaId::Number(id)).await? })
+            let stored = self.get(SchemaId::Number(id), Some(subject)).await?;
+            Ok(Registered { id, schema: self.parse(stored, context_of(subject)).await? })
         };
         self.in_time(work).await.map_err(|error| error.with_context("subject", subject))
     }
@@ -161,18 +195,18 @@ impl Client {
         Error::new(kind, OPERATION).with_message(text).with_context("url", self.url.as_str())
     }
 
-    async fn parse<S: Schema>(&self, stored: Stored) -> Result<S> {
+    async fn parse<S: Schema>(&self, stored: Stored, context: Option<&str>) -> Result<S> {
         let format = stored.format.as_deref().unwrap_or("AVRO");
         if format != S::TYPE {
             let text = format!(
                 "the schema has the type {format}, expected {}; use the codec for that type",
                 S::TYPE
             );
-            return Err(self.error(ErrorKind::Invalid, text));
+            return S::of_other_type(format).ok_or_else(|| self.error(ErrorKind::Invalid, text));
         }
         let mut references = References::default();
         if S::NEEDS_REFERENCES {
-            self.collect(stored.references, 0, &mut references).await?;
+            self.collect(stored.references, context, 0, &mut references).await?;
         }
         S::parse(&stored.schema, &references.texts).map_err(|reason| {
             self.error(
@@ -186,10 +220,12 @@ impl Client {
     async fn collect(
         &self,
         wanted: Option<Vec<Reference>>,
+        context: Option<&str>,
         depth: usize,
         found: &mut References,
     ) -> Result<()> {
-        for reference in wanted.into_iter().flatten() {
+        for mut reference in wanted.into_iter().flatten() {
+            reference.subject = qualify(&reference.subject, context);
             if !found.seen.insert(reference.clone()) {
                 continue;
             }
@@ -208,7 +244,7 @@ impl Client {
                 );
                 return Err(self.error(ErrorKind::Invalid, text));
             }
-            Box::pin(self.collect(stored.references, depth + 1, found)).await?;
+            Box::pin(self.collect(stored.references, context_of(&subject), depth + 1, found)).await?;
             found.texts.push((name, stored.schema));
         }
         Ok(())
@@ -237,8 +273,8 @@ impl Client {
     fn unanswered(&self, failure: Failure) -> Error {
         match failure {
             Failure::Certificate(error) => {
-                let text = "a certificate was refused; check the host in the URL, or pass the authority to \
-                            `SchemaRegistry::ca`";
+                let text = "a certificate was refused; check the host in the URL, pass the authority to \
+                            `SchemaRegistry::ca`, or set a `client_certificate` that the registry accepts";
                 self.error(ErrorKind::Disconnected, text).with_source(error)
             }
             Failure::Disconnected(error) => {
@@ -260,10 +296,11 @@ impl Client {
         }
         let refusal = serde_json::from_slice::<Refusal>(body).ok();
         let (kind, fix) = match (status.as_u16(), refusal.as_ref().map(|refusal| refusal.error_code)) {
-            (401, _) => (ErrorKind::Unauthorized, "check `basic_auth` or `bearer_token`"),
+            (401, _) => (ErrorKind::Unauthorized, "check `basic_auth` or `bearer_token`, and each `header`"),
             (403, _) => (ErrorKind::Unauthorized, "give these credentials access to the subject"),
-            (404, Some(_)) => (ErrorKind::NotFound, missing),
-            (404, None) => (ErrorKind::NotFound, NO_REGISTRY),
+            (404, Some(40400..=40499)) => (ErrorKind::NotFound, missing),
+            // A registry also has a code for a path that it does not know.
+            (404, _) => (ErrorKind::NotFound, NO_REGISTRY),
             (409, Some(_)) => {
                 (ErrorKind::Invalid, "change the schema so that it is compatible with earlier versions")
             }
@@ -287,7 +324,60 @@ pub(super) fn is_outage(error: &Error) -> bool {
     match error.kind() {
         ErrorKind::Invalid => false,
         // A proxy replies like this while nothing runs behind it.
-        ErrorKind::NotFound => error.message().is_some_and(|text| text.ends_with(NO_REGISTRY)),
+        ErrorKind::NotFound => is_wrong_url(error),
         _ => true,
     }
+}
+
+#[cfg(any(feature = "confluent-avro", feature = "confluent-protobuf"))]
+fn is_wrong_url(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound && error.message().is_some_and(|text| text.ends_with(NO_REGISTRY))
+}
+
+/// Returns `:.staging:` for the subject `:.staging:orders-value`.
+///
+/// <https://docs.confluent.io/platform/current/schema-registry/schema-contexts-cp.html>
+fn context_of(subject: &str) -> Option<&str> {
+    let (_, name) = subject.strip_prefix(":.")?.split_once(':')?;
+    subject.strip_suffix(name)
+}
+
+/// Puts a subject into `context`, unless it names its own.
+fn qualify(subject: &str, context: Option<&str>) -> String {
+    [context.filter(|_| context_of(subject).is_none()).unwrap_or_default(), subject].concat()
+}
+
+/// Returns the headers of each request, and the secrets in them.
+fn headers(registry: &SchemaRegistry) -> Result<(HeaderMap, Vec<String>), String> {
+    let mut headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MEDIA_TYPE))]);
+    let mut secrets = Vec::new();
+    for (name, value) in &registry.headers {
+        // An invalid name may be a whole line with its secret, so the error does not quote it.
+        let name = HeaderName::try_from(name)
+            .map_err(|_| "the name of a `header` is invalid; pass it without a colon and spaces")?;
+        // A server can repeat a token without its scheme.
+        secrets.extend(value.split_whitespace().map(str::to_owned));
+        let value = sensitive(value.trim(), &format!("the header `{name}`"))?;
+        headers.insert(name, value);
+    }
+    let (scheme, token) = match &registry.login {
+        None => return Ok((headers, secrets)),
+        Some(Login::Bearer(token)) => ("Bearer", token.trim().to_owned()),
+        Some(Login::Basic { user, password }) => {
+            secrets.extend([user.clone(), password.clone()]);
+            ("Basic", BASE64.encode(format!("{user}:{password}")))
+        }
+    };
+    if headers.insert(AUTHORIZATION, sensitive(&format!("{scheme} {token}"), "`bearer_token`")?).is_some() {
+        return Err("both a login and the header `Authorization` are set; remove one of them".into());
+    }
+    secrets.push(token);
+    Ok((headers, secrets))
+}
+
+fn sensitive(text: &str, setting: &str) -> Result<HeaderValue, String> {
+    let mut value = HeaderValue::try_from(text)
+        .map_err(|_| format!("{setting} contains control characters; remove them"))?;
+    value.set_sensitive(true);
+    Ok(value)
 }

@@ -2,19 +2,10 @@
 
 use std::borrow::Cow;
 
-use uuid::Uuid;
-
-use super::schema::SchemaId;
 use crate::codec::compression;
-use crate::error::BoxError;
-use crate::message::Message;
-
-/// If a record has this header, its body is the payload alone.
-const HEADER: &str = "__value_schema_id";
-
-/// The version bytes before a number of 4 bytes, and before a GUID of 16.
-const NUMBER: u8 = 0;
-const GUID: u8 = 1;
+use crate::codec::schema_id::{KEY, KEY_HEADER, NUMBER, SchemaId, VALUE_HEADER};
+use crate::error::{BoxError, Error, ErrorKind};
+use crate::message::{HeaderValue, Message};
 
 /// A decompressed record, and the id of its schema.
 pub(super) struct Frame<'a> {
@@ -28,19 +19,31 @@ pub(super) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     pub(super) fn read(message: &'a Message) -> Result<Self, BoxError> {
-        let body = compression::plain_body(message)?;
-        if let Some(header) = message.headers().get(HEADER) {
-            let (id, rest) = header.as_bytes().and_then(split_id).ok_or_else(|| {
+        Self::split(message, "body", compression::plain_body(message)?, VALUE_HEADER)
+    }
+
+    /// Reads the Kafka key of a record.
+    pub(super) fn read_key(message: &'a Message) -> Result<Self, BoxError> {
+        let key = message.headers().get(KEY).and_then(HeaderValue::as_bytes);
+        let key = key.ok_or("the record has no key; check that its producer sets one")?;
+        Self::split(message, "key", key.into(), KEY_HEADER)
+    }
+
+    fn split(message: &'a Message, part: &str, body: Cow<'a, [u8]>, header: &str) -> Result<Self, BoxError> {
+        if let Some(value) = message.headers().get(header) {
+            let (id, rest) = value.as_bytes().and_then(SchemaId::split).ok_or_else(|| {
                 format!(
-                    "the header `{HEADER}` is no schema id of Confluent's Schema Registry; check the producer"
+                    "the header `{header}` is no schema id of Confluent's Schema Registry; check the producer"
                 )
             })?;
             return Ok(Self { id, header_rest: Some(rest), body, start: 0 });
         }
-        let (id, rest) = split_id(&body).ok_or(
-            "the body does not start with a schema id of Confluent's Schema Registry; \
-             if its producer uses no registry, use a codec such as `Json` or `Protobuf`",
-        )?;
+        let (id, rest) = SchemaId::split(&body).ok_or_else(|| {
+            format!(
+                "the {part} does not start with a schema id of Confluent's Schema Registry; \
+                 if its producer uses no registry, use a codec such as `Json` or `Protobuf`"
+            )
+        })?;
         Ok(Self { id, header_rest: None, start: body.len() - rest.len(), body })
     }
 
@@ -50,18 +53,9 @@ impl<'a> Frame<'a> {
     }
 }
 
-fn split_id(bytes: &[u8]) -> Option<(SchemaId, &[u8])> {
-    match bytes.split_first()? {
-        (&NUMBER, rest) => {
-            let (number, rest) = rest.split_first_chunk()?;
-            // The ids of a registry are signed, and never negative.
-            Some((SchemaId::Number(i32::from_be_bytes(*number).try_into().ok()?), rest))
-        }
-        (&GUID, rest) => {
-            rest.split_first_chunk().map(|(guid, rest)| (SchemaId::Guid(Uuid::from_bytes(*guid)), rest))
-        }
-        _ => None,
-    }
+/// Returns the error for a key or a body that can never be decoded.
+pub(super) fn invalid(reason: BoxError) -> Error {
+    Error::new(ErrorKind::Invalid, "decode record").with_message(reason.to_string())
 }
 
 /// Returns the start of a body, to which the caller appends the payload.

@@ -45,7 +45,7 @@ impl ConfluentJson {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the URL, the token, the `ca` or the `timeout` of `registry` is invalid.
+    /// `Invalid` if a setting of `registry` is invalid.
     pub fn new(registry: &SchemaRegistry) -> Result<Self> {
         Ok(Self { client: Arc::new(Client::new(registry)?), publishing: None })
     }
@@ -69,6 +69,15 @@ impl ConfluentJson {
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
         Ok(Self { publishing: Some(Arc::new(self.client.register(subject, schema).await?)), ..self.clone() })
+    }
+
+    /// Decodes the Kafka key of a message. For a tombstone, it tells what was deleted.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the key is missing or does not fit `K`.
+    pub fn decode_key<K: DeserializeOwned>(&self, message: &Message) -> Result<K> {
+        Frame::read_key(message).and_then(|frame| read(&frame)).map_err(frame::invalid)
     }
 
     fn write(&self, json: &[u8]) -> Result<Message, BoxError> {
@@ -96,15 +105,18 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for ConfluentJson {
         if message.is_tombstone() {
             return decode_json(message);
         }
-        let frame = Frame::read(message)?;
-        serde_json::from_slice(frame.payload()).map_err(|error| {
-            // Reads again to find the field. Valid bodies do not pay for it.
-            let mut json = serde_json::Deserializer::from_slice(frame.payload());
-            let tracked = serde_path_to_error::deserialize::<_, T>(&mut json).err();
-            let text = tracked.map_or_else(|| error.to_string(), |tracked| tracked.to_string());
-            format!("invalid JSON for schema {}: {text}", frame.id).into()
-        })
+        read(&Frame::read(message)?)
     }
+}
+
+fn read<T: DeserializeOwned>(frame: &Frame<'_>) -> Result<T, BoxError> {
+    serde_json::from_slice(frame.payload()).map_err(|error| {
+        // Reads again to find the field. Valid bodies do not pay for it.
+        let mut json = serde_json::Deserializer::from_slice(frame.payload());
+        let tracked = serde_path_to_error::deserialize::<_, T>(&mut json).err();
+        let text = tracked.map_or_else(|| error.to_string(), |tracked| tracked.to_string());
+        format!("invalid JSON for schema {}: {text}", frame.id).into()
+    })
 }
 
 impl fmt::Debug for ConfluentJson {

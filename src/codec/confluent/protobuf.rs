@@ -53,7 +53,7 @@ impl ConfluentProtobuf {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the URL, the token, the `ca` or the `timeout` of `registry` is invalid.
+    /// `Invalid` if a setting of `registry` is invalid.
     pub fn new(registry: &SchemaRegistry, name: impl Into<String>) -> Result<Self> {
         let name = name.into().trim_start_matches('.').into();
         Ok(Self { cache: Cache::new(Client::new(registry)?), name, prefix: None })
@@ -67,7 +67,7 @@ impl ConfluentProtobuf {
     /// `NotFound` if the subject does not exist, `Invalid` if its schema lacks the message type or its number is ambiguous, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_latest_schema(&self, subject: &str) -> Result<Self> {
-        self.publishing(&self.cache.client.latest(subject).await?)
+        self.publishing(subject, &self.cache.client.latest(subject).await?)
     }
 
     /// Returns a codec that also publishes, with `schema`, the text of a `.proto` file. Registers it if `subject` does not
@@ -78,10 +78,43 @@ impl ConfluentProtobuf {
     /// `Invalid` if the schema is invalid or incompatible, if it lacks the message type or its number is ambiguous, or a
     /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
     pub async fn with_schema(&self, subject: &str, schema: &str) -> Result<Self> {
-        self.publishing(&self.cache.client.register(subject, schema).await?)
+        self.publishing(subject, &self.cache.client.register(subject, schema).await?)
     }
 
-    fn publishing(&self, Registered { id, schema }: &Registered<Outline>) -> Result<Self> {
+    /// Returns the full name of the message type in a record, whichever type this codec is for. Returns `None` for a
+    /// tombstone.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the record does not name exactly one message type, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn record_name(&self, message: &Message) -> Result<Option<String>> {
+        if message.is_tombstone() {
+            return Ok(None);
+        }
+        let Record { frame: Frame { id, .. }, indexes, .. } =
+            Record::read(message).map_err(frame::invalid)?;
+        let reason = match meaning(&*self.cache.fetch(id).await?, &indexes) {
+            Ok(Some(name)) => return Ok(Some(name.into())),
+            Ok(None) => format!("no message has the indexes {indexes:?}; check the producer"),
+            Err(reason) => reason,
+        };
+        Err(frame::invalid(format!("in schema {id}, {reason}").into()))
+    }
+
+    /// Decodes the Kafka key of a message. Call it on a codec for the message type of the key.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the key is missing or has another type, or a
+    /// [failure of the registry](SchemaRegistry#when-the-registry-fails).
+    pub async fn decode_key<K: prost::Message + Default>(&self, message: &Message) -> Result<K> {
+        let record = Frame::read_key(message).and_then(Record::new).map_err(frame::invalid)?;
+        let outline = self.cache.fetch(record.frame.id).await?;
+        self.read(&record, &outline).map_err(frame::invalid)
+    }
+
+    fn publishing(&self, subject: &str, Registered { id, schema }: &Registered<Outline>) -> Result<Self> {
         let indexes = schema.indexes_of(&self.name).ok_or_else(|| {
             let text = format!("schema {id} has no message `{}`; use one of {}", self.name, schema.names());
             self.cache.client.error(ErrorKind::Invalid, text)
@@ -91,7 +124,7 @@ impl ConfluentProtobuf {
         })?;
         let mut prefix = frame::start(*id);
         write_indexes(indexes, &mut prefix);
-        Ok(Self { prefix: Some(prefix.into()), ..self.clone() })
+        Ok(Self { cache: self.cache.for_subject(subject), prefix: Some(prefix.into()), ..self.clone() })
     }
 
     fn read<T: prost::Message + Default>(
@@ -170,7 +203,10 @@ struct Record<'a> {
 impl<'a> Record<'a> {
     fn read(message: &'a Message) -> Result<Self, BoxError> {
         refuse_tombstone(message)?;
-        let frame = Frame::read(message)?;
+        Self::new(Frame::read(message)?)
+    }
+
+    fn new(frame: Frame<'a>) -> Result<Self, BoxError> {
         let mut rest = frame.header_rest.unwrap_or(frame.payload());
         let indexes = read_indexes(&mut rest).ok_or(
             "the message indexes after the schema id are invalid; check that the producer writes Protobuf",

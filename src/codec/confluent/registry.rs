@@ -28,7 +28,7 @@ use crate::clock::{Clock, SystemClock};
 ///
 /// | the registry | the record |
 /// |---|---|
-/// | is unreachable, too slow or overloaded, or refuses the login | is postponed until the registry works, and keeps its attempt |
+/// | is unreachable, too slow or overloaded, refuses the login, or is not at this URL | is postponed until the registry works, and keeps its attempt |
 /// | does not have the schema, which a replica can get late | is [retried](crate::codec#errors), and then dead-lettered |
 ///
 /// Both count like failures of the handler toward an [outage](crate::guide::failures#outages) or a circuit breaker.
@@ -45,6 +45,9 @@ pub struct SchemaRegistry {
     pub(super) url: Option<Url>,
     pub(super) login: Option<Login>,
     pub(super) ca: Option<Vec<u8>>,
+    pub(super) client_certificate: Option<(Vec<u8>, String)>,
+    pub(super) headers: Vec<(String, String)>,
+    pub(super) context: Option<String>,
     pub(super) timeout: Duration,
     pub(super) clock: Arc<dyn Clock>,
 }
@@ -57,10 +60,21 @@ pub(super) enum Login {
 
 impl SchemaRegistry {
     /// Describes the registry at `url`, such as `http://localhost:8081` or `https://key:secret@example.com/registry`.
+    /// Apicurio has this API at a path such as `/apis/ccompat/v6`.
+    ///
     /// Proxies and redirects are not followed, because they would receive the credentials.
     pub fn new(url: impl Into<String>) -> Self {
         let (url, login) = split_login(&url.into()).map_or((None, None), |(url, login)| (Some(url), login));
-        Self { url, login, ca: None, timeout: Duration::from_secs(5), clock: Arc::new(SystemClock) }
+        Self {
+            url,
+            login,
+            ca: None,
+            client_certificate: None,
+            headers: Vec::new(),
+            context: None,
+            timeout: Duration::from_secs(5),
+            clock: Arc::new(SystemClock),
+        }
     }
 
     /// Logs in with a user and a password. On Confluent Cloud, these are an API key and its secret.
@@ -81,6 +95,28 @@ impl SchemaRegistry {
         self
     }
 
+    /// Sets the certificate and the key for a registry that demands one, both in PEM format.
+    pub fn client_certificate(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<String>) -> Self {
+        self.client_certificate = Some((certificate.into(), key.into()));
+        self
+    }
+
+    /// Sends a header with each request, such as the API key of a gateway. Replaces an earlier one with this name.
+    /// No error or log contains its value.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.headers.push((name.into(), value.into()));
+        self
+    }
+
+    /// Looks up ids and subjects in a schema context, such as `.staging`. Default: the default context.
+    ///
+    /// A consumer needs the context of its producers, because the same id means another schema in each context. A codec
+    /// with a subject such as `:.staging:orders-value` reads and writes in the context of that subject.
+    pub fn context(mut self, name: impl Into<String>) -> Self {
+        self.context = Some(name.into());
+        self
+    }
+
     /// Sets the time limit for fetching or registering one schema, with its references. Default: 5 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -98,6 +134,7 @@ impl fmt::Debug for SchemaRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SchemaRegistry")
             .field("url", &self.url.as_ref().map_or("<invalid>", Url::as_str))
+            .field("context", &self.context)
             .field("timeout", &self.timeout)
             .finish_non_exhaustive()
     }

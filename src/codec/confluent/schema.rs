@@ -1,24 +1,4 @@
-//! The schemas of all three formats, as the registry identifies and returns them.
-
-use std::fmt;
-
-use uuid::Uuid;
-
-/// The name of a schema in a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum SchemaId {
-    Number(u32),
-    Guid(Uuid),
-}
-
-impl fmt::Display for SchemaId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Number(number) => number.fmt(f),
-            Self::Guid(guid) => guid.fmt(f),
-        }
-    }
-}
+//! The schemas of all three formats, as the registry returns them.
 
 /// A schema that is parsed for one format.
 pub(super) trait Schema: Sized + Send + Sync + 'static {
@@ -30,6 +10,11 @@ pub(super) trait Schema: Sized + Send + Sync + 'static {
 
     /// Parses `text`. `references` has the name and the text of each other schema, after those that it refers to itself.
     fn parse(text: &str, references: &[(String, String)]) -> Result<Self, String>;
+
+    /// Returns the value for a schema with another `schemaType`, or `None` if that is an error.
+    fn of_other_type(_: &str) -> Option<Self> {
+        None
+    }
 }
 
 /// The schema with which a codec publishes.

@@ -1,6 +1,10 @@
 //! Avro and serde.
 
+mod buffered;
 mod conversions;
+mod debezium;
+mod decimals;
+mod names;
 mod unions;
 
 use std::collections::BTreeMap;
@@ -139,6 +143,20 @@ macro_rules! payloads {
     };
 }
 use payloads;
+
+payloads! {
+    struct One<T> { v: T }
+    struct Two<V, W> { v: V, w: W }
+    struct Flat<T> { #[serde(flatten)] inner: T }
+}
+
+fn logical(of: &str, name: &str) -> Value {
+    json!({ "type": of, "logicalType": name })
+}
+
+fn decimal(scale: u32) -> Value {
+    json!({ "type": "bytes", "logicalType": "decimal", "precision": 64, "scale": scale })
+}
 
 #[tokio::test]
 async fn all_types_are_read_and_written_as_python_does() {

@@ -59,12 +59,13 @@ async fn no_record_is_lost_or_dead_lettered_while_the_registry_is_down() {
 /// The rule for outages is not enough, because there may be few such records, or many with a known schema between them.
 #[tokio::test]
 async fn a_record_with_a_new_schema_waits_for_the_registry_and_keeps_its_attempt() {
-    for is_stream in [false, true] {
+    // Apicurio replies with the code 404 if the URL lacks its path.
+    for (is_stream, code) in [(false, 503), (true, 503), (false, 404), (true, 404)] {
         let (server, clock) = (Server::start().await, ControlledClock::new());
         let queue = MemoryBroker::with_clock(clock.clone()).queue("orders");
         let codec =
             ConfluentAvro::new(&server.registry().clock(clock.clone()).timeout(Duration::MAX)).unwrap();
-        server.state().reply = Some((503, serde_json::Value::Null));
+        server.state().reply = Some(failure(code, "no"));
         queue.publish(record("avro"));
         let source = queue.source();
         let first = tokio::spawn(async move {

@@ -52,6 +52,7 @@ async fn each_failure_has_its_kind_and_is_remembered_for_a_second() {
         (failure(40301, "no"), Unauthorized, "access to the subject"),
         (failure(40403, "no"), NotFound, "check that the producer uses this registry"),
         ((404, Value::Null), NotFound, "check that the URL"),
+        (failure(404, "no"), NotFound, "/apis/ccompat/"),
         (failure(429, "no"), Other, "429 Too Many Requests"),
         (failure(50001, "store\nfailed"), Other, r#"500 Internal Server Error ("store\nfailed")"#),
         ((503, Value::Null), Other, "503"),
@@ -174,4 +175,15 @@ async fn a_schema_is_registered_only_if_it_is_new() {
     clock.until_sleepers(1).await.unwrap();
     clock.advance(5 * SECOND).await;
     assert_fails(slow.await.unwrap(), Timeout, "subject own");
+}
+
+/// Any body that starts with the byte 1 seems to have a GUID, and must not be postponed forever.
+#[tokio::test]
+async fn a_registry_without_guids_is_not_taken_for_a_wrong_url() {
+    let server = Server::start().await;
+    server.state().lacks_guids = true;
+    let message = Message::new(vec![1; 20]);
+    assert_fails(decode::<Item>(&server.avro(), &message).await, NotFound, "does not support");
+    server.state().reply = Some(failure(404, "no"));
+    assert_fails(decode::<Item>(&server.avro(), &message).await, NotFound, "check that the URL");
 }

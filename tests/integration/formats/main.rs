@@ -4,11 +4,14 @@
 
 mod avro;
 mod consumers;
+mod contexts;
 mod json;
+mod keys;
 mod lookups;
 mod protobuf;
 mod server;
 mod settings;
+mod viewer;
 
 use std::fmt::Debug;
 use std::io::Write;
@@ -61,6 +64,10 @@ fn framed(id: u32, payload: &[u8]) -> Message {
 
 fn tombstone() -> Message {
     Message::new("").with_header("windlass-tombstone", true)
+}
+
+fn with_key(message: Message, key: &Message) -> Message {
+    message.with_header("windlass-key", HeaderValue::Bytes(key.body().clone()))
 }
 
 fn assert_tombstone(message: &Message) {

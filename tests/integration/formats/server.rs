@@ -25,6 +25,10 @@ pub(crate) struct Contents {
     pub(crate) schemas: Vec<Value>,
     /// The method and the path of each request.
     pub(crate) requests: Vec<String>,
+    /// The headers of the last request.
+    pub(crate) headers: HeaderMap,
+    /// True for an older registry, which has no route for GUIDs.
+    pub(crate) lacks_guids: bool,
     /// The header `Authorization` that each request must have.
     pub(crate) login: Option<&'static str>,
     /// The reply to each request.
@@ -70,18 +74,22 @@ impl Server {
 
 impl Contents {
     pub(crate) fn add(&mut self, subject: &str, mut schema: Value) -> u32 {
-        let id = self.schemas.len() as u32 + 1;
+        // Each context counts its own ids.
+        schema["context"] = context_of(subject);
+        let id = self.schemas.iter().filter(|other| other["context"] == schema["context"]).count() as u32 + 1;
         let version = self.schemas.iter().filter(|schema| schema["subject"] == subject).count() + 1;
         (schema["id"], schema["subject"], schema["version"]) = (id.into(), subject.into(), version.into());
         self.schemas.push(schema);
         id
     }
 
-    fn answer(&mut self, method: &Method, path: &[&str], body: &str) -> (u16, Value) {
+    fn answer(&mut self, method: &Method, path: &[&str], query: &str, body: &str) -> (u16, Value) {
         let number = |text: &str| json!(text.parse::<u64>().ok());
         let wanted = match (method.as_str(), path) {
-            ("GET", ["schemas", "ids", id]) => json!({ "id": number(id) }),
-            ("GET", ["schemas", "guids", guid]) => json!({ "guid": guid }),
+            ("GET", ["schemas", "ids", id]) => {
+                json!({ "id": number(id), "context": context_of(query.trim_start_matches("subject=")) })
+            }
+            ("GET", ["schemas", "guids", guid]) if !self.lacks_guids => json!({ "guid": guid }),
             ("GET", ["subjects", subject, "versions", "latest"]) => json!({ "subject": subject }),
             ("GET", ["subjects", subject, "versions", version]) => {
                 json!({ "subject": subject, "version": number(version) })
@@ -95,7 +103,7 @@ impl Contents {
                     (200, json!({ "id": self.add(subject, serde_json::from_str(body).unwrap()) }))
                 });
             }
-            _ => return (404, Value::Null),
+            _ => return failure(404, "HTTP 404 Not Found"),
         };
         let matches =
             |schema: &&Value| wanted.as_object().unwrap().iter().all(|(key, value)| schema[key] == *value);
@@ -108,6 +116,10 @@ impl Contents {
             None => failure(40403, "Schema not found"),
         }
     }
+}
+
+fn context_of(subject: &str) -> Value {
+    subject.strip_prefix(":.").and_then(|rest| rest.split(':').next()).into()
 }
 
 /// Returns an error of the registry. Its code starts with the status.
@@ -129,12 +141,14 @@ async fn handle(
         let path: Vec<_> =
             uri.path()[1..].split('/').map(|part| percent_decode_str(part).decode_utf8_lossy()).collect();
         let path: Vec<_> = path.iter().map(AsRef::as_ref).skip_while(|part| *part == "prefix").collect();
+        let query = percent_decode_str(uri.query().unwrap_or_default()).decode_utf8_lossy();
+        state.headers = headers.clone();
         if state.hangs_on.is_some_and(|part| uri.path().contains(part)) {
             None
         } else if state.login != login {
             Some(failure(401, &format!("{login:?} is wrong")))
         } else {
-            Some(state.reply.clone().unwrap_or_else(|| state.answer(&method, &path, &body)))
+            Some(state.reply.clone().unwrap_or_else(|| state.answer(&method, &path, &query, &body)))
         }
     };
     let Some((status, body)) = reply else { return pending().await };

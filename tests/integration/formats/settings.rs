@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use windlass::ErrorKind;
@@ -42,6 +43,10 @@ async fn no_output_has_a_secret() {
     let host = server.url.trim_start_matches("http://");
     let mut registries =
         vec![server.registry().basic_auth("us3r", "s3cr3t"), server.registry().bearer_token("s3cr3t")];
+    for (name, value) in [("Authorization", "Bearer s3cr3t"), ("X-Key: s3cr3t", ""), ("X-Key", "s3cr3t\0")] {
+        registries.push(server.registry().header(name, value));
+    }
+    registries.push(server.registry().client_certificate("s3cr3t", "s3cr3t"));
     for password in
         ["s3cr3t", "a@s3cr3t", "s3cr3t%ff", "s3cr3t/", "1/s3cr3t", "1?s3cr3t", "1#s3cr3t", "1\\s3cr3t"]
     {
@@ -72,6 +77,11 @@ fn invalid_settings_are_refused_with_the_fix() {
         (SchemaRegistry::new("localhost:8081"), "the URL is invalid; write `https://"),
         (SchemaRegistry::new("http://127.0.0.1:1/x@localhost"), "percent-encode"),
         (valid().timeout(Duration::ZERO), "`timeout` is 0 s"),
+        (valid().client_certificate("client.pem", "client.key"), "in PEM format"),
+        (valid().header("a b", "c"), "the name of a `header`"),
+        (valid().header("a", "b\nc"), "the header `a` contains control characters"),
+        (valid().header("Authorization", "a").bearer_token("b"), "remove one"),
+        (valid().context(":.staging:"), "pass only its name"),
         (valid().ca("ca.pem"), "in PEM format"),
         (valid().bearer_token("a\nb"), "control characters"),
     ] {
@@ -80,12 +90,17 @@ fn invalid_settings_are_refused_with_the_fix() {
 }
 
 /// Serves the API of `server` over TLS, and returns the URL.
-async fn secure(server: &Server, authority: &Authority) -> String {
+async fn secure(server: &Server, authority: &Authority, checks_clients: bool) -> String {
     let identity = authority.server(&["127.0.0.1"]);
     let certificate = CertificateDer::from_pem_slice(identity.certificate.as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap()).unwrap();
+    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let clients = if checks_clients { clients } else { clients.allow_unauthenticated() };
+    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = config.with_client_cert_verifier(clients.build().unwrap());
     let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(vec![certificate], key).unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, target) =
@@ -103,9 +118,25 @@ async fn secure(server: &Server, authority: &Authority) -> String {
 #[tokio::test]
 async fn https_needs_the_private_authority() {
     let (server, authority) = (Server::start().await, Authority::new("shop"));
-    let registry = SchemaRegistry::new(secure(&server, &authority).await).timeout(crate::support::LIMIT);
+    let registry =
+        SchemaRegistry::new(secure(&server, &authority, false).await).timeout(crate::support::LIMIT);
     for registry in [registry.clone(), registry.clone().ca(Authority::new("other").certificate())] {
         assert_fails(read(&registry).await, ErrorKind::Disconnected, "`SchemaRegistry::ca`");
     }
     assert_eq!(read(&registry.ca(authority.certificate())).await.unwrap(), lamp());
+}
+
+#[tokio::test]
+async fn a_client_certificate_and_further_headers_are_sent() {
+    let server = Server::start().await;
+    let authority = Authority::new("shop");
+    let registry = SchemaRegistry::new(secure(&server, &authority, true).await)
+        .timeout(crate::support::LIMIT)
+        .ca(authority.certificate())
+        .header("X-Api-Key", "key\n");
+    // With TLS 1.3, the client may see the closed connection before the reason.
+    assert_fails(read(&registry).await, ErrorKind::Disconnected, "check");
+    let identity = authority.client("consumer");
+    assert_eq!(read(&registry.client_certificate(identity.certificate, identity.key)).await.unwrap(), lamp());
+    assert_eq!(server.state().headers["x-api-key"], "key");
 }

@@ -1,5 +1,6 @@
 //! The rest of a body that is being read, with its numbers, lengths and limits.
 
+use super::forms::{Forms, Path};
 use super::mismatch::Mismatch;
 use super::types::Types;
 use crate::codec::confluent::varint;
@@ -21,10 +22,9 @@ pub(super) struct Input<'a> {
     pub(super) empty_fields: usize,
     /// The Rust enums that have refused an unknown symbol.
     pub(super) closed_enums: &'a mut Vec<Variants>,
-    /// True if a type that takes any value gets a date or a time as text.
-    pub(super) are_times_text: bool,
-    /// True once such a type has got a date or a time.
-    pub(super) has_untyped_times: bool,
+    pub(super) forms: &'a mut Forms,
+    /// The path of the current field.
+    pub(super) path: Path,
 }
 
 pub(super) fn count_empty(left: &mut usize) -> Result<()> {
@@ -38,18 +38,10 @@ impl<'a> Input<'a> {
         types: &'a Types,
         bytes: &'a [u8],
         closed_enums: &'a mut Vec<Variants>,
-        are_times_text: bool,
+        forms: &'a mut Forms,
     ) -> Self {
         let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
-        Self {
-            types,
-            bytes,
-            empty_items: MAX_EMPTY_ITEMS,
-            empty_fields,
-            closed_enums,
-            are_times_text,
-            has_untyped_times: false,
-        }
+        Self { types, bytes, empty_items: MAX_EMPTY_ITEMS, empty_fields, closed_enums, forms, path: 0 }
     }
 
     pub(super) fn long(&mut self) -> Result<i64> {

@@ -2,18 +2,36 @@
 
 use std::fmt;
 
-#[derive(Debug, PartialEq)]
+use serde::de::{Expected, Unexpected};
+
+#[derive(Debug)]
 pub(super) struct Mismatch {
     text: String,
     /// The fields around the value, innermost first.
     path: Vec<String>,
     /// True if the value fits several branches of a union. An outer union must then not try another branch.
     pub(super) is_ambiguous: bool,
+    pub(super) refusal: Option<Box<Refusal>>,
+}
+
+/// The details of serde's error `invalid type`.
+#[derive(Debug, Clone)]
+pub(super) struct Refusal {
+    pub(super) value: Option<Scalar>,
+    pub(super) expected: String,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Scalar {
+    Signed(i64),
+    Unsigned(u64),
+    Float(f64),
+    Text(String),
 }
 
 impl Mismatch {
     pub(super) fn new(text: impl fmt::Display) -> Self {
-        Self { text: text.to_string(), path: Vec::new(), is_ambiguous: false }
+        Self { text: text.to_string(), path: Vec::new(), is_ambiguous: false, refusal: None }
     }
 
     pub(super) fn ambiguous(text: impl fmt::Display) -> Self {
@@ -43,6 +61,18 @@ impl fmt::Display for Mismatch {
 impl std::error::Error for Mismatch {}
 
 impl serde::de::Error for Mismatch {
+    fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
+        let value = match found {
+            Unexpected::Signed(number) => Some(Scalar::Signed(number)),
+            Unexpected::Unsigned(number) => Some(Scalar::Unsigned(number)),
+            Unexpected::Float(number) => Some(Scalar::Float(number)),
+            Unexpected::Str(text) => Some(Scalar::Text(text.into())),
+            _ => None,
+        };
+        let refusal = Some(Box::new(Refusal { value, expected: expected.to_string() }));
+        Self { refusal, ..Self::new(format_args!("invalid type: {found}, expected {expected}")) }
+    }
+
     fn custom<T: fmt::Display>(text: T) -> Self {
         Self::new(text)
     }

@@ -1,52 +1,37 @@
 //! Reads the binary encoding of Avro into a serde type. It allocates nothing for a length that the body only claims.
 
-use std::slice;
+use std::any::type_name;
+use std::hash::BuildHasher;
+use std::{ptr, slice};
 
+use rustc_hash::FxBuildHasher;
 use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 use uuid::Uuid;
 
+use super::decimal::Decimal;
 use super::float;
+use super::forms::{Family, Form, Offer, Path};
 use super::input::{Input, Variants, count_empty};
-use super::logical::{Logical, format_decimal};
-use super::mismatch::Mismatch;
+use super::logical::Logical;
+use super::mismatch::{Mismatch, Scalar};
 use super::text::{Byte, Key};
-use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
+use super::types::{Field, Kind, MAX_DEPTH, Type};
 
 type Result<T> = std::result::Result<T, Mismatch>;
 
-/// Reads a body. serde hides two things that only a failure reveals, so the body may be read again:
-///
-/// - Inside `flatten` or an untagged enum, a time is buffered before its Rust type is known. A number is tried first.
-/// - An enum does not show whether it has `#[serde(other)]`. If it refuses a symbol, it gets the default of the schema.
-pub(super) fn read<T: DeserializeOwned>(types: &Types, bytes: &[u8]) -> Result<T> {
-    let (mut closed_enums, mut with_numbers) = (Vec::new(), None);
-    loop {
-        let known = closed_enums.len();
-        let mut input = Input::new(types, bytes, &mut closed_enums, with_numbers.is_some());
-        let mismatch = match (T::deserialize(input.value(types.root(), 0)?), input.bytes.len()) {
-            (Ok(value), 0) => return Ok(value),
-            (Ok(_), extra) => return Err(Mismatch::new(format_args!("{extra} bytes follow the value"))),
-            (Err(mismatch), _) => mismatch,
-        };
-        match &with_numbers {
-            _ if input.closed_enums.len() > known => {}
-            None if input.has_untyped_times => with_numbers = Some(mismatch),
-            Some(first) if *first != mismatch => {
-                return Err(Mismatch::new(format_args!(
-                    "{first} (with times as numbers), or {mismatch} (with times as text); \
-                     inside `flatten` and untagged enums, use numbers for all dates and times, or for none"
-                )));
-            }
-            _ => return Err(mismatch),
+impl<'a> Input<'a> {
+    /// Reads the whole body.
+    pub(super) fn read<'de, S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<S::Value> {
+        let value = seed.deserialize(self.value(self.types.root(), 0)?)?;
+        match self.bytes.len() {
+            0 => Ok(value),
+            extra => Err(Mismatch::new(format_args!("{extra} bytes follow the value"))),
         }
     }
-}
 
-impl<'a> Input<'a> {
     /// Starts to read a value. For a union, reads the index of the branch.
     fn value(&mut self, of: &'a Type, depth: usize) -> Result<Reader<'_, 'a>> {
         if depth > MAX_DEPTH {
@@ -87,18 +72,103 @@ impl<'a> Reader<'_, 'a> {
         }
     }
 
-    fn decimal(&mut self, scale: usize) -> Result<String> {
-        format_decimal(self.bytes()?, scale).ok_or_else(|| Mismatch::new("a decimal has more than 38 digits"))
+    fn decimal(&mut self) -> Result<String> {
+        let decimal = match self.of.logical {
+            Some(Logical::Decimal { scale, .. }) => Decimal::from_bytes(self.bytes()?, scale),
+            Some(Logical::VariableScaleDecimal) => {
+                let scale = self.input.long()?;
+                Decimal::from_bytes(self.input.sized()?, scale)
+            }
+            _ => Decimal::from_big_decimal(self.bytes()?),
+        };
+        Ok(decimal?.to_string())
+    }
+
+    /// Passes a logical value to a type that asks for no form, and records that.
+    fn offer<'de, V: Visitor<'de>>(mut self, family: Family, visitor: V) -> Result<V::Value> {
+        let path = extend(self.input.path, self.of);
+        let form = self.input.forms.form(path, family);
+        let value = self.take_scalar(family, form)?;
+        // serde's buffer is private, so only its name identifies it.
+        let is_buffered = type_name::<V::Value>().contains("::Content");
+        self.input.forms.offers.push(Offer { path, family, form, value: value.clone(), is_buffered });
+        match self.input.forms.markers.get(&path).cloned().or(value) {
+            Some(Scalar::Signed(number)) => visitor.visit_i64(number),
+            Some(Scalar::Unsigned(number)) => visitor.visit_u64(number),
+            Some(Scalar::Float(number)) => visitor.visit_f64(number),
+            Some(Scalar::Text(text)) => visitor.visit_string(text),
+            None if self.has_bytes() => visit_byte_sequence(self.bytes()?, visitor),
+            None => self.plain(visitor),
+        }
+    }
+
+    /// Takes a logical value. Returns `None` if this form of it is bytes or a record.
+    fn take_scalar(&mut self, family: Family, form: Form) -> Result<Option<Scalar>> {
+        Ok(Some(match family {
+            Family::Time | Family::ConnectTime => {
+                let number = self.input.long()?;
+                let time = self.of.logical.filter(|_| form == Form::Text);
+                time.and_then(|time| time.format_time(number)).map_or(Scalar::Signed(number), Scalar::Text)
+            }
+            _ if form == Form::Raw => return Ok(None),
+            Family::Uuid => Scalar::Text(Uuid::from_bytes(self.input.array()?).to_string()),
+            Family::Decimal | Family::ConnectDecimal => {
+                let text = self.decimal()?;
+                form.number(&text).unwrap_or(Scalar::Text(text))
+            }
+        }))
+    }
+
+    /// Passes a value on as its Avro type suggests.
+    fn plain<'de, V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let (types, depth) = (self.input.types, self.depth + 1);
+        match (&self.of.kind, self.of.logical) {
+            (_, Some(Logical::Decimal { .. } | Logical::BigDecimal)) => visitor.visit_string(self.decimal()?),
+            (Kind::Fixed(_), Some(Logical::Uuid)) => {
+                visitor.visit_string(Uuid::from_bytes(self.input.array()?).to_string())
+            }
+            (Kind::Null, _) => visitor.visit_unit(),
+            (Kind::Boolean, _) => visitor.visit_bool(match self.input.array()? {
+                [byte @ (0 | 1)] => byte == 1,
+                _ => return Err(Mismatch::new("a boolean is neither 0 nor 1")),
+            }),
+            (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.input.long()?),
+            (Kind::Float, _) => visitor.visit_f32(f32::from_le_bytes(self.input.array()?)),
+            (Kind::Double, _) => visitor.visit_f64(f64::from_le_bytes(self.input.array()?)),
+            // Every type for bytes takes a sequence, and `serde_json::Value` takes nothing else.
+            (Kind::Bytes | Kind::Fixed(_), _) => visit_byte_sequence(self.bytes()?, visitor),
+            (Kind::String, _) => visitor.visit_str(self.input.text()?),
+            (Kind::Enum { symbols, .. }, _) => visitor.visit_str(self.input.choice(symbols, "enum")?),
+            (Kind::Array(of) | Kind::Map(of), _) => {
+                let mut items = Items { input: self.input, of: &types[*of], depth, left: Some(0) };
+                let is_map = matches!(self.of.kind, Kind::Map(_));
+                let value =
+                    if is_map { visitor.visit_map(&mut items) } else { visitor.visit_seq(&mut items) }?;
+                if items.advance()? {
+                    Err(Mismatch::new("there are more items than the type takes"))
+                } else {
+                    Ok(value)
+                }
+            }
+            (Kind::Record(fields), _) => {
+                let mut fields = Fields { input: self.input, left: fields.iter(), depth };
+                let value = visitor.visit_map(&mut fields)?;
+                while fields.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
+                Ok(value)
+            }
+            (Kind::Union(_), _) => Err(Mismatch::new("a union contains a union")),
+        }
     }
 
     /// Takes a number. Returns `None` if the value is something else.
     fn take_number(&mut self) -> Result<Option<Number>> {
         Ok(Some(match (&self.of.kind, self.of.logical) {
-            (_, Some(Logical::Decimal { scale, .. })) => {
-                let text = self.decimal(scale)?;
-                match text.parse() {
-                    Ok(integer) => Number::Integer(integer),
-                    Err(_) => Number::Float(text.parse().map_err(Mismatch::new)?),
+            (_, Some(logical)) if logical.is_decimal() => {
+                let text = self.decimal()?;
+                match (text.parse(), Form::Number.number(&text)) {
+                    (Ok(integer), _) => Number::Integer(integer),
+                    (_, Some(Scalar::Float(number))) => Number::Float(number),
+                    _ => return Err(Mismatch::new("a decimal is too large for a number; read it as text")),
                 }
             }
             (Kind::Int | Kind::Long, _) => Number::Integer(self.input.long()?.into()),
@@ -115,7 +185,7 @@ impl<'a> Reader<'_, 'a> {
                 _ => visitor.visit_i128(number),
             },
             Some(Number::Float(number)) => visitor.visit_f64(number),
-            None => self.deserialize_any(visitor),
+            None => self.plain(visitor),
         }
     }
 
@@ -167,6 +237,11 @@ enum Number {
     Float(f64),
 }
 
+/// Adds a field or a type to a path. Each has its own address in the schema.
+fn extend<T>(path: Path, step: &T) -> Path {
+    FxBuildHasher.hash_one((path, ptr::from_ref(step)))
+}
+
 fn inexact(float: &str) -> Mismatch {
     Mismatch::new(format_args!("the number does not fit an `{float}`; use a wider type, or an integer"))
 }
@@ -186,51 +261,10 @@ macro_rules! forward {
 impl<'de> Deserializer<'de> for Reader<'_, '_> {
     type Error = Mismatch;
 
-    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        let (types, depth) = (self.input.types, self.depth + 1);
-        match (&self.of.kind, self.of.logical) {
-            (_, Some(Logical::Decimal { scale, .. })) => visitor.visit_string(self.decimal(scale)?),
-            (Kind::Fixed(_), Some(Logical::Uuid)) => {
-                visitor.visit_string(Uuid::from_bytes(self.input.array()?).to_string())
-            }
-            (Kind::Null, _) => visitor.visit_unit(),
-            (Kind::Boolean, _) => visitor.visit_bool(match self.input.array()? {
-                [byte @ (0 | 1)] => byte == 1,
-                _ => return Err(Mismatch::new("a boolean is neither 0 nor 1")),
-            }),
-            (Kind::Int | Kind::Long, logical) => {
-                let number = self.input.long()?;
-                self.input.has_untyped_times |= logical.is_some();
-                match logical.filter(|_| self.input.are_times_text).and_then(|time| time.format_time(number))
-                {
-                    Some(text) => visitor.visit_string(text),
-                    None => visitor.visit_i64(number),
-                }
-            }
-            (Kind::Float, _) => visitor.visit_f32(f32::from_le_bytes(self.input.array()?)),
-            (Kind::Double, _) => visitor.visit_f64(f64::from_le_bytes(self.input.array()?)),
-            // Every type for bytes takes a sequence, and `serde_json::Value` takes nothing else.
-            (Kind::Bytes | Kind::Fixed(_), _) => visit_byte_sequence(self.bytes()?, visitor),
-            (Kind::String, _) => visitor.visit_str(self.input.text()?),
-            (Kind::Enum { symbols, .. }, _) => visitor.visit_str(self.input.choice(symbols, "enum")?),
-            (Kind::Array(of) | Kind::Map(of), _) => {
-                let mut items = Items { input: self.input, of: &types[*of], depth, left: Some(0) };
-                let is_map = matches!(self.of.kind, Kind::Map(_));
-                let value =
-                    if is_map { visitor.visit_map(&mut items) } else { visitor.visit_seq(&mut items) }?;
-                if items.advance()? {
-                    Err(Mismatch::new("there are more items than the type takes"))
-                } else {
-                    Ok(value)
-                }
-            }
-            (Kind::Record(fields), _) => {
-                let mut fields = Fields { input: self.input, left: fields.iter(), depth };
-                let value = visitor.visit_map(&mut fields)?;
-                while fields.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-                Ok(value)
-            }
-            (Kind::Union(_), _) => Err(Mismatch::new("a union contains a union")),
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match Family::of(self.of) {
+            Some(family) => self.offer(family, visitor),
+            None => self.plain(visitor),
         }
     }
 
@@ -247,13 +281,17 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
                     ))
                 })
             }
+            (_, Some(Logical::VariableScaleDecimal)) => visitor.visit_string(self.decimal()?),
+            (_, Some(Logical::Opaque(name))) => {
+                Err(Mismatch::new(format_args!("a `{name}` is no text; read it as bytes")))
+            }
             (Kind::Bytes | Kind::Fixed(_), None) => visitor.visit_bytes(self.bytes()?),
-            _ => self.deserialize_any(visitor),
+            _ => self.plain(visitor),
         }
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        if self.has_bytes() { visitor.visit_bytes(self.bytes()?) } else { self.deserialize_any(visitor) }
+        if self.has_bytes() { visitor.visit_bytes(self.bytes()?) } else { self.plain(visitor) }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
@@ -262,7 +300,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
             (Kind::String, None) => {
                 SeqDeserializer::new(self.bytes()?.iter().copied().map(Byte)).deserialize_any(visitor)
             }
-            _ => self.deserialize_any(visitor),
+            _ => self.plain(visitor),
         }
     }
 
@@ -280,7 +318,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
                 float::holds(f32::MANTISSA_DIGITS, number).then_some(number as f32)
             }
             Some(Number::Float(number)) => float::narrow(number),
-            None => return self.deserialize_any(visitor),
+            None => return self.plain(visitor),
         };
         visitor.visit_f32(number.ok_or_else(|| inexact("f32"))?)
     }
@@ -291,7 +329,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
                 float::holds(f64::MANTISSA_DIGITS, number).then_some(number as f64)
             }
             Some(Number::Float(number)) => Some(number),
-            None => return self.deserialize_any(visitor),
+            None => return self.plain(visitor),
         };
         visitor.visit_f64(number.ok_or_else(|| inexact("f64"))?)
     }
@@ -303,20 +341,29 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         visitor: V,
     ) -> Result<V::Value> {
         self.check_struct(name)?;
-        self.deserialize_any(visitor)
+        self.plain(visitor)
     }
 
     fn deserialize_unit_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
         self.check_struct(name)?;
         if !matches!(self.of.kind, Kind::Record(_)) {
-            return self.deserialize_any(visitor);
+            return self.plain(visitor);
         }
-        self.deserialize_any(IgnoredAny)?;
+        self.plain(IgnoredAny)?;
         visitor.visit_unit()
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
         self.deserialize_seq(visitor)
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: usize,
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.plain(visitor)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -363,7 +410,7 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
     forward!(deserialize_bytes: deserialize_byte_buf);
     forward!(integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
     forward!(integer: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128);
-    serde::forward_to_deserialize_any!(bool char unit tuple_struct map identifier);
+    forward!(plain: deserialize_bool deserialize_char deserialize_unit deserialize_map deserialize_identifier);
 }
 
 /// The items of an array or a map. They come in blocks, each with its count. There is no size hint, as a count can lie.
@@ -439,8 +486,11 @@ impl<'de> MapAccess<'de> for Fields<'_, '_> {
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
         let field = self.left.next().ok_or_else(|| Mismatch::new("the record has no further field"))?;
         let (types, before) = (self.input.types, self.input.bytes.len());
+        let outer = self.input.path;
+        self.input.path = extend(outer, field);
         let value =
             self.input.value(&types[field.of], self.depth).and_then(|reader| seed.deserialize(reader));
+        self.input.path = outer;
         let value = value.map_err(|mismatch| mismatch.in_field(&field.name))?;
         if self.input.bytes.len() == before {
             count_empty(&mut self.input.empty_fields)?;
@@ -487,6 +537,6 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
     }
 
     fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value> {
-        self.reader.deserialize_any(visitor)
+        self.reader.plain(visitor)
     }
 }

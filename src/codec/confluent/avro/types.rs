@@ -5,6 +5,7 @@ use std::ops::Index;
 
 use serde_json::Value;
 
+use super::decimal::MAX_SCALE;
 use super::logical::{Logical, UNITS};
 use super::serializer::to_value;
 use super::value;
@@ -17,16 +18,18 @@ pub(super) const MAX_DEPTH: usize = 100;
 const MAX_NAME: usize = 1_024;
 
 /// The types of a schema. They refer to each other by their positions, so they can be recursive.
-pub(super) struct Types {
+pub(in crate::codec::confluent) struct Types {
     table: Vec<Type>,
     root: usize,
 }
 
-pub(super) struct Type {
+pub(in crate::codec::confluent) struct Type {
     /// The full name of a record, an enum or a fixed. For other types, their keyword, such as `long`.
     pub(super) name: String,
     pub(super) kind: Kind,
     pub(super) logical: Option<Logical>,
+    /// True if only an attribute of Kafka Connect names the logical type.
+    pub(super) is_from_connect: bool,
 }
 
 pub(super) enum Kind {
@@ -211,14 +214,28 @@ impl Parser {
                     default: default.map_err(|error| error.to_string())?,
                 })
             });
-            let fields = fields.collect::<Result<_, String>>()?;
+            let fields = fields.collect::<Result<Vec<_>, String>>()?;
+            if self.is_variable_scale_decimal(json["connect.name"].as_str().unwrap_or(&name), &fields) {
+                self.table[position].logical = Some(Logical::VariableScaleDecimal);
+                self.table[position].is_from_connect = true;
+            }
             self.table[position].kind = Kind::Record(fields);
         }
         Ok(position)
     }
 
+    fn is_variable_scale_decimal(&self, name: &str, fields: &[Field]) -> bool {
+        let [scale, value] = fields else { return false };
+        name == "io.debezium.data.VariableScaleDecimal"
+            && matches!((&*scale.name, &self.table[scale.of].kind), ("scale", Kind::Int))
+            && matches!((&*value.name, &self.table[value.of].kind), ("value", Kind::Bytes))
+    }
+
     fn add(&mut self, name: &str, kind: Kind, json: &Value) -> usize {
-        self.table.push(Type { name: name.to_owned(), logical: logical(&kind, json), kind });
+        let standard = logical(&kind, json);
+        let connect = connect_type(&kind, json).filter(|_| standard.is_none());
+        let logical = standard.or(connect).or_else(|| opaque(&kind, json));
+        self.table.push(Type { name: name.to_owned(), kind, logical, is_from_connect: connect.is_some() });
         self.table.len() - 1
     }
 }
@@ -233,20 +250,64 @@ fn full_name(name: &str, namespace: &str) -> String {
 
 /// Returns `None` for a logical type that is unknown or invalid. Avro then uses the underlying type.
 fn logical(kind: &Kind, json: &Value) -> Option<Logical> {
-    let small = |number: &Value| u8::try_from(number.as_u64()?).ok().map(usize::from);
-    let name = json["logicalType"].as_str()?;
+    match (json["logicalType"].as_str()?, kind) {
+        ("decimal", Kind::Bytes | Kind::Fixed(_)) => {
+            decimal(Some(json["precision"].as_u64()?), json.get("scale").map_or(Some(0), Value::as_i64)?)
+        }
+        (name, _) => without_parameters(name, kind),
+    }
+}
+
+fn decimal(precision: Option<u64>, scale: i64) -> Option<Logical> {
+    (scale.unsigned_abs() <= MAX_SCALE).then_some(Logical::Decimal { precision, scale })
+}
+
+fn without_parameters(name: &str, kind: &Kind) -> Option<Logical> {
     let (family, unit) = name.rsplit_once('-').unwrap_or((name, ""));
     let nanos = UNITS.into_iter().find(|known| known.0 == unit);
+    let family = if nanos.is_some() { family } else { name };
     Some(match (family, kind, nanos) {
-        ("decimal", Kind::Bytes | Kind::Fixed(_), _) => Logical::Decimal {
-            precision: json["precision"].as_u64()?.try_into().ok()?,
-            scale: json.get("scale").map_or(Some(0), small)?,
-        },
-        ("uuid", Kind::String | Kind::Fixed(16), _) => Logical::Uuid,
-        ("date", Kind::Int, _) => Logical::Date,
+        ("big-decimal", Kind::Bytes, None) => Logical::BigDecimal,
+        ("uuid", Kind::String | Kind::Fixed(16), None) => Logical::Uuid,
+        ("date", Kind::Int, None) => Logical::Date,
         ("time", Kind::Int | Kind::Long, Some((_, nanos))) => Logical::Time { nanos },
         ("timestamp", Kind::Long, Some((_, nanos))) => Logical::Timestamp { nanos },
         ("local-timestamp", Kind::Long, Some((_, nanos))) => Logical::LocalTimestamp { nanos },
         _ => return None,
     })
+}
+
+/// Returns the logical type for a type of Kafka Connect or Debezium.
+fn connect_type(kind: &Kind, json: &Value) -> Option<Logical> {
+    let name = match json["connect.name"].as_str()? {
+        "org.apache.kafka.connect.data.Decimal" if matches!(kind, Kind::Bytes | Kind::Fixed(_)) => {
+            let parameters = &json["connect.parameters"];
+            let precision =
+                parameters["connect.decimal.precision"].as_str().map(str::parse).transpose().ok()?;
+            return decimal(precision, parameters["scale"].as_str()?.parse().ok()?);
+        }
+        "org.apache.kafka.connect.data.Date" | "io.debezium.time.Date" => "date",
+        "org.apache.kafka.connect.data.Time" | "io.debezium.time.Time" => "time-millis",
+        "org.apache.kafka.connect.data.Timestamp" => "timestamp-millis",
+        "io.debezium.time.MicroTime" => "time-micros",
+        "io.debezium.time.NanoTime" => "time-nanos",
+        // These are for columns without a time zone. With one, Debezium writes a string.
+        "io.debezium.time.Timestamp" => "local-timestamp-millis",
+        "io.debezium.time.MicroTimestamp" => "local-timestamp-micros",
+        "io.debezium.time.NanoTimestamp" => "local-timestamp-nanos",
+        _ => return None,
+    };
+    without_parameters(name, kind)
+}
+
+fn opaque(kind: &Kind, json: &Value) -> Option<Logical> {
+    let name = match json["logicalType"].as_str().or(json["connect.name"].as_str())? {
+        "decimal" | "big-decimal" | "org.apache.kafka.connect.data.Decimal" => {
+            "decimal(unusable precision or scale)"
+        }
+        "duration" => "duration",
+        "io.debezium.data.Bits" => "io.debezium.data.Bits",
+        _ => return None,
+    };
+    matches!(kind, Kind::Bytes | Kind::Fixed(_)).then_some(Logical::Opaque(name))
 }

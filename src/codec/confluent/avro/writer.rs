@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use super::logical::{Logical, parse_decimal};
+use super::decimal::{Decimal, split_big_decimal};
+use super::logical::Logical;
 use super::mismatch::Mismatch;
 use super::types::{Field, Kind, MAX_DEPTH, Type, Types};
 use super::union::Candidate;
@@ -97,6 +98,11 @@ impl Writer<'_> {
             (Kind::Fixed(size), _) => {
                 out.extend(self.bytes(of, Some(*size), value).filter(|bytes| bytes.len() == *size)?)
             }
+            (Kind::Record(_), _) if matches!(of.logical, Some(Logical::VariableScaleDecimal)) => {
+                let decimal = decimal(value, None)?;
+                varint::write(decimal.scale, out);
+                write_sized(&decimal.to_bytes(), out);
+            }
             _ => return None,
         }
         Some(())
@@ -117,26 +123,26 @@ impl Writer<'_> {
     }
 
     fn bytes(self, of: &Type, size: Option<usize>, value: &Value) -> Option<Vec<u8>> {
-        match (value, of.logical) {
+        let bytes = match (value, of.logical) {
             (Value::Bytes(bytes), _) => Some(bytes.clone()),
             (Value::Seq(items), _) => items.iter().map(|item| item.integer()?.try_into().ok()).collect(),
             (Value::Text(text), _) if self.is_default => {
                 text.chars().map(|letter| letter.try_into().ok()).collect()
             }
             (_, Some(Logical::Decimal { precision, scale })) => {
-                let digits = match value {
-                    Value::Text(text) => text.clone(),
-                    Value::F32(number) => format!("{number:.scale$}"),
-                    Value::F64(number) => format!("{number:.scale$}"),
-                    _ => value.integer()?.to_string(),
-                };
-                parse_decimal(&digits, precision, scale, size)
+                let decimal = decimal(value, scale.try_into().ok())?.rescale(precision, scale)?;
+                size.map_or_else(|| Some(decimal.to_bytes()), |size| decimal.to_fixed(size))
             }
+            (_, Some(Logical::BigDecimal)) => Some(decimal(value, None)?.to_big_decimal()),
+            (_, Some(Logical::Opaque(_))) => None,
             (Value::Uuid(uuid), _) => Some(uuid.into_bytes().into()),
             (Value::Text(text), Some(Logical::Uuid)) => Some(Uuid::try_parse(text).ok()?.into_bytes().into()),
             (Value::Text(text), _) => Some(text.clone().into_bytes()),
             _ => None,
-        }
+        };
+        bytes.filter(|bytes| {
+            !matches!(of.logical, Some(Logical::BigDecimal)) || split_big_decimal(bytes).is_some()
+        })
     }
 
     fn record(
@@ -237,6 +243,18 @@ impl Writer<'_> {
             })
         })
     }
+}
+
+/// Rounds a float to `places`, if there are any.
+fn decimal(value: &Value, places: Option<usize>) -> Option<Decimal> {
+    Decimal::parse(&match (value, places) {
+        (Value::Text(text), _) => text.clone(),
+        (Value::F32(number), Some(places)) => format!("{number:.places$}"),
+        (Value::F64(number), Some(places)) => format!("{number:.places$}"),
+        (Value::F32(number), None) => number.to_string(),
+        (Value::F64(number), None) => number.to_string(),
+        _ => value.integer()?.to_string(),
+    })
 }
 
 fn is_plain_number(of: &Type) -> bool {

@@ -6,20 +6,11 @@ use chrono::{DateTime, NaiveDateTime, Utc};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{assert_round_trip, payloads, read, record_of, write};
+use super::{Flat, One, assert_round_trip, logical, payloads, read, record_of, write};
 use crate::assert_invalid;
-
-payloads! {
-    struct One<T> { v: T }
-    struct Flat<T> { #[serde(flatten)] inner: T }
-}
 
 fn with_default(of: Value, default: Value) -> Value {
     json!({ "type": "record", "name": "R", "fields": [{ "name": "v", "type": of, "default": default }] })
-}
-
-fn logical(of: &str, name: &str) -> Value {
-    json!({ "type": of, "logicalType": name })
 }
 
 #[tokio::test]
@@ -81,7 +72,7 @@ async fn times_are_read_inside_flatten_and_untagged_enums() {
     assert_round_trip(&schema, Flat { inner: One { v: 1 } }, &[2]).await;
     assert_round_trip(&schema, Untagged::Only(One { v: at }), &[2]).await;
     let schema = record_of("R", &[("v", millis.clone()), ("w", millis)]);
-    assert_invalid(read::<Flat<Mixed>>(&schema, &[2, 2]).await, "inside `flatten`");
+    assert_round_trip(&schema, Flat { inner: Mixed { v: at, w: 1 } }, &[2, 2]).await;
 }
 
 #[tokio::test]

@@ -1,0 +1,77 @@
+//! The types of Debezium and Kafka Connect, which a schema names in `connect.name`.
+
+use chrono::{DateTime, NaiveDateTime, Utc};
+use serde_json::{Value, json};
+
+use super::{Flat, One, Two, assert_round_trip, payloads, read, record_of};
+use crate::assert_invalid;
+
+fn connect(of: &str, name: &str) -> Value {
+    json!({ "type": of, "connect.version": 1, "connect.name": name })
+}
+
+/// Returns the schema of a `numeric` column without a scale.
+fn numeric() -> Value {
+    let name = "io.debezium.data.VariableScaleDecimal";
+    let mut schema = record_of(name, &[("scale", json!("int")), ("value", json!("bytes"))]);
+    schema["connect.name"] = name.into();
+    schema
+}
+
+#[tokio::test]
+async fn dates_and_times_are_text_or_numbers() {
+    for (of, name, text) in [
+        ("int", "io.debezium.time.Date", "1970-01-02"),
+        ("int", "io.debezium.time.Time", "00:00:00.001"),
+        ("long", "io.debezium.time.MicroTime", "00:00:00.000001"),
+        ("long", "io.debezium.time.NanoTime", "00:00:00.000000001"),
+        ("long", "io.debezium.time.Timestamp", "1970-01-01T00:00:00.001"),
+        ("long", "io.debezium.time.MicroTimestamp", "1970-01-01T00:00:00.000001"),
+        ("long", "io.debezium.time.NanoTimestamp", "1970-01-01T00:00:00.000000001"),
+        ("int", "org.apache.kafka.connect.data.Date", "1970-01-02"),
+        ("int", "org.apache.kafka.connect.data.Time", "00:00:00.001"),
+        ("long", "org.apache.kafka.connect.data.Timestamp", "1970-01-01T00:00:00.001Z"),
+    ] {
+        assert_round_trip(&connect(of, name), text.to_owned(), &[2]).await;
+        assert_round_trip(&connect(of, name), json!(1), &[2]).await;
+    }
+    let without_zone = read::<DateTime<Utc>>(&connect("long", "io.debezium.time.Timestamp"), &[2]).await;
+    assert_invalid(without_zone, "`local-timestamp-millis`");
+}
+
+#[tokio::test]
+async fn a_numeric_is_text_or_a_number() {
+    let nullable = json!(["null", numeric()]);
+    assert_round_trip(&nullable, Some("0.50".to_owned()), &[2, 4, 2, 50]).await;
+    assert_round_trip(&nullable, Some(0.49), &[2, 4, 2, 49]).await;
+    for (scale, text) in [("2", "0.49"), ("-2", "4900")] {
+        let mut schema = connect("bytes", "org.apache.kafka.connect.data.Decimal");
+        schema["connect.parameters"] = json!({ "scale": scale });
+        assert_round_trip(&schema, text.to_owned(), &[49]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_numeric_is_still_a_record_for_a_type_that_takes_one() {
+    payloads! { struct Parts { scale: i32, value: Vec<u8> } }
+    assert_round_trip(&numeric(), Parts { scale: 2, value: vec![49] }, &[4, 2, 49]).await;
+    assert_round_trip(&numeric(), json!({ "scale": 2, "value": [49] }), &[4, 2, 49]).await;
+    let flat = Flat { inner: One { v: Parts { scale: 2, value: vec![49] } } };
+    assert_round_trip(&record_of("R", &[("v", numeric())]), flat, &[4, 2, 49]).await;
+}
+
+#[tokio::test]
+async fn a_change_event_is_read_by_its_operation() {
+    payloads! {
+        #[serde(tag = "op", rename_all = "lowercase")]
+        enum Change { U { before: Two<i64, String>, after: Two<NaiveDateTime, f64> } }
+    }
+    let row =
+        record_of("Value", &[("v", connect("long", "io.debezium.time.MicroTimestamp")), ("w", numeric())]);
+    let fields =
+        [("before", json!(["null", row])), ("after", json!(["null", "Value"])), ("op", json!("string"))];
+    let at = DateTime::from_timestamp_micros(1).unwrap().naive_utc();
+    let change = Change::U { before: Two { v: 1, w: "0.49".into() }, after: Two { v: at, w: 0.49 } };
+    assert_round_trip(&record_of("Envelope", &fields), change, &[2, 2, 4, 2, 49, 2, 2, 4, 2, 49, 2, b'u'])
+        .await;
+}
