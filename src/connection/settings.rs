@@ -122,7 +122,9 @@ impl Settings {
         // The program `windlass` has further variables with its prefix.
         let is_for_program = |name: &str| {
             prefix == "WINDLASS"
-                && ["ADMIN_", "DASHBOARD_", "READ_ONLY", "TO_"].iter().any(|start| name.starts_with(start))
+                && ["ADMIN_", "DASHBOARD_", "READ_ONLY", "REGISTRY_", "TO_"]
+                    .iter()
+                    .any(|start| name.starts_with(start))
         };
         let is_setting = |(name, value): &(String, String)| !value.is_empty() && !is_for_program(name);
         for (name, value) in with_prefix(prefix, all).into_iter().filter(is_setting) {

@@ -47,6 +47,7 @@ mod marks;
 mod message;
 mod page;
 mod queues;
+mod records;
 mod selection;
 mod text;
 mod waiting;
@@ -65,7 +66,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::access::Access;
 use self::jobs::{Jobs, Task};
+use self::records::Records;
 use crate::clock::within;
+#[cfg(feature = "confluent-avro")]
+use crate::codec::RecordViewer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::overview::monitor::Monitor;
 use crate::overview::{Overview, QueueMetrics};
@@ -84,12 +88,14 @@ pub struct Dashboard {
     overview: Overview,
     access: Access,
     is_read_only: bool,
+    records: Records,
 }
 
 /// The state that all requests share.
 struct App {
     overview: Overview,
     is_read_only: bool,
+    records: Records,
     monitor: Arc<Monitor>,
     jobs: Jobs,
 }
@@ -97,7 +103,7 @@ struct App {
 impl Dashboard {
     /// Describes a dashboard for these queues, which only this machine may open.
     pub fn new(overview: Overview) -> Self {
-        Self { overview, access: Access::Loopback, is_read_only: false }
+        Self { overview, access: Access::Loopback, is_read_only: false, records: Records::default() }
     }
 
     /// Accepts each request that has this token, and no other. A browser asks for it as a password.
@@ -115,6 +121,14 @@ impl Dashboard {
     /// Turns off all changes: redrives, purges, edits, and those of waiting messages and of queues. Default: false.
     pub fn read_only(mut self, is_read_only: bool) -> Self {
         self.is_read_only = is_read_only;
+        self
+    }
+
+    /// Shows bodies and keys as JSON if their schemas are in the registry of `viewer`. Needs the feature `confluent-avro`.
+    /// Default: only their schema ids and their bytes.
+    #[cfg(feature = "confluent-avro")]
+    pub fn record_viewer(mut self, viewer: RecordViewer) -> Self {
+        self.records.viewer = Some(viewer);
         self
     }
 
@@ -185,9 +199,9 @@ impl Dashboard {
 
     fn build<S>(self) -> Result<(Router<S>, Arc<App>)> {
         self.check_token()?;
-        let Self { overview, access, is_read_only } = self;
+        let Self { overview, access, is_read_only, records } = self;
         let (monitor, jobs) = (Arc::new(Monitor::new(overview.clone())), Jobs::new(overview.broker.clock()));
-        let app = Arc::new(App { overview, is_read_only, monitor, jobs });
+        let app = Arc::new(App { overview, is_read_only, records, monitor, jobs });
         // All pages are side by side, so that relative links work behind any prefix.
         let router = Router::new()
             .route("/", get(page::start))

@@ -2,6 +2,7 @@
 
 pub(crate) mod letters;
 pub(crate) mod live;
+pub(crate) mod registry;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use windlass::{Error, ErrorKind, Result};
 use self::letters::Dlq;
 use self::live::Messages;
 pub(crate) use self::live::{Consent, Filter, WholeQueue};
+use self::registry::Registry;
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -59,6 +61,9 @@ pub(crate) struct Cli {
     /// A PEM file with further certificate authorities for the management API
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) admin_ca_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(crate) registry: Registry,
 
     #[command(flatten)]
     source: Source,

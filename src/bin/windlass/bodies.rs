@@ -1,7 +1,8 @@
-//! Decompresses the bodies that a command shows, in bounded memory.
+//! Decompresses and decodes the bodies that a command shows, in bounded memory.
 
 use windlass::Message;
-use windlass::codec::{Codec, Decompress, Raw};
+use windlass::codec::{Codec, Decompress, Raw, RecordViewer, SchemaId};
+use windlass::error::Chain;
 
 /// The decompressed bytes that one command keeps. A few KiB on the broker can expand to 64 MiB for each message.
 const MAX_BYTES: usize = 16 << 20;
@@ -14,6 +15,8 @@ pub(crate) struct Shown {
     pub(crate) message: Message,
     /// The decompressed body, or the reason why there is none. `None` if the body is not compressed.
     pub(crate) plain: Option<Result<Plain, String>>,
+    pub(crate) decoded: Option<Decoded>,
+    pub(crate) key: Option<Decoded>,
 }
 
 pub(crate) struct Plain {
@@ -22,10 +25,53 @@ pub(crate) struct Plain {
     pub(crate) bytes: usize,
 }
 
+/// A body or a key that has a schema id.
+pub(crate) struct Decoded {
+    pub(crate) id: SchemaId,
+    /// The JSON, or the reason why there is none. `None` without a registry.
+    pub(crate) result: Option<Result<String, String>>,
+}
+
+impl Decoded {
+    async fn new(
+        id: Option<SchemaId>,
+        decoding: Option<impl Future<Output = windlass::Result<String>>>,
+        room: &mut usize,
+    ) -> Option<Self> {
+        let id = id?;
+        let Some(decoding) = decoding else { return Some(Self { id, result: None }) };
+        let result = match decoding.await {
+            Ok(json) if json.len() > MIN_BYTES.max(*room) => {
+                Err(format!("the output exceeds {MAX_BYTES} bytes; select fewer messages"))
+            }
+            Ok(json) => {
+                *room = room.saturating_sub(json.len());
+                Ok(json)
+            }
+            Err(error) => Err(Chain(&error).to_string()),
+        };
+        Some(Self { id, result: Some(result) })
+    }
+
+    pub(crate) fn json(&self) -> Option<&str> {
+        self.result.as_ref()?.as_deref().ok()
+    }
+
+    /// Returns the reason why there is no JSON.
+    pub(crate) fn fault(&self) -> Option<&str> {
+        match &self.result {
+            Some(result) => result.as_ref().err().map(String::as_str),
+            None => Some("no schema registry is set; pass `--registry-url`"),
+        }
+    }
+}
+
 impl Shown {
-    pub(crate) fn all(messages: Vec<Message>) -> Vec<Self> {
+    pub(crate) async fn all(messages: Vec<Message>, viewer: Option<&RecordViewer>) -> Vec<Self> {
         let mut room = MAX_BYTES;
-        let show = |message: Message| {
+        let mut json_room = MAX_BYTES;
+        let mut all = Vec::new();
+        for message in messages {
             let plain = match Decompress::new(Raw).decode(&message) {
                 Ok(body) if body == message.body() => None,
                 Ok(body) => {
@@ -35,14 +81,31 @@ impl Shown {
                 }
                 Err(error) => Some(Err(error.to_string())),
             };
-            Self { message, plain }
-        };
-        messages.into_iter().map(show).collect()
+            // The start of the body has the id, so it is not decompressed again.
+            let id = match &plain {
+                Some(Ok(plain)) => {
+                    let start = start(&plain.start, MIN_BYTES).to_vec();
+                    SchemaId::of(&message.clone().with_body(start).with_content_encoding("identity"))
+                }
+                Some(Err(_)) => None,
+                None => SchemaId::of(&message),
+            };
+            let decoded = Decoded::new(id, viewer.map(|viewer| viewer.body(&message)), &mut json_room).await;
+            let key = viewer.map(|viewer| viewer.key(&message));
+            let key = Decoded::new(SchemaId::of_key(&message), key, &mut json_room).await;
+            all.push(Self { message, plain, decoded, key });
+        }
+        all
+    }
+
+    fn json(&self) -> Option<&str> {
+        self.decoded.as_ref()?.json()
     }
 
     pub(crate) fn body(&self) -> &[u8] {
-        match &self.plain {
-            Some(Ok(plain)) => &plain.start,
+        match (self.json(), &self.plain) {
+            (Some(json), _) => json.as_bytes(),
+            (_, Some(Ok(plain))) => &plain.start,
             _ => self.message.body(),
         }
     }
@@ -50,9 +113,9 @@ impl Shown {
     /// Returns the reason if the first `shown` bytes of [`body`](Self::body) are not the whole plain body.
     pub(crate) fn note(&self, shown: usize) -> Option<String> {
         let (bytes, fault) = match &self.plain {
-            Some(Ok(plain)) => (plain.bytes, None),
+            Some(Ok(plain)) if self.json().is_none() => (plain.bytes, None),
             Some(Err(error)) => (self.body().len(), Some(format!("not decompressed: {error}"))),
-            None => (self.body().len(), None),
+            _ => (self.body().len(), None),
         };
         let fix = match self.body().len() == bytes {
             true => "`--full` shows the whole body",

@@ -23,9 +23,10 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
         Command::Status { queues, .. } => {
             (status::once(&overview(queues), !queues.is_empty()).await, &queues[..])
         }
-        Command::Messages(command) => {
-            (Box::pin(live::run(broker, options, command)).await, slice::from_ref(&command.selection().queue))
-        }
+        Command::Messages(command) => (
+            Box::pin(live::run(broker, options, &cli.registry, command)).await,
+            slice::from_ref(&command.selection().queue),
+        ),
         Command::Empty(command) => {
             (live::empty(broker, options, command).await, slice::from_ref(&command.queue))
         }
@@ -33,7 +34,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             (live::delete(broker, options, command).await, slice::from_ref(&command.queue))
         }
         Command::Dlq(command) => (
-            Box::pin(letters::run(broker, options, command)).await,
+            Box::pin(letters::run(broker, options, &cli.registry, command)).await,
             slice::from_ref(&command.selection().queue),
         ),
         Command::Publish(command) => {
@@ -55,7 +56,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             slice::from_ref(&command.queue),
         ),
         Command::Dashboard(command) => (
-            servers::dashboard(overview(&command.queues), command, cli.is_read_only()).await,
+            servers::dashboard(overview(&command.queues), command, &cli.registry, cli.is_read_only()).await,
             &command.queues[..],
         ),
         Command::Metrics(command) => {

@@ -13,11 +13,17 @@ use windlass::{Broker, Error, ErrorKind, Result, json_lines};
 use super::args::Consent;
 use super::args::letters::{Dlq, Selection};
 use super::args::live::filtered;
+use super::args::registry::Registry;
 use super::bodies::Shown;
 use super::terminal::{Exit, Output, Progress, agrees, stop_signal, warn_of};
 use super::{editing, views};
 
-pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Dlq) -> Result<Output> {
+pub(crate) async fn run(
+    broker: &Broker,
+    options: &SourceOptions,
+    registry: &Registry,
+    command: &Dlq,
+) -> Result<Output> {
     let (selection, progress, stop) = (command.selection(), Arc::new(Progress::new()), stop_signal());
     let mut letters = select(broker, options, selection).until(stop.clone().cancelled_owned());
     if matches!(command, Dlq::Redrive { include_unknown_origin: true, .. }) {
@@ -33,12 +39,14 @@ pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Dlq)
             let breakdown = letters.breakdown().await?;
             Ok(with_unread(views::breakdown(&breakdown), &breakdown.summary))
         }
-        Dlq::List(_) => Ok(show(letters, selection, 20, views::list)
+        Dlq::List(_) => Ok(show(letters, selection, registry, 20, views::list)
             .await?
             .exit_if(stop.is_cancelled(), Exit::Incomplete)),
         Dlq::Peek { full, .. } => {
             let peek = |all: &[Shown]| views::peek(all.iter().map(|shown| (shown, Vec::new())), *full);
-            Ok(show(letters, selection, 1, peek).await?.exit_if(stop.is_cancelled(), Exit::Incomplete))
+            Ok(show(letters, selection, registry, 1, peek)
+                .await?
+                .exit_if(stop.is_cancelled(), Exit::Incomplete))
         }
         Dlq::Edit { changes, consent, .. } => {
             // A second match shows that the selection is not clear. A bar would mix with the editor.
@@ -93,9 +101,11 @@ fn select(broker: &Broker, options: &SourceOptions, selection: &Selection) -> De
 async fn show(
     letters: DeadLetters,
     selection: &Selection,
+    registry: &Registry,
     default_limit: usize,
     view: impl Fn(&[Shown]) -> String,
 ) -> Result<Output> {
+    let viewer = registry.viewer()?;
     let (limit, mut messages) = (selection.filter.limit.unwrap_or(default_limit), Vec::new());
     let keep = |message| {
         messages.push(message);
@@ -108,7 +118,7 @@ async fn show(
         )
     });
     messages.truncate(limit);
-    let messages = Shown::all(messages);
+    let messages = Shown::all(messages, viewer.as_ref()).await;
     let text = match (&messages[..], summary.total) {
         ([], 0) => "no dead letters".to_owned(),
         ([], _) if more.is_none() => format!("no match among {} dead letters", summary.seen()),

@@ -9,6 +9,7 @@ use windlass::source::SourceOptions;
 use windlass::{Broker, Result};
 
 use super::args::live::{Messages, Selection, filtered};
+use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
 use super::terminal::{
@@ -23,7 +24,12 @@ struct Words {
     done: &'static str,
 }
 
-pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Messages) -> Result<Output> {
+pub(crate) async fn run(
+    broker: &Broker,
+    options: &SourceOptions,
+    registry: &Registry,
+    command: &Messages,
+) -> Result<Output> {
     let selection @ Selection { queue, filter, .. } = command.selection();
     let messages = filtered!(WaitingMessages::new(broker, queue).options(options.clone()), filter);
     let messages = match (selection.ready, selection.delayed) {
@@ -33,7 +39,7 @@ pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Mess
     };
     let limited = || messages.clone().limit(filter.limit.unwrap_or(usize::MAX));
     match *command {
-        Messages::List(_) => show(messages, filter.limit.unwrap_or(20), list).await,
+        Messages::List(_) => show(messages, registry, filter.limit.unwrap_or(20), list).await,
         Messages::Peek { full, .. } => {
             let peek = |all: &[WaitingMessage], shown: &[Shown]| {
                 let facts = all.iter().map(|waiting| {
@@ -45,7 +51,7 @@ pub(crate) async fn run(broker: &Broker, options: &SourceOptions, command: &Mess
                 });
                 views::peek(shown.iter().zip(facts), full)
             };
-            show(messages, filter.limit.unwrap_or(1), peek).await
+            show(messages, registry, filter.limit.unwrap_or(1), peek).await
         }
         Messages::RunNow { consent, .. } => {
             let words = Words {
@@ -131,16 +137,19 @@ async fn carry_out(
 /// Shows the first matches. Looks for one more, to know if these are all.
 async fn show(
     messages: WaitingMessages,
+    registry: &Registry,
     limit: usize,
     view: impl Fn(&[WaitingMessage], &[Shown]) -> String,
 ) -> Result<Output> {
+    let viewer = registry.viewer()?;
     let mut all = messages.limit(limit.saturating_add(1)).list().await?;
     let more = all.get(limit).map(|next| {
         let delayed = if next.is_delayed { "" } else { ", or pass `--delayed` for the delayed ones" };
         format!("showing only the first {limit}; raise `--limit` to see more{delayed}")
     });
     all.truncate(limit);
-    let shown = Shown::all(all.iter().map(|waiting| waiting.message.clone()).collect());
+    let shown =
+        Shown::all(all.iter().map(|waiting| waiting.message.clone()).collect(), viewer.as_ref()).await;
     let text =
         if all.is_empty() && more.is_none() { "no waiting messages".into() } else { view(&all, &shown) };
     Ok(Output::new(text, Value::from_iter(all.iter().zip(&shown).map(to_json))).with_notes(more))
@@ -154,14 +163,17 @@ fn list(all: &[WaitingMessage], shown: &[Shown]) -> String {
             due(waiting),
             message.attempt().to_string(),
             waiting.last_error.as_ref().map_or("-".into(), |error| cell(error, 60)),
-            preview(shown.body()),
+            preview(shown),
         ]
     });
     table(["id", "state", "due", "attempt", "last error", "body"], rows)
 }
 
-fn preview(body: &[u8]) -> String {
-    str::from_utf8(bodies::start(body, 200)).map_or("(binary)".into(), |text| cell(text, 40))
+fn preview(shown: &Shown) -> String {
+    if let Some(decoded) = shown.decoded.as_ref().filter(|decoded| decoded.json().is_none()) {
+        return format!("(schema {})", decoded.id);
+    }
+    str::from_utf8(bodies::start(shown.body(), 200)).map_or("(binary)".into(), |text| cell(text, 40))
 }
 
 fn due(WaitingMessage { due_at, .. }: &WaitingMessage) -> String {

@@ -10,6 +10,7 @@ use windlass::dashboard::Dashboard;
 use windlass::overview::{Overview, QueueMetrics};
 use windlass::{Error, ErrorKind, Result};
 
+use super::args::registry::Registry;
 use super::args::{Metrics, Serve, variable};
 use super::status;
 use super::terminal::{Output, note, stop_signal};
@@ -17,10 +18,12 @@ use super::terminal::{Output, note, stop_signal};
 pub(crate) async fn dashboard(
     overview: Overview,
     Serve { queues, listen }: &Serve,
+    registry: &Registry,
     is_read_only: bool,
 ) -> Result<Output> {
     let dashboard = Dashboard::new(overview.clone()).read_only(is_read_only);
     let dashboard = variable("WINDLASS_DASHBOARD_TOKEN").into_iter().fold(dashboard, Dashboard::token);
+    let dashboard = registry.viewer()?.into_iter().fold(dashboard, Dashboard::record_viewer);
     dashboard
         .check(*listen)
         .map_err(|error| error.with_context("the token is in", "WINDLASS_DASHBOARD_TOKEN"))?;

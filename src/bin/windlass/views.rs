@@ -11,7 +11,7 @@ use windlass::dead_letters::{Breakdown, CauseGroup};
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 
-use super::bodies::{self, Plain, Shown};
+use super::bodies::{self, Decoded, Plain, Shown};
 use super::terminal::{Output, age, printable, shorten, table};
 
 /// The number of groups in a table.
@@ -70,7 +70,8 @@ pub(crate) fn peek<'a>(
             let value = to_json_value(value);
             [name.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
         });
-        let rows = Vec::from_iter(facts.into_iter().map(|(name, value)| [name.into(), value]).chain(headers));
+        let facts = facts.into_iter().chain(schema_facts(shown));
+        let rows = Vec::from_iter(facts.map(|(name, value)| [name.into(), value]).chain(headers));
         let is_long = |text: &String| text.chars().nth(max_header).is_some();
         let are_headers_cut =
             message.headers().iter().nth(max_headers).is_some() || rows.iter().flatten().any(is_long);
@@ -88,6 +89,19 @@ pub(crate) fn peek<'a>(
         text + "\n"
     });
     texts.collect::<Vec<_>>().join("\n")
+}
+
+fn schema_facts(shown: &Shown) -> impl Iterator<Item = (&'static str, String)> {
+    let body = shown.decoded.as_ref();
+    let key = shown.key.as_ref();
+    let facts = [
+        ("schema id", body.map(|body| body.id.to_string())),
+        ("not decoded", body.and_then(Decoded::fault).map(Into::into)),
+        ("key schema id", key.map(|key| key.id.to_string())),
+        ("key", key.and_then(Decoded::json).map(Into::into)),
+        ("key not decoded", key.and_then(Decoded::fault).map(Into::into)),
+    ];
+    facts.into_iter().filter_map(|(name, value)| Some((name, value?)))
 }
 
 pub(crate) fn breakdown(Breakdown { groups, summary, .. }: &Breakdown) -> Output {
@@ -192,6 +206,22 @@ pub(crate) fn content_to_json(shown: &Shown) -> Value {
             });
         }
         Some(Err(error)) => json["decompressed"] = json!({ "error": error }),
+        None => {}
+    }
+    for (name, decoded) in [("decoded", &shown.decoded), ("decoded_key", &shown.key)] {
+        if let Some(decoded) = decoded {
+            json[name] = decoded_to_json(decoded);
+        }
+    }
+    json
+}
+
+fn decoded_to_json(Decoded { id, result }: &Decoded) -> Value {
+    let mut json = json!({ "schema_id": id.to_string() });
+    match result.as_ref().map(|result| result.as_deref().map(serde_json::from_str)) {
+        Some(Ok(Ok(value))) => json["value"] = value,
+        Some(Ok(Err(error))) => json["error"] = format!("{error}; leave out `--json` to see it").into(),
+        Some(Err(error)) => json["error"] = error.as_str().into(),
         None => {}
     }
     json

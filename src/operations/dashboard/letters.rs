@@ -191,7 +191,7 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
         ("Attempts", letter.map(|letter| letter.attempts.to_string())),
         ("Dead-lettered", letter.map(|letter| ago(Some(letter.at), app.monitor.clock.wall()))),
     ];
-    Ok(render(&MessagePage::new(app.frame(), &selection.of_list(None), message, facts)))
+    Ok(render(&MessagePage::new(&app, &selection.of_list(None), message, facts).await))
 }
 
 impl Row {

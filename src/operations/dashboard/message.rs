@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use askama::Template;
 
+use super::App;
 use super::page::Frame;
 use super::selection::Selection;
 use super::text::{self, Body, number, start};
@@ -31,12 +32,13 @@ pub(super) struct MessagePage {
 
 impl MessagePage {
     /// `all` selects the list that has the message. `facts` describe its state.
-    pub(super) fn new(
-        frame: Frame,
+    pub(super) async fn new(
+        app: &App,
         all: &Selection,
         message: &Message,
         facts: impl IntoIterator<Item = (&'static str, Option<String>)>,
     ) -> Self {
+        let (decoded, key) = tokio::join!(app.records.body(message), app.records.key(message));
         let body = plain_body(message);
         let properties = [
             ("Content type", message.content_type().map(Into::into)),
@@ -44,6 +46,11 @@ impl MessagePage {
             ("Correlation id", message.correlation_property().map(Into::into)),
             ("Route", message.route().map(|route| format!("{} / {}", route.exchange, route.key))),
             ("Not decompressed", body.as_ref().err().map(ToString::to_string)),
+            ("Schema id", decoded.id.map(|id| id.to_string())),
+            ("Not decoded", decoded.fault()),
+            ("Key schema id", key.id.map(|id| id.to_string())),
+            ("Key", key.json().map(Into::into)),
+            ("Key not decoded", key.fault()),
         ];
         let facts = facts
             .into_iter()
@@ -52,7 +59,7 @@ impl MessagePage {
         let headers = message.headers().iter().take(MAX_HEADERS);
         let body = body.unwrap_or(Cow::Borrowed(message.body()));
         Self {
-            frame,
+            frame: app.frame(),
             selection: all.only(message),
             id: text::id(message, 200),
             facts: facts.collect(),
@@ -60,7 +67,7 @@ impl MessagePage {
                 .map(|(name, value)| (start(name, MAX_NAME), start(&text::header(value), MAX_VALUE)))
                 .collect(),
             more_headers: message.headers().iter().count().saturating_sub(MAX_HEADERS),
-            body: Body::new(&body),
+            body: Body::new(decoded.json().map_or(&body, str::as_bytes)),
             bytes: number(body.len() as u64),
         }
     }

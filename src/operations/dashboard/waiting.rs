@@ -14,6 +14,7 @@ use super::page::{Frame, Page, render};
 use super::queues::Cards;
 use super::selection::{List, ROWS, Selection};
 use super::text::{self, age, number, start};
+use crate::codec::SchemaId;
 use crate::codec::compression::plain_body_within;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::live::WaitingMessage;
@@ -113,7 +114,7 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
         (if *is_delayed { "Due" } else { "Ready" }, Some(due(waiting, app.monitor.clock.wall()))),
     ];
     let all = selection.of_list(Some(if *is_delayed { List::Delayed } else { List::Ready }));
-    Ok(render(&MessagePage::new(app.frame(), &all, message, facts)))
+    Ok(render(&MessagePage::new(&app, &all, message, facts).await))
 }
 
 fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTime) -> String {
@@ -126,6 +127,9 @@ fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTi
 /// Returns the start of the body on one line.
 fn preview(message: &Message) -> String {
     let Ok(body) = plain_body_within(message, 256 << 10) else { return "(compressed)".into() };
+    if let Some(id) = SchemaId::of(message) {
+        return format!("(schema {id}, {} bytes)", number(body.len() as u64));
+    }
     let shown = &body[..body.len().min(400)];
     match str::from_utf8(shown) {
         Err(error) if error.error_len().is_some() => format!("(binary, {} bytes)", number(body.len() as u64)),

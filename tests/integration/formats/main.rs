@@ -11,6 +11,8 @@ mod lookups;
 mod protobuf;
 mod server;
 mod settings;
+#[cfg(feature = "all")]
+mod tools;
 mod viewer;
 
 use std::fmt::Debug;

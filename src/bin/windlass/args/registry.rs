@@ -1,0 +1,88 @@
+//! The options for a schema registry.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use windlass::codec::{RecordViewer, SchemaRegistry};
+use windlass::{Error, ErrorKind, Result};
+
+use super::{has_password, variable};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Schema registry")]
+pub(crate) struct Registry {
+    /// The registry with which Avro and JSON Schema records are shown as JSON, without a password. Further headers are in
+    /// WINDLASS_REGISTRY_HEADERS, with `Name: value` on each line [default: WINDLASS_REGISTRY_URL]
+    #[arg(long, global = true, value_name = "URL")]
+    registry_url: Option<String>,
+
+    /// The schema context of the producers, such as .staging
+    #[arg(long, global = true, value_name = "NAME")]
+    registry_context: Option<String>,
+
+    /// A PEM file with further certificate authorities for the registry
+    #[arg(long, global = true, value_name = "FILE")]
+    registry_ca_file: Option<PathBuf>,
+
+    /// A PEM file with a client certificate for the registry
+    #[arg(long, global = true, value_name = "FILE")]
+    registry_certificate_file: Option<PathBuf>,
+
+    /// A PEM file with the key of that certificate
+    #[arg(long, global = true, value_name = "FILE")]
+    registry_key_file: Option<PathBuf>,
+}
+
+impl Registry {
+    /// Returns `None` if no registry is set.
+    pub(crate) fn viewer(&self) -> Result<Option<RecordViewer>> {
+        let Some(url) = self.url()? else { return Ok(None) };
+        let mut registry =
+            self.registry_context.iter().fold(SchemaRegistry::new(url), SchemaRegistry::context);
+        if let Some(file) = &self.registry_ca_file {
+            registry = registry.ca(read("--registry-ca-file", file)?);
+        }
+        match (&self.registry_certificate_file, &self.registry_key_file) {
+            (Some(certificate), Some(key)) => {
+                let certificate = read("--registry-certificate-file", certificate)?;
+                registry = registry.client_certificate(certificate, read("--registry-key-file", key)?);
+            }
+            (None, None) => {}
+            _ => return Err(invalid("pass both `--registry-certificate-file` and `--registry-key-file`")),
+        }
+        let headers = variable("WINDLASS_REGISTRY_HEADERS").unwrap_or_default();
+        for line in headers.lines().filter(|line| !line.trim().is_empty()) {
+            let text = "a line of WINDLASS_REGISTRY_HEADERS has no colon; write `Name: value`";
+            let (name, value) = line.split_once(':').ok_or_else(|| invalid(text))?;
+            registry = registry.header(name.trim(), value);
+        }
+        RecordViewer::new(&registry).map(Some)
+    }
+
+    fn url(&self) -> Result<Option<String>> {
+        if self.registry_url.as_deref().is_some_and(has_password) {
+            return Err(invalid(
+                "`--registry-url` contains a password, which other users of this machine can read; set the \
+                 environment variable WINDLASS_REGISTRY_URL instead",
+            ));
+        }
+        let url = self.registry_url.clone().or_else(|| variable("WINDLASS_REGISTRY_URL"));
+        let files = [&self.registry_ca_file, &self.registry_certificate_file, &self.registry_key_file];
+        if url.is_none() && (self.registry_context.is_some() || files.into_iter().any(Option::is_some)) {
+            return Err(invalid("the options for a schema registry need its URL; pass `--registry-url`"));
+        }
+        Ok(url)
+    }
+}
+
+/// The error does not quote the path, which may be a key that was passed by mistake.
+fn read(option: &str, file: &Path) -> Result<String> {
+    fs::read_to_string(file).map_err(|error| {
+        invalid(&format!("cannot read the file of `{option}`; check its path")).with_source(error)
+    })
+}
+
+fn invalid(text: &str) -> Error {
+    Error::new(ErrorKind::Invalid, "read options").with_message(text)
+}
