@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod apicurio;
 mod avro;
 mod consumers;
 mod contexts;
