@@ -41,6 +41,8 @@ pub use tower::{service, service_with};
 pub use crate::renamed::Policies;
 
 pub(crate) use context::{Origin, Stoppable};
+#[cfg(feature = "confluent-avro")]
+pub(crate) use decoder::DecodeAsync;
 pub(crate) use decoder::Decoder;
 pub(crate) use event::{Observer, Record, emit};
 #[cfg(feature = "json")]

@@ -35,6 +35,7 @@
 //! | [`Router::by_routing_key`] | the routing key or subject, also if the message has a `type`; on Kafka, the topic |
 //! | [`Router::by_header`], [`Router::by_field`] | a header, or a field of the JSON body |
 //! | [`Router::by_cloud_events`] | the `type` of a CloudEvent, whose `data` is the payload |
+//! | `Router::by_record_name` | the full name of an Avro record |
 //! | [`Router::by`] | the result of your function |
 //!
 //! With `by` and `by_*`, your rule comes first, and the published kind fills in if it finds none. In a new service, add
@@ -54,6 +55,8 @@
 mod cloud_events;
 mod envelope;
 mod kinds;
+#[cfg(feature = "confluent-avro")]
+mod record_name;
 mod route;
 mod rule;
 
@@ -87,6 +90,8 @@ use crate::queue::Queue;
 pub struct Router<S = (), O = ()> {
     state: S,
     rule: Arc<Rule>,
+    /// Fetches what the rule needs to read a message. Its errors count like those of a codec.
+    lookup: Option<Decoder<()>>,
     routes: Arc<Routes>,
     /// The call of each route from 1.
     calls: Vec<Box<dyn Call<O>>>,
@@ -153,6 +158,7 @@ impl<O> Router<(), O> {
             state: (),
             routes: Arc::new(Routes::new(Arc::<Rule>::clone(&rule))),
             rule,
+            lookup: None,
             calls: Vec::new(),
             fallback: None,
             envelope: None,
@@ -165,8 +171,8 @@ impl<O> Router<(), O> {
 impl<S, O> Router<S, O> {
     /// Sets the state for the routes that follow. A function that has it as its first argument gets a clone with each call.
     pub fn with_state<State: Clone>(self, state: State) -> Router<State, O> {
-        let Self { rule, routes, calls, fallback, envelope, unknown, ignore, .. } = self;
-        Router { state, rule, routes, calls, fallback, envelope, unknown, ignore }
+        let Self { rule, lookup, routes, calls, fallback, envelope, unknown, ignore, .. } = self;
+        Router { state, rule, lookup, routes, calls, fallback, envelope, unknown, ignore }
     }
 
     /// Adds the handler for a kind with a JSON payload. A consumer refuses to start if a kind has two, or is a pattern
@@ -285,6 +291,9 @@ impl<S, O> Router<S, O> {
     async fn find_and_call(&self, context: Context) -> Result<O, HandlerError> {
         context.set_handled(false);
         let message = context.message();
+        if let Some(lookup) = &self.lookup {
+            lookup.decode(message).await?;
+        }
         let kind = match self.rule.choose(&self.routes, message, self.rule.read(message)) {
             Choice::Route(route) => return self.call(route, context).await,
             // A batch has the kind of its first message, and the others may have a route.

@@ -5,6 +5,7 @@ use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Track};
 
 use super::compression::{self, plain_body};
+use super::schema_id::SPRING_BATCH;
 use super::{Codec, Json};
 use crate::error::BoxError;
 use crate::message::Message;
@@ -60,7 +61,7 @@ pub(crate) fn json_of(message: &Message) -> Result<Cow<'_, [u8]>, BoxError> {
 
 /// Returns an error if the body has several messages, each after its length.
 pub(crate) fn refuse_spring_batch(message: &Message) -> Result<(), BoxError> {
-    match message.headers().get("springBatchFormat") {
+    match message.headers().get(SPRING_BATCH) {
         Some(_) => {
             Err("the body is a batch from Spring's `BatchingRabbitTemplate`, which windlass does not split; \
                         publish with a plain `RabbitTemplate`"

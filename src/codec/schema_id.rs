@@ -14,6 +14,9 @@ pub(super) const KEY_HEADER: &str = "__key_schema_id";
 /// The header with the key of a Kafka record.
 pub(super) const KEY: &str = "windlass-key";
 
+/// The header of a batch from Spring AMQP. Its body starts with a length, which looks like an id.
+pub(super) const SPRING_BATCH: &str = "springBatchFormat";
+
 /// The version bytes before a number of 4 bytes, and before a GUID of 16.
 pub(super) const NUMBER: u8 = 0;
 const GUID: u8 = 1;
@@ -41,7 +44,7 @@ impl SchemaId {
     /// Returns the id in the header `__value_schema_id`, or else at the start of the decompressed body.
     pub fn of(message: &Message) -> Option<Self> {
         match message.headers().get(VALUE_HEADER) {
-            _ if message.is_tombstone() => None,
+            _ if message.is_tombstone() || message.headers().get(SPRING_BATCH).is_some() => None,
             Some(header) => Self::in_header(header),
             None => Some(Self::split(&plain_body(message).ok()?)?.0),
         }

@@ -45,7 +45,7 @@ impl<'a> Reading<'a> {
     }
 
     /// Takes the error of a rule that looks into the body.
-    fn without_json(message: &Message, error: BoxError) -> Self {
+    pub(super) fn of_other_format(message: &Message, error: BoxError) -> Self {
         if plain_body(message).is_ok() { Self::Missing(error) } else { Self::Unreadable(error) }
     }
 }
@@ -148,11 +148,11 @@ pub(super) fn of_function(message: &Message, function: impl FnOnce() -> Option<S
 }
 
 pub(super) fn of_cloud_event(message: &Message) -> Reading<'_> {
-    cloud_events::kind(message).map_or_else(|error| Reading::without_json(message, error), Reading::of)
+    cloud_events::kind(message).map_or_else(|error| Reading::of_other_format(message, error), Reading::of)
 }
 
 pub(super) fn of_field(message: &Message, path: &str) -> Reading<'static> {
-    read_field(message, path).unwrap_or_else(|error| Reading::without_json(message, error))
+    read_field(message, path).unwrap_or_else(|error| Reading::of_other_format(message, error))
 }
 
 fn read_field(message: &Message, path: &str) -> Result<Reading<'static>, BoxError> {

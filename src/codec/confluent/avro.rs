@@ -100,7 +100,8 @@ use crate::message::Message;
 /// # Several kinds of records in a topic
 ///
 /// A struct reads any record whose fields fit, so it can take a cancelled order for a new one. To prevent that, call
-/// [`require_name`](Self::require_name), or use an enum whose variants are named after the records:
+/// [`require_name`](Self::require_name), route [by the name](crate::Router::by_record_name), or use an enum whose
+/// variants are named after the records:
 ///
 /// ```
 /// #[derive(serde::Serialize, serde::Deserialize)]
@@ -189,6 +190,16 @@ impl ConfluentAvro {
         let frame = Frame::read(message).map_err(frame::invalid)?;
         let types = self.cache.fetch(frame.id).await?;
         Ok(name_of(&types, frame.payload()).map_err(frame::invalid)?.map(str::to_owned))
+    }
+
+    /// Like [`record_name`](Self::record_name), but fails if the schema has not been fetched.
+    pub(crate) fn known_record_name(&self, message: &Message) -> Result<Option<String>, BoxError> {
+        if message.is_tombstone() {
+            return Ok(None);
+        }
+        let frame = Frame::read(message)?;
+        let types = self.cache.get(frame.id)?;
+        Ok(name_of(&types, frame.payload())?.map(str::to_owned))
     }
 
     /// Decodes the Kafka key of a message, with the schema that the key names. For a tombstone, it tells what was deleted.

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use crate::codec::compression;
 use crate::codec::schema_id::{KEY, KEY_HEADER, NUMBER, SchemaId, VALUE_HEADER};
+use crate::codec::{compression, refuse_spring_batch};
 use crate::error::{BoxError, Error, ErrorKind};
 use crate::message::{HeaderValue, Message};
 
@@ -19,6 +19,7 @@ pub(super) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     pub(super) fn read(message: &'a Message) -> Result<Self, BoxError> {
+        refuse_spring_batch(message)?;
         Self::split(message, "body", compression::plain_body(message)?, VALUE_HEADER)
     }
 

@@ -100,6 +100,7 @@ async fn a_batch_from_spring_is_named_and_never_ignored() {
     broker.create_queue("orders").await.unwrap();
     replay(&foreign, &captured("spring", "batch"), "", "orders").await;
     let batch = ack_next(&broker, "orders").await;
+    assert_eq!(windlass::codec::SchemaId::of(&batch), None);
     for router in [router("spring"), Router::by_header("__TypeId__").route("other", created)] {
         let error = call(router, batch.clone()).await;
         assert!(error.contains("`BatchingRabbitTemplate`") && !error.contains("Registry"), "{error}");

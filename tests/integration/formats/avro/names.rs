@@ -1,10 +1,15 @@
 //! Records that differ only in their names.
 
+use std::sync::mpsc;
+
 use serde_json::{Value, json};
 use windlass::codec::{Codec, ConfluentProtobuf};
+use windlass::memory::MemoryBroker;
+use windlass::{Context, HandlerError, Message, QueueConsumer, Router};
 
 use super::{payloads, publisher, read, record_of};
-use crate::server::Server;
+use crate::server::{Server, failure};
+use crate::support::until;
 use crate::{assert_invalid, decode, framed, record, tombstone};
 
 payloads! { struct OrderCreated { id: i64 } }
@@ -56,4 +61,39 @@ async fn the_name_of_a_record_chooses_the_variant() {
     }
     assert_eq!(read::<Event>(&event("shop.OrderCancelled"), &[2]).await.unwrap(), Event::Cancelled { id: 1 });
     assert_invalid(read::<Event>(&event("other.OrderCancelled"), &[2]).await, "unknown variant");
+}
+
+#[tokio::test]
+async fn a_router_waits_for_the_registry_and_chooses_by_the_name_of_the_record() {
+    async fn created(
+        calls: mpsc::Sender<(i64, u32)>,
+        order: OrderCreated,
+        context: Context,
+    ) -> Result<(), HandlerError> {
+        calls.send((order.id, context.attempt())).map_err(HandlerError::terminal)
+    }
+    let server = Server::start().await;
+    let queue = MemoryBroker::new().queue("orders");
+    let created_id = server.add("created", &event("shop.OrderCreated"));
+    let cancelled_id = server.add("cancelled", &event("shop.OrderCancelled"));
+    queue.publish(framed(created_id, &[2]).with_kind("noise"));
+    queue.publish(framed(cancelled_id, &[4]).with_kind("shop.OrderCreated"));
+    queue.publish(tombstone());
+    queue.publish(Message::new(r#"{"id": 3}"#).with_kind("as JSON"));
+
+    server.state().reply = Some(failure(50001, "down"));
+    let avro = server.avro();
+    let (sender, calls) = mpsc::channel();
+    let router = Router::by_record_name(&avro)
+        .with_state(sender)
+        .route_with_codec("shop.OrderCreated", avro, created)
+        .route("as JSON", created)
+        .ignore_unknown();
+    let consumer = QueueConsumer::new(queue.source(), router).start().unwrap();
+    until("the records wait", async || consumer.stats().requeued >= 2 && queue.acked() == 1).await;
+
+    server.state().reply = None;
+    until("the records are done", async || queue.acked() == 3).await;
+    assert_eq!(Vec::from_iter(calls.try_iter()), [(3, 1), (1, 1)]);
+    assert_eq!(queue.dead_letters().len(), 1);
 }

@@ -1,0 +1,56 @@
+//! Takes the kind from the name of an Avro record, for which its schema must be fetched first.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::Router;
+use super::kinds::Reading;
+use crate::codec::{ConfluentAvro, SchemaId};
+use crate::error::BoxError;
+use crate::handler::{DecodeAsync, Decoder};
+use crate::message::Message;
+
+impl<O> Router<(), O> {
+    /// Creates a router that takes the kind from the full name of an Avro record. Needs the feature `confluent-avro`.
+    ///
+    /// Its kinds are [strict](Self::strict_kinds). A tombstone has no name, so it goes to the [fallback](Self::fallback).
+    /// While the registry is down, records with a new schema are postponed.
+    ///
+    /// ```
+    /// # use windlass::{Context, HandlerError, Router};
+    /// # async fn created(_: u64, _: Context) -> Result<(), HandlerError> { Ok(()) }
+    /// # fn example(avro: windlass::codec::ConfluentAvro) {
+    /// let router = Router::by_record_name(&avro).route_with_codec("shop.OrderCreated", avro.clone(), created);
+    /// # }
+    /// ```
+    pub fn by_record_name(codec: &ConfluentAvro) -> Self {
+        let lookup = Decoder::Waiting(Arc::new(SchemaLookup(codec.clone())), None);
+        let codec = codec.clone();
+        // Only strict kinds keep `windlass-kind` from choosing the route before the schema is there.
+        Self { lookup: Some(lookup), ..Self::finding(move |message| read(&codec, message)) }.strict_kinds()
+    }
+}
+
+fn read(codec: &ConfluentAvro, message: &Message) -> Reading<'static> {
+    const NO_NAME: &str = "the message is a tombstone or no Avro record, so it has no name; add a `fallback`";
+    match codec.known_record_name(message) {
+        Ok(Some(name)) => Reading::Kind(name.into()),
+        Ok(None) => Reading::Missing(NO_NAME.into()),
+        Err(error) if SchemaId::of(message).is_some() => Reading::Unreadable(error),
+        Err(error) => Reading::of_other_format(message, error),
+    }
+}
+
+struct SchemaLookup(ConfluentAvro);
+
+impl DecodeAsync<()> for SchemaLookup {
+    fn start<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(async move {
+            if SchemaId::of(message).is_some() {
+                self.0.record_name(message).await?;
+            }
+            Ok(())
+        })
+    }
+}
