@@ -53,7 +53,8 @@ impl SchemaId {
     /// Returns the id in the header `__key_schema_id`, or else at the start of the Kafka key.
     pub fn of_key(message: &Message) -> Option<Self> {
         let key = message.headers().get(KEY)?;
-        Self::in_header(message.headers().get(KEY_HEADER).unwrap_or(key))
+        // Ids start at 1, and a small number from Kafka's `LongSerializer` starts with five zeros.
+        Self::in_header(message.headers().get(KEY_HEADER).unwrap_or(key)).filter(|id| *id != Self::Number(0))
     }
 
     fn in_header(header: &HeaderValue) -> Option<Self> {

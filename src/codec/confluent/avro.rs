@@ -88,9 +88,10 @@ use crate::message::Message;
 ///
 /// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep.
 ///
-/// A fraction is rounded to the precision of a float or a decimal, and a time is rounded down to its unit. Any other value
-/// that a type cannot hold is an error. Inside an untagged enum, use numbers for all dates and times or for none, and likewise
-/// for decimals. With `flatten`, `tag` and `untagged`, a record may be read several times, so a plain struct is faster.
+/// A float is rounded to the precision of a narrower float or a decimal, a decimal to that of a float, and a time down to its
+/// unit. Any other value that a type cannot hold is an error, except that `serde_json::Value` turns NaN and infinity into null.
+/// Inside an untagged enum, use numbers for all dates and times or for none, and likewise for decimals. With `flatten`, `tag`
+/// and `untagged`, a record may be read several times, so a plain struct is faster.
 ///
 /// # Debezium and Kafka Connect
 ///
@@ -119,7 +120,8 @@ use crate::message::Message;
 /// than all others, or it is an error.
 ///
 /// An untagged enum reads the first variant whose fields fit, because serde does not show it the name of the branch. So if
-/// two records have the same fields, use an enum without `#[serde(untagged)]`.
+/// two records have the same fields, use an enum without `#[serde(untagged)]`. Such an enum cannot be read inside `flatten`
+/// or a tagged enum, which hide the name, too.
 ///
 /// # When the schema changes
 ///

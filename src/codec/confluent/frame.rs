@@ -27,7 +27,10 @@ impl<'a> Frame<'a> {
     pub(super) fn read_key(message: &'a Message) -> Result<Self, BoxError> {
         let key = message.headers().get(KEY).and_then(HeaderValue::as_bytes);
         let key = key.ok_or("the record has no key; check that its producer sets one")?;
-        Self::split(message, "key", key.into(), KEY_HEADER)
+        let frame = Self::split(message, "key", key.into(), KEY_HEADER)?;
+        SchemaId::of_key(message)
+            .ok_or("the key names no schema, and may be a plain number; check its serializer")?;
+        Ok(frame)
     }
 
     fn split(message: &'a Message, part: &str, body: Cow<'a, [u8]>, header: &str) -> Result<Self, BoxError> {

@@ -44,15 +44,25 @@ pub(super) struct Decoder<'a> {
     forms: Forms,
     /// The offers of each read with default forms that has failed.
     failures: Vec<Vec<Offer>>,
+    /// The refusals of the last read.
+    refusals: Vec<Refusal>,
 }
 
 impl<'a> Decoder<'a> {
     pub(super) fn new(types: &'a Types, bytes: &'a [u8]) -> Self {
-        Self { types, bytes, closed_enums: Vec::new(), forms: Forms::new(COMMON[0]), failures: Vec::new() }
+        Self {
+            types,
+            bytes,
+            closed_enums: Vec::new(),
+            forms: Forms::new(COMMON[0]),
+            failures: Vec::new(),
+            refusals: Vec::new(),
+        }
     }
 
     pub(super) fn decode<T: Serialize + DeserializeOwned>(mut self) -> Result<T> {
         let value = self.search()?;
+        let value = self.recover_dropped(value)?;
         self.correct_bytes(value)
     }
 
@@ -98,30 +108,59 @@ impl<'a> Decoder<'a> {
                 Ok(value) => return Ok(value),
                 Err(mismatch) => mismatch,
             };
-            let change = mismatch.refusal.as_deref().and_then(|refusal| {
-                let offer = self.refused_offer::<T>(refusal)?;
-                Some((offer.path, offer.next_form(&refusal.expected)?))
-            });
-            let Some((path, form)) = change else { return Err(mismatch) };
-            self.forms.chosen.insert(path, form);
+            if !mismatch.refusal.as_deref().is_some_and(|refusal| self.change_form::<T>(refusal)) {
+                return Err(mismatch);
+            }
             check_count(self.forms.chosen.len())?;
         }
     }
 
+    /// Reads again if serde has hidden a refusal, by taking `None` for an optional `flatten` or by trying a later variant.
+    /// Returns the result that keeps the most values.
+    fn recover_dropped<T: Serialize + DeserializeOwned>(&mut self, first: T) -> Result<T> {
+        if self.refusals.is_empty() || !self.forms.offers.iter().any(|offer| offer.is_buffered) {
+            return Ok(first);
+        }
+        let mut most = count_scalars(&first);
+        let mut best = (first, mem::replace(&mut self.forms, Forms::new(NUMERIC_TIMES)));
+        loop {
+            if let Ok(value) = self.read()
+                && count_scalars(&value) > most
+            {
+                most = count_scalars(&value);
+                best = (value, self.forms.clone());
+            }
+            if !mem::take(&mut self.refusals).iter().any(|refusal| self.change_form::<T>(refusal)) {
+                self.forms = best.1;
+                return Ok(best.0);
+            }
+            check_count(self.forms.chosen.len())?;
+        }
+    }
+
+    /// Chooses the next form for the field that a type has refused. Returns false if there is none.
+    fn change_form<T: DeserializeOwned>(&mut self, refusal: &Refusal) -> bool {
+        let Some(offer) = self.refused_offer::<T>(refusal) else { return false };
+        let Some(form) = offer.next_form(&refusal.expected) else { return false };
+        self.forms.chosen.insert(offer.path, form);
+        true
+    }
+
     /// Finds the offer that a type has refused. The error has only its value, which several fields can share.
     fn refused_offer<T: DeserializeOwned>(&mut self, refusal: &Refusal) -> Option<Offer> {
-        let mut offers = mem::take(&mut self.forms.offers);
-        offers.retain(|offer| offer.value == refusal.value && offer.next_form(&refusal.expected).is_some());
-        let mut offers = one_for_each_path(offers);
+        let fits =
+            |offer: &&Offer| offer.value == refusal.value && offer.next_form(&refusal.expected).is_some();
+        let mut offers = one_for_each_path(self.forms.offers.iter().filter(fits).cloned().collect());
         if offers.len() <= 1 {
             return offers.pop();
         }
-        let marker = self.read_with_markers::<T>(&offers).err()?.refusal?.value?;
-        offers
-            .into_iter()
-            .enumerate()
-            .find(|(index, offer)| offer.marker(*index) == marker)
-            .map(|(_, offer)| offer)
+        // Only the refusals of this read matter.
+        drop(self.read_with_markers::<T>(&offers));
+        let mut markers = self.refusals.iter().rev().filter(|again| again.expected == refusal.expected);
+        let index = markers.find_map(|again| {
+            offers.iter().enumerate().position(|(index, offer)| again.value == Some(offer.marker(index)))
+        })?;
+        Some(offers.swap_remove(index))
     }
 
     /// Reads again if a type such as `Bytes` has taken the text of a decimal or a UUID for its bytes. That causes no
@@ -167,8 +206,9 @@ impl<'a> Decoder<'a> {
         loop {
             let known = self.closed_enums.len();
             self.forms.offers.clear();
-            let result =
-                Input::new(self.types, self.bytes, &mut self.closed_enums, &mut self.forms).read(PhantomData);
+            let input = Input::new(self.types, self.bytes, &mut self.closed_enums, &mut self.forms);
+            let (result, refusals) = Refusal::during(|| input.read(PhantomData));
+            self.refusals = refusals;
             if result.is_ok() || self.closed_enums.len() == known {
                 return result;
             }
@@ -189,6 +229,11 @@ fn check_count(fields: usize) -> Result<()> {
     Err(Mismatch::new(format_args!(
         "more than {MAX_FIELDS} fields inside `flatten` or a tagged enum need a conversion; use a plain struct"
     )))
+}
+
+/// A type that refuses to be serialized counts 0, so its first result stays.
+fn count_scalars<T: Serialize>(payload: &T) -> usize {
+    to_value(payload).map_or(0, |value| value.count_scalars())
 }
 
 /// Returns the byte strings of a payload in order. A type that refuses to be serialized shows none.

@@ -99,6 +99,7 @@ impl Defaults {
 }
 
 /// The forms for one read of a body, and the values that were offered in it.
+#[derive(Clone)]
 pub(super) struct Forms {
     pub(super) defaults: Defaults,
     pub(super) chosen: HashMap<Path, Form>,

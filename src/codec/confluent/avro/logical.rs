@@ -39,6 +39,10 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const SECOND: i128 = 1_000_000_000;
 const DAY: i128 = 86_400 * SECOND;
 
+/// The numbers with which Debezium writes PostgreSQL's `infinity` and `-infinity`. As nanoseconds, they would be real dates.
+/// See <https://github.com/debezium/debezium/pull/7382>.
+const INFINITIES: [i64; 4] = [i64::MAX, i64::MIN, 9_223_372_036_825_200_000, -9_223_372_036_832_400_000];
+
 impl Logical {
     pub(super) fn is_decimal(self) -> bool {
         matches!(self, Self::Decimal { .. } | Self::BigDecimal | Self::VariableScaleDecimal)
@@ -57,6 +61,7 @@ impl Logical {
                 at(nanos).filter(|at| at.date() == EPOCH.date()).map(|at| at.time().to_string())
             }
             Self::Timestamp { nanos } => Some(format!("{}Z", at(nanos)?)),
+            Self::LocalTimestamp { .. } if INFINITIES.contains(&number) => None,
             Self::LocalTimestamp { nanos } => Some(at(nanos)?.to_string()),
             _ => None,
         }

@@ -1,5 +1,6 @@
 //! The error for a value that does not fit its Avro type, with the path to its field.
 
+use std::cell::RefCell;
 use std::fmt;
 
 use serde::de::{Expected, Unexpected};
@@ -19,6 +20,31 @@ pub(super) struct Mismatch {
 pub(super) struct Refusal {
     pub(super) value: Option<Scalar>,
     pub(super) expected: String,
+}
+
+/// The number of refusals that one read keeps. Each item of an array can add some.
+const MAX_REFUSALS: usize = 256;
+
+thread_local! {
+    /// serde creates errors without the deserializer, so they can be seen only here.
+    static REFUSALS: RefCell<Vec<Refusal>> = const { RefCell::new(Vec::new()) };
+}
+
+impl Refusal {
+    /// Returns the result of `read` with its refusals, including those that serde hides to try another variant or `None`.
+    pub(super) fn during<T>(read: impl FnOnce() -> T) -> (T, Vec<Self>) {
+        REFUSALS.with_borrow_mut(Vec::clear);
+        let result = read();
+        (result, REFUSALS.take())
+    }
+
+    fn record(&self) {
+        REFUSALS.with_borrow_mut(|all| {
+            if all.len() < MAX_REFUSALS {
+                all.push(self.clone());
+            }
+        });
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -69,8 +95,12 @@ impl serde::de::Error for Mismatch {
             Unexpected::Str(text) => Some(Scalar::Text(text.into())),
             _ => None,
         };
-        let refusal = Some(Box::new(Refusal { value, expected: expected.to_string() }));
-        Self { refusal, ..Self::new(format_args!("invalid type: {found}, expected {expected}")) }
+        let refusal = Box::new(Refusal { value, expected: expected.to_string() });
+        refusal.record();
+        Self {
+            refusal: Some(refusal),
+            ..Self::new(format_args!("invalid type: {found}, expected {expected}"))
+        }
     }
 
     fn custom<T: fmt::Display>(text: T) -> Self {

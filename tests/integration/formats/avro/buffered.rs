@@ -63,3 +63,21 @@ async fn a_decimal_that_its_type_cannot_hold_is_invalid() {
     assert_invalid(read::<Flat<Two<f64, f64>>>(&schema, &body).await, "f64");
     assert_invalid(read::<Flat<Two<i64, i32>>>(&schema, &body).await, "`0.5`, expected i32");
 }
+
+/// serde hides the error of an optional `flatten`, and that of a variant.
+#[tokio::test]
+async fn the_form_of_a_value_does_not_make_serde_drop_it() {
+    payloads! {
+        #[serde(untagged)]
+        enum Detail { Full(Two<i64, String>), Short(One<i64>) }
+        #[serde(untagged)]
+        enum Either { Text(String), Number(i64) }
+    }
+    let day = "1970-01-02".to_owned();
+    let date = logical("int", "date");
+    let optional = read::<Flat<Option<Two<String, f64>>>>(&pair(date.clone(), decimal(2)), &[2, 2, 49]).await;
+    assert_eq!(optional.unwrap().inner, Some(Two { v: day.clone(), w: 0.49 }));
+    let detail = read::<Detail>(&pair(date.clone(), date.clone()), &[2, 2]).await;
+    assert_eq!(detail.unwrap(), Detail::Full(Two { v: 1, w: day }));
+    assert_eq!(read::<Either>(&date, &[2]).await.unwrap(), Either::Number(1));
+}

@@ -3,7 +3,7 @@
 use chrono::{DateTime, NaiveDateTime, Utc};
 use serde_json::{Value, json};
 
-use super::{Flat, One, Two, assert_round_trip, payloads, read, record_of};
+use super::{Flat, One, Two, assert_round_trip, payloads, read, record_of, write};
 use crate::assert_invalid;
 
 fn connect(of: &str, name: &str) -> Value {
@@ -74,4 +74,13 @@ async fn a_change_event_is_read_by_its_operation() {
     let change = Change::U { before: Two { v: 1, w: "0.49".into() }, after: Two { v: at, w: 0.49 } };
     assert_round_trip(&record_of("Envelope", &fields), change, &[2, 2, 4, 2, 49, 2, 2, 4, 2, 49, 2, b'u'])
         .await;
+}
+
+#[tokio::test]
+async fn infinity_is_no_date() {
+    let schema = connect("long", "io.debezium.time.NanoTimestamp");
+    for infinity in [i64::MAX, i64::MIN, 9_223_372_036_825_200_000, -9_223_372_036_832_400_000] {
+        let body = write(&schema, infinity).await.unwrap();
+        assert_invalid(read::<NaiveDateTime>(&schema, &body).await, "out of range");
+    }
 }
