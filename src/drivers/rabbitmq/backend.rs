@@ -19,7 +19,7 @@ use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Pu
 use crate::drivers::contract::driver::BuiltinDriver;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
 use crate::drivers::rabbitmq_rules::{Wait, refuse_reserved_name};
-use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::queue::{dead_letter_queue, missing_exchange};
 use crate::source::{MessageSource, SourceOptions};
@@ -64,7 +64,7 @@ impl RabbitBackend {
         let address =
             QueueAddress { virtual_host: &self.client.virtual_host(), queue, version: profile.version };
         if let Some(text) = profile.declaration.and_then(|found| found.default_limit_warning(address)) {
-            tracing::warn!(target: LOG, queue, "{text}");
+            tracing::warn!(target: LOG, queue, "{}", Escaped(&text));
         }
         Ok(())
     }

@@ -34,11 +34,15 @@ async fn the_changes_from_debezium_reach_their_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_letter_from_spring_has_its_cause() {
-    let broker = Kafka::shared().await.queue("spring", 1).await;
-    send("spring.dlq", Some("{}"), header("kafka_dlt-exception-message", "declined")).await;
-    let letters = DeadLetters::new(&broker, "spring").list().await.unwrap();
+async fn a_dead_letter_from_spring_has_its_cause_and_is_redriven() {
+    let broker = Kafka::shared().await.queue("dlt", 1).await;
+    send("dlt.dlt.dlq", Some("{}"), header("kafka_dlt-exception-message", "declined")).await;
+    let letters = DeadLetters::new(&broker, "dlt").list().await.unwrap();
     assert_eq!(DeadLetter::of(&letters[0]).unwrap().cause.to_string(), "exception: declined");
+
+    assert_eq!(DeadLetters::new(&broker, "dlt").include_unknown_origin().redrive().await.unwrap().done, 1);
+    let message = ack_all(&broker.source("dlt").await.unwrap(), 1).await.remove(0);
+    assert_eq!((&message.body()[..], DeadLetter::of(&message)), (&b"{}"[..], None));
 }
 
 /// With `panic = "abort"`, even a panic that is caught ends the process.
