@@ -18,7 +18,7 @@ use super::api::{Api, Consumer, OWNER, Stream};
 use super::message::Block;
 use super::names::{self, CLAIMANT};
 use super::queues::lost;
-use crate::clock::{Clock, SystemClock};
+use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
 
 /// The sequences of a claimed queue are above this one, so a publisher recognizes such a queue by its confirmation.
@@ -33,6 +33,12 @@ pub(super) const CHECK_LIMIT: Duration = Duration::from_secs(2);
 /// The start of the name under which a process holds a claim while it deletes the stream, and the lease for that.
 const REMOVER: &str = "remover-";
 pub(super) const REMOVAL_LEASE: Duration = Duration::from_secs(5);
+
+/// The time limit for a lease to end after the consumer of its owner, or for a new owner to create that consumer.
+const ENDING_LIMIT: Duration = Duration::from_secs(2);
+
+/// The pause before a lease is tried again.
+pub(super) const PAUSE: Duration = Duration::from_millis(25);
 
 /// Returns the first sequence of a new stream. It grows with the time, so that no ack and no confirmation of an earlier
 /// stream is taken for one of this stream.
@@ -60,8 +66,28 @@ pub(super) fn owned_config(name: &str, filter: String, owner: &str, lease: Durat
 
 /// Creates the lease for a consumer, unless it has one. Returns its owner, or `None` if the stream has just been deleted.
 ///
-/// The filter also keeps delayed messages and parts in the stream, because no other consumer has an interest in them.
+/// The server deletes each inactive consumer after a random delay. So the lease of a crashed owner can outlast its other
+/// consumer. Its queue already counts as missing then, so this waits for the lease to end.
 pub(super) async fn take_lease(
+    api: Api<'_>,
+    stream: &str,
+    consumer: &str,
+    owner: &str,
+    lease: Duration,
+) -> Result<Option<String>> {
+    let end = after(SystemClock.now(), ENDING_LIMIT);
+    loop {
+        let holder = create_lease(api, stream, consumer, owner, lease).await?;
+        let is_other = holder.as_deref().is_some_and(|holder| holder != owner && !is_remover(holder));
+        if !is_other || SystemClock.now() >= end || owner_of(api, stream, consumer).await? == holder {
+            return Ok(holder);
+        }
+        SystemClock.sleep(PAUSE).await;
+    }
+}
+
+/// The filter also keeps delayed messages and parts in the stream, because no other consumer has an interest in them.
+async fn create_lease(
     api: Api<'_>,
     stream: &str,
     consumer: &str,

@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::claims::{self, REMOVAL_LEASE, live_reader, owned_config, owner_of};
+use super::claims::{self, PAUSE, REMOVAL_LEASE, live_reader, owned_config, owner_of};
 use super::connection::{LIMIT, Session};
 use super::errors::unready;
 use super::names::{self, Address};
@@ -26,9 +26,6 @@ use crate::drivers::exclusive::{Ownership, Registry};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const SWEEP: &str = "remove expired queues";
-
-/// The pause before a claim is tried again, while another process removes its stream.
-const PAUSE: Duration = Duration::from_millis(25);
 
 pub(super) struct NatsRegistry {
     connection: Arc<Reconnecting<Session>>,

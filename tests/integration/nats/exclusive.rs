@@ -319,3 +319,21 @@ async fn a_claim_has_one_owner_in_a_cluster() {
         claim_while_publishing(&brokers[0], &brokers[1], &name).await;
     }
 }
+
+/// The server deletes each consumer of a crashed owner after a random delay, so the lease can outlast the other one.
+#[tokio::test]
+async fn a_queue_that_counts_as_missing_can_be_claimed_while_its_lease_is_ending() {
+    let nats = Nats::start().await;
+    let plain = nats.plain().await;
+    let broker = nats.broker().await;
+    plain
+        .add_stream("ending", json!({ "subjects": ["windlass-claim.ending"], "retention": "interest" }))
+        .await;
+    let lease = json!({ "inactive_threshold": 300_000_000, "metadata": { "windlass_owner": "crashed" } });
+    plain.add_consumer("ending", "windlass-claim-lease", lease).await;
+    assert_eq!(broker.stats("ending").await.unwrap_err().kind(), ErrorKind::NotFound);
+
+    let owner = broker.claim("ending").await.unwrap();
+    broker.publish("ending", "new").await.unwrap();
+    assert_eq!(ack_next(&owner).await.body(), "new");
+}
