@@ -206,7 +206,7 @@ impl<S, O> Router<S, O> {
         let Some(kind) = queue.queue_kind() else {
             let text =
                 format!("the typed queue {:?} has no kind for its route; add `with_kind`", queue.name());
-            Arc::make_mut(&mut self.routes).set_mistake(text);
+            Arc::make_mut(&mut self.routes).missing_kind = Some(text);
             return self;
         };
         self.route_with_codec(kind, queue.clone(), handler)
@@ -269,6 +269,9 @@ impl<S, O> Router<S, O> {
     ) -> Self {
         let routes = Arc::make_mut(&mut self.routes);
         let handler = handler.into_handler(&self.state);
+        if let Some(text) = handler.routes().and_then(|nested| nested.missing_kind.clone()) {
+            routes.missing_kind = Some(text);
+        }
         match kind {
             Some(kind) => {
                 routes.add(kind.into(), handler.handler_name());

@@ -66,4 +66,8 @@ impl<T, C: Codec<T>> Codec<T> for Decompress<C> {
         let plain = self.plain(message)?;
         self.codec.decode_async(&plain).await
     }
+
+    fn queue_kind(&self) -> Option<&'static str> {
+        self.codec.queue_kind()
+    }
 }

@@ -109,6 +109,10 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
         let plain = self.plain(message)?;
         self.codec.decode_async(&plain).await
     }
+
+    fn queue_kind(&self) -> Option<&'static str> {
+        self.codec.queue_kind()
+    }
 }
 
 /// Returns the compression of the body. `None` for labels without compression, such as `identity` and `utf-8`.

@@ -37,6 +37,10 @@ impl<T, C: Codec<T>> Codec<Option<T>> for Optional<C> {
     async fn decode_async(&self, message: &Message) -> Result<Option<T>, BoxError> {
         if message.is_tombstone() { Ok(None) } else { self.0.decode_async(message).await.map(Some) }
     }
+
+    fn queue_kind(&self) -> Option<&'static str> {
+        self.0.queue_kind()
+    }
 }
 
 pub(super) fn tombstone() -> Message {

@@ -46,6 +46,8 @@ pub struct Routes {
     handlers: Vec<Option<Arc<str>>>,
     /// The reason why a consumer must not start.
     mistake: Option<String>,
+    /// The reason for a typed queue without a kind. Unlike `mistake`, it also comes from nested routers.
+    pub(crate) missing_kind: Option<String>,
 }
 
 /// The route that a consumer has found, so that the router need not search again.
@@ -58,7 +60,14 @@ pub(crate) struct Found(#[cfg_attr(not(feature = "json"), allow(dead_code))] Non
 #[cfg(feature = "json")]
 impl Routes {
     pub(crate) fn new(rule: Arc<dyn FindRoute>) -> Self {
-        Self { rule, numbers: FxHashMap::default(), kinds: Vec::new(), handlers: vec![None], mistake: None }
+        Self {
+            rule,
+            numbers: FxHashMap::default(),
+            kinds: Vec::new(),
+            handlers: vec![None],
+            mistake: None,
+            missing_kind: None,
+        }
     }
 
     pub(crate) fn add(&mut self, kind: Arc<str>, handler: &str) {
@@ -79,10 +88,6 @@ impl Routes {
         self.handlers[Self::OTHER] = Some(handler.into());
     }
 
-    pub(crate) fn set_mistake(&mut self, text: String) {
-        self.mistake = Some(text);
-    }
-
     /// Returns the route of a kind, if it has one.
     #[inline]
     pub(crate) fn number(&self, kind: &str) -> Option<usize> {
@@ -101,7 +106,8 @@ impl Routes {
 
     pub(crate) fn mistake(&self) -> Option<&str> {
         let is_empty = self.handlers.iter().all(Option::is_none);
-        self.mistake.as_deref().or(is_empty.then_some("the router has no routes; add one with `route`"))
+        let mistake = self.mistake.as_deref().or(self.missing_kind.as_deref());
+        mistake.or(is_empty.then_some("the router has no routes; add one with `route`"))
     }
 
     /// Returns the number of routes, with [`Self::OTHER`].

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt;
 use serde_json::json;
+use windlass::codec::{Decompress, Lz4, Optional};
 use windlass::handler::WithState;
 use windlass::message::{HeaderValue, Route};
 use windlass::{BatchConsumer, BatchContext, ErrorKind, Message, Queue, QueueConsumer, Router};
@@ -134,9 +135,14 @@ async fn a_typed_queue_names_a_route_if_it_has_a_kind() {
     shop.memory.broker().send(&CREATED, &7).await.unwrap();
     assert_eq!(shop.after(0).await, ["number 7, attempt 1"]);
 
-    let router = shop.routes(Router::new()).route_for(&Queue::new("orders"), number);
-    let error = QueueConsumer::new(shop.queue.source(), router).start().unwrap_err();
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("add `with_kind`"), "{error}");
+    let without_kind = || shop.routes(Router::new()).route_for(&Queue::new("orders"), number);
+    for router in [without_kind(), shop.routes(Router::new()).route("nested", without_kind())] {
+        let error = QueueConsumer::new(shop.queue.source(), router).start().unwrap_err();
+        assert!(
+            error.kind() == ErrorKind::Invalid && error.to_string().contains("add `with_kind`"),
+            "{error}"
+        );
+    }
 }
 
 /// Returns a shop with the created order 1, the cancelled order 2, and the order 3 without a kind.
@@ -176,12 +182,13 @@ async fn a_batch_of_a_typed_queue_has_no_other_kind() {
 }
 
 #[tokio::test]
-async fn a_stream_of_a_typed_queue_has_no_other_kind() {
+async fn a_stream_of_a_typed_queue_has_no_other_kind_also_behind_other_codecs() {
     let shop = mixed_kinds().await;
-    let mut orders = shop.queue.source().payloads_with_codec(CANCELLED);
+    let codec = Optional::new(Decompress::new(Lz4::new(CANCELLED)));
+    let mut orders = shop.queue.source().payloads_with_codec(codec);
     for expected in [2, 3] {
         let (order, delivery) = orders.try_next().await.unwrap().unwrap();
-        assert_eq!(order, expected);
+        assert_eq!(order, Some(expected));
         delivery.ack().await.unwrap();
     }
     shop.after(1).await;

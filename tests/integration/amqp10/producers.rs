@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use windlass::dead_letters::DeadLetters;
 use windlass::message::Route;
 use windlass::source::{DeadLetter, Nack, SourceOptions};
+use windlass::transfer::Transfer;
 use windlass::{Broker, Message, Router};
 
 use crate::foreign::{Foreign, one_warning, redrive_one, reject_next, text};
@@ -203,6 +204,8 @@ async fn a_dead_letter_from_spring_has_its_cause_and_is_redriven_with_its_route(
         broker.create_queue("billing").await.unwrap();
         replay(&foreign, &captured("spring", "republished"), "", "billing.dlq").await;
         foreign.until_ready("billing.dlq", 1).await;
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
         let letters = DeadLetters::new(&broker, "billing");
         let cause = DeadLetter::of(&letters.list().await.unwrap()[0]).unwrap().cause;
         assert_eq!(cause.to_string(), "exception: payment declined");
@@ -213,6 +216,7 @@ async fn a_dead_letter_from_spring_has_its_cause_and_is_redriven_with_its_route(
             letters.error_contains("declined").include_unknown_origin().redrive().await.unwrap().done,
             1
         );
+        one_warning(&logs, "records no route");
         let message = ack_next(&broker, "billing").await;
         assert_eq!(
             (message.route(), DeadLetter::of(&message)),
@@ -252,4 +256,16 @@ async fn a_retry_that_can_expire_gets_one_warning() {
         source.nack(receive(&source).await.receipt, Nack::retry("test")).await.unwrap();
     }
     one_warning(&logs, "a retry keeps the `expiration`");
+}
+
+#[tokio::test]
+async fn a_move_warns_of_the_maximum_length_of_its_destination() {
+    let (foreign, broker) = Foreign::connect().await;
+    foreign.quorum("short", &[("x-max-length", 10.into())]).await;
+    broker.create_queue("orders").await.unwrap();
+    foreign.fill("orders", 1).await;
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    Transfer::new(&broker, "orders", &broker, "short").run().await.unwrap();
+    one_warning(&logs, "has `x-max-length`");
 }
