@@ -28,6 +28,7 @@ mod keys;
 mod limits;
 pub(crate) mod log;
 mod losses;
+mod neighbours;
 mod on_result;
 pub(crate) mod outage;
 pub(crate) mod output;

@@ -10,6 +10,7 @@
 
 mod delivery;
 mod exit;
+mod isolation;
 mod receiver;
 mod tracker;
 

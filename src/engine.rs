@@ -13,6 +13,7 @@ mod allowance;
 mod batches;
 mod budget;
 mod buffer;
+mod crashes;
 mod delayed;
 mod driver;
 mod dropped;
@@ -178,6 +179,11 @@ impl<D: Driver> MessageSource for Engine<D> {
 impl<D: Driver> EngineState for Shared<D> {
     fn in_flight(&self, receipt: &Receipt) -> Option<Message> {
         self.with(|state| state.buffer.message(receipt).cloned())
+    }
+
+    fn watch_crashes(&self) {
+        self.with(|state| state.crashes.is_wanted = true);
+        self.driver.watch_crashes();
     }
 
     fn has_order(&self) -> bool {

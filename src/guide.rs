@@ -48,6 +48,8 @@ pub mod once {}
 pub mod outages {}
 #[doc = include_str!("guide/performance.md")]
 pub mod performance {}
+#[doc = include_str!("guide/poison_messages.md")]
+pub mod poison_messages {}
 #[doc = include_str!("guide/prefetch.md")]
 pub mod prefetch {}
 #[doc = include_str!("guide/producers.md")]

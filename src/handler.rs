@@ -10,6 +10,7 @@ mod event;
 mod failure;
 mod forward;
 mod guard;
+mod inner;
 mod name;
 mod policies;
 pub(crate) mod routes;
@@ -29,6 +30,7 @@ pub use event::{CallEvent, Outcome};
 pub use failure::Failure;
 pub use forward::Forward;
 pub(crate) use forward::note_inbox;
+pub use inner::InnerHandler;
 pub use policies::WithPolicies;
 #[doc(hidden)]
 pub use routes::Routes;
@@ -102,21 +104,49 @@ pub trait Handler<T>: Send + Sync + 'static {
         context: Context,
     ) -> impl Future<Output = Result<Self::Output, HandlerError>> + Send;
 
+    /// Returns the handler that this one wraps. Default: `None`.
+    ///
+    /// The consumer then sees its name, its circuit breakers and its routes. Without the routes, it cannot notice an
+    /// [outage](crate::guide::outages) of one of them.
+    ///
+    /// ```
+    /// use windlass::handler::{Handler, InnerHandler};
+    /// use windlass::{Context, HandlerError};
+    ///
+    /// struct Audited<H>(H);
+    ///
+    /// impl<T: Send, H: Handler<T>> Handler<T> for Audited<H> {
+    ///     type Output = H::Output;
+    ///
+    ///     async fn handle(&self, payload: T, context: Context) -> Result<H::Output, HandlerError> {
+    ///         println!("handling {:?}", context.message().id());
+    ///         self.0.handle(payload, context).await
+    ///     }
+    ///
+    ///     fn inner_handler(&self) -> Option<InnerHandler<'_>> {
+    ///         Some(InnerHandler::new(&self.0))
+    ///     }
+    /// }
+    /// ```
+    fn inner_handler(&self) -> Option<InnerHandler<'_>> {
+        None
+    }
+
     /// Returns the circuit breakers around this handler. A consumer receives no messages while one of them is open.
     fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
-        Vec::new()
+        self.inner_handler().map(|inner| inner.circuit_breakers).unwrap_or_default()
     }
 
     /// Returns the name of the handler in [events](CallEvent). Default: the name of its function or its type. A closure
     /// has the name of the function around it.
     fn handler_name(&self) -> &str {
-        name::of::<Self>()
+        self.inner_handler().map_or_else(|| name::of::<Self>(), |inner| inner.name)
     }
 
     /// Returns the routes if this handler is a router, or wraps one.
     #[doc(hidden)]
     fn routes(&self) -> Option<Arc<Routes>> {
-        None
+        self.inner_handler()?.routes
     }
 
     /// The same as [`handle`](Self::handle). The bound lets a function look into an error of anyhow without `unsafe`.
@@ -187,15 +217,7 @@ impl<T: Send, H: Handler<T>> Handler<T> for Arc<H> {
         (**self).handle_owned(payload, context).await
     }
 
-    fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
-        (**self).circuit_breakers()
-    }
-
-    fn handler_name(&self) -> &str {
-        (**self).handler_name()
-    }
-
-    fn routes(&self) -> Option<Arc<Routes>> {
-        (**self).routes()
+    fn inner_handler(&self) -> Option<InnerHandler<'_>> {
+        Some(InnerHandler::new(&**self))
     }
 }

@@ -3,6 +3,7 @@
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 pub(crate) mod amqp;
 mod conversions;
+mod crashes;
 #[cfg(feature = "json")]
 pub(crate) mod field;
 mod headers;
@@ -22,6 +23,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use self::crashes::CrashFacts;
 use self::id::IdOrigin;
 use crate::backoff::RetryRule;
 
@@ -54,6 +56,7 @@ pub struct Message {
     ready_at: Option<NonZeroU64>,
     attempt: u32,
     unsettled_deliveries: u32,
+    crash_facts: CrashFacts,
     /// See [`returns`](Self::returns).
     returns: Option<u8>,
     id_origin: IdOrigin,
@@ -81,9 +84,6 @@ struct Content {
 }
 
 impl Message {
-    /// The number of unsettled deliveries from which a message may be killing the process. A consumer handles it alone.
-    pub(crate) const SUSPICIOUS: u32 = 10;
-
     /// The header that [`with_kind`](Self::with_kind) sets.
     pub(crate) const KIND: &str = "windlass-kind";
 
@@ -134,6 +134,7 @@ impl Message {
             ready_at: None,
             attempt: 1,
             unsettled_deliveries: 0,
+            crash_facts: CrashFacts::default(),
             returns: None,
             id_origin: IdOrigin::Stored,
         }
@@ -250,7 +251,7 @@ impl Message {
 
     /// Returns the number of deliveries of this attempt that ended with a crash or a lost connection.
     ///
-    /// After 20 of them, a consumer or a stream dead-letters the message, because it may be the cause. Always 0 on brokers that do
+    /// A consumer or a stream finds [poison messages](crate::guide::poison_messages) by it. Always 0 on brokers that do
     /// not count them.
     pub fn unsettled_deliveries(&self) -> u32 {
         self.unsettled_deliveries
@@ -378,6 +379,7 @@ impl Message {
             ready_at: None,
             attempt: 1,
             unsettled_deliveries: 0,
+            crash_facts: CrashFacts::default(),
             returns: None,
             id_origin: IdOrigin::Stored,
         };

@@ -61,7 +61,7 @@ mod route;
 mod rule;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use futures::future::BoxFuture;
 
@@ -100,6 +100,7 @@ pub struct Router<S = (), O = ()> {
     unknown: UnknownKinds,
     /// Returns the output for an unknown kind, if those are ignored.
     ignore: Option<fn() -> O>,
+    wrapper_warning: Once,
 }
 
 impl<O> Router<(), O> {
@@ -164,6 +165,7 @@ impl<O> Router<(), O> {
             envelope: None,
             unknown: UnknownKinds::new("add a `route`, a `fallback` or `ignore_unknown`"),
             ignore: None,
+            wrapper_warning: Once::new(),
         }
     }
 }
@@ -171,8 +173,10 @@ impl<O> Router<(), O> {
 impl<S, O> Router<S, O> {
     /// Sets the state for the routes that follow. A function that has it as its first argument gets a clone with each call.
     pub fn with_state<State: Clone>(self, state: State) -> Router<State, O> {
-        let Self { rule, lookup, routes, calls, fallback, envelope, unknown, ignore, .. } = self;
-        Router { state, rule, lookup, routes, calls, fallback, envelope, unknown, ignore }
+        let Self {
+            rule, lookup, routes, calls, fallback, envelope, unknown, ignore, wrapper_warning, ..
+        } = self;
+        Router { state, rule, lookup, routes, calls, fallback, envelope, unknown, ignore, wrapper_warning }
     }
 
     /// Adds the handler for a kind with a JSON payload. A consumer refuses to start if a kind has two, or is a pattern
@@ -293,6 +297,13 @@ impl<S, O> Router<S, O> {
     /// Handles a message whose route no consumer has found.
     async fn find_and_call(&self, context: Context) -> Result<O, HandlerError> {
         context.set_handled(false);
+        if context.lacks_routes() {
+            self.wrapper_warning.call_once(|| tracing::warn!(
+                queue = context.sighting().queue,
+                "a wrapper hides the router from its consumer, so an outage of one route can dead-letter all its messages; \
+                 implement `Handler::inner_handler` for the wrapper"
+            ));
+        }
         let message = context.message();
         if let Some(lookup) = &self.lookup {
             lookup.decode(message).await?;

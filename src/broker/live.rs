@@ -13,6 +13,9 @@ pub(crate) enum Part {
     /// The messages of [`Broker::browse`]: the ready ones, and on NATS also those that were delivered and not acked.
     Browsed,
     Ready,
+    /// The ready ones, in a search for ids. NATS adds those that were delivered and not acked, and can delete them: a poison
+    /// message is never ready again.
+    Named,
     Delayed,
 }
 

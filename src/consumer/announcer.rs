@@ -8,6 +8,7 @@ use super::control::View;
 use super::progress::{Progress, StallReason};
 use super::running::RunningCall;
 use super::status::{PauseReason, Status, ThrottleReason};
+use super::watchdog::CONGESTED;
 use crate::error::Escaped;
 #[cfg(feature = "metrics")]
 use crate::exporters::{Gauge, count};
@@ -24,6 +25,7 @@ pub(super) struct Announcer {
     /// The reason to hold back, and the time at which it began.
     holding_back: Option<(StallReason, Instant)>,
     is_dead_lettering: bool,
+    is_congested: bool,
     /// The reason of the stall, and the time at which it began.
     stall: Option<(StallReason, Instant)>,
     /// The start of the newest call that was logged as a long one.
@@ -50,6 +52,7 @@ impl Announcer {
             suspected,
             holding_back: None,
             is_dead_lettering: false,
+            is_congested: false,
             stall: None,
             long_call: None,
         }
@@ -122,6 +125,11 @@ impl Announcer {
     pub(super) fn announce_progress(&mut self, progress: &Progress, now: Instant) {
         let (queue, next) =
             (&*self.queue, if let Progress::Stalled(stall) = progress { Some(stall) } else { None });
+        // It has the reason of the status, whose line does not say that healthy routes wait, too.
+        let is_congested = next.is_some_and(|stall| stall.detail == CONGESTED);
+        if !replace(&mut self.is_congested, is_congested) && is_congested {
+            tracing::warn!(queue, reason = StallReason::SuspectedOutage.name(), "{CONGESTED}");
+        }
         if next.map(|stall| stall.reason) == self.stall.map(|(reason, _)| reason) {
             return;
         }

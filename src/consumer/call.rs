@@ -16,6 +16,7 @@ use super::decision::{self, OnResult};
 use super::in_flight::{Batch, InFlight};
 use super::span;
 use crate::handler::{BatchResult, CircuitBreaker, Context, HandlerError, Origin, Outcome, Record, guarded};
+use crate::source::crashes;
 
 /// The result for one message.
 struct Ended {
@@ -67,6 +68,9 @@ impl Caller {
         contexts: &mut Batch<Context>,
     ) {
         let Some(record) = decision.record.clone() else { return };
+        if let Some(suspicion) = place.suspicion {
+            crashes::announce(&self.control.queue, message, suspicion);
+        }
         (decision.outcome, decision.span) = (Outcome::Interrupted, span::of_message(&self.control, message));
         let route = self.control.routes.as_ref().and_then(|routes| routes.found(place.route));
         contexts.push(Context::for_queue(message.clone(), Arc::clone(origin), record, token.cloned(), route));

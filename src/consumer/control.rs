@@ -26,6 +26,7 @@ use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
 use crate::handler::{CircuitBreaker, Routes, Stoppable};
 use crate::message::RecentMessages;
+use crate::source::crashes::Suspicion;
 use crate::source::{Capabilities, Keeper, MessageSource, Prefetch, innermost};
 
 /// The target of logs about the start and the end of a consumer or a worker.
@@ -96,6 +97,10 @@ pub(super) struct View {
     pub(super) is_dead_lettering: bool,
     /// Grows when the suspicion of a route begins or ends.
     pub(super) route_changes: u64,
+    /// The suspicion for which the other consumers of the process must wait.
+    pub(super) prime_suspect: Option<Suspicion>,
+    /// True if this consumer waits for another one, and holds no message.
+    pub(super) stands_by: bool,
 }
 
 /// Returns the limits for the source of a consumer.
@@ -130,6 +135,8 @@ impl Control {
             may_release: false,
             is_dead_lettering: false,
             route_changes: 0,
+            prime_suspect: None,
+            stands_by: false,
         };
         let clock = source.clock();
         let state = State {
@@ -207,6 +214,7 @@ impl Control {
 
         let status = if report.is_some() { Status::Stopped } else { scheduler.status(now) };
         watchdog.observe(status, scheduler.has_work(now), now);
+        watchdog.observe_routes(scheduler.is_filled_by_routes(), now);
         let next = View {
             status,
             concurrency: scheduler.concurrency(),
@@ -215,6 +223,8 @@ impl Control {
             may_release: scheduler.may_release(),
             is_dead_lettering: scheduler.is_dead_lettering(),
             route_changes: scheduler.route_changes(),
+            prime_suspect: scheduler.prime_suspect(now),
+            stands_by: scheduler.stands_by(),
         };
         let has_changed = replace(view, next) != next;
 

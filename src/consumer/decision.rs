@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::callee::Output;
 use super::control::{Control, State};
-use super::in_flight::{Batch, Decision, InFlight, Turn};
+use super::in_flight::{Batch, Decision, InFlight, Notes, Turn};
 use super::on_result::default_on_result;
 use super::outage::{RetryPosition, postponed};
 use super::output::OutputCheck;
@@ -19,7 +19,7 @@ use crate::clock::after;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{Direction, HandlerError, Outcome, Record};
 use crate::message::Message;
-use crate::source::crashes::{is_suspect, too_many_deliveries};
+use crate::source::crashes::{self, Losses, Suspicion};
 use crate::source::{Cause, Nack, Settlement};
 
 /// From this attempt on, a message of a batch runs alone.
@@ -57,13 +57,22 @@ pub(super) fn erase<O: 'static>(
 /// dead-letters no other message, unless that one has no retries. The same holds for a message whose deliveries end
 /// without a settlement.
 pub(super) fn small_batch(control: &Control, in_flight: &InFlight) -> Option<usize> {
-    let InFlight { message, notes, .. } = in_flight;
+    let InFlight { message, notes, place, .. } = in_flight;
     match (control.rules.batch_size, message.attempt()) {
         (1, _) => None,
-        _ if message.unsettled_deliveries().max(notes.losses) >= Message::SUSPICIOUS => Some(1),
+        _ if place.suspicion.is_some() || notes.losses.total() >= Message::SUSPICIOUS => Some(1),
         (_, ..=1) => None,
         (size, ..FIRST_ATTEMPT_ALONE) if !control.retry_policy.is_last_attempt(message) => Some(size.isqrt()),
         _ => Some(1),
+    }
+}
+
+fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> Option<Suspicion> {
+    match Suspicion::of(message, notes.losses, control.capabilities)? {
+        // This process has survived one of its deliveries.
+        Suspicion::Uncounted if *notes != Notes::default() => None,
+        suspicion if control.rules.limits_deliveries => Some(suspicion),
+        suspicion => suspicion.without_dead_letters(),
     }
 }
 
@@ -74,7 +83,8 @@ pub(super) fn admit(control: &Control, mut in_flight: Box<InFlight>, state: &mut
     if let Some(receipt) = in_flight.receipt.take() {
         in_flight.id = state.keeper.add_new(receipt, now);
     }
-    in_flight.place.is_suspect = is_suspect(&in_flight.message, notes.losses);
+    in_flight.place.suspicion =
+        suspicion(control, &in_flight).filter(|found| state.scheduler.would_isolate(*found));
     // If each delivery is an attempt, an offer costs one in the eyes of other consumers. So it happens only once.
     in_flight.place.may_be_offered =
         rules.has_exact_attempts || !notes.was_offered && in_flight.message.attempt() == 1;
@@ -105,7 +115,7 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
             // The broker delivers earlier messages of its key again, too. They must be handled first.
             Nack::requeue_now(loss.code())
         } else if rules.limits_deliveries
-            && let Some(nack) = too_many_deliveries(&in_flight.message, in_flight.notes.losses, capabilities)
+            && let Some(nack) = crashes::dead_letter(&in_flight.message, in_flight.notes.losses, capabilities)
         {
             nack
         } else if let Turn::Refused(delay) = in_flight.place.turn {
@@ -190,6 +200,9 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
         let Settlement::Nack(nack) = &in_flight.decision.settlement else {
             continue;
         };
+        if in_flight.place.suspicion == Some(Suspicion::Uncounted) {
+            state.notes.update(&in_flight.message, |notes| notes.was_isolated = true);
+        }
         let of_codec = match &in_flight.decision {
             Decision { outcome: Outcome::Failed(error), is_open: true, record: None, .. } => {
                 error.outage_delay()
@@ -266,10 +279,10 @@ fn note_retry(
     state: &mut State,
 ) {
     let needs_note = was_alone && !has_failed_alone_before(control, message.attempt().saturating_add(1));
-    if needs_note || notes.losses > 0 {
+    if needs_note || notes.losses.total() > 0 {
         state.notes.update(message, |notes| {
             notes.has_failed_alone |= needs_note;
-            notes.losses = 0;
+            notes.losses = Losses::default();
         });
     }
 }

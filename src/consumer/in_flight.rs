@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 use tracing::Span;
 
-use crate::handler::{Outcome, Record, Routes};
+use crate::handler::{HandlerError, Outcome, Record, Routes};
 use crate::message::Message;
+use crate::source::crashes::{Losses, Suspicion};
 use crate::source::{DeliveryId, FREE_RETRIES, Loss, Nack, Receipt, Settlement};
 
 /// A value for each message of a call. A single one needs no allocation.
@@ -60,8 +61,8 @@ pub(super) struct Place {
     pub(super) size: usize,
     /// The size of its batch, if that must be smaller than usual.
     pub(super) small_batch: Option<usize>,
-    /// True if the message may be killing the process.
-    pub(super) is_suspect: bool,
+    /// The reason to run alone. From its start on, only a message that does run alone has one.
+    pub(super) suspicion: Option<Suspicion>,
     /// True if the message would lose its progress in the queue: its retries in place, or its turn to run alone.
     pub(super) is_pinned: bool,
     pub(super) may_be_offered: bool,
@@ -71,6 +72,10 @@ impl Place {
     /// The key of a message whose payload could not be decoded in time. It may have any key, so it waits for all earlier
     /// messages with a key, and all later ones wait for it.
     pub(super) const ANY_KEY: u64 = 0;
+
+    pub(super) fn is_prime_suspect(&self) -> bool {
+        self.suspicion.is_some_and(Suspicion::is_prime)
+    }
 }
 
 /// The right of a message to a call while an outage of its route is suspected.
@@ -85,8 +90,9 @@ pub(super) enum Turn {
 /// The facts from earlier deliveries that the broker does not count. Most messages have the default.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) struct Notes {
-    /// The number of deliveries of this attempt that the broker took back after their start.
-    pub(super) losses: u32,
+    /// The lost deliveries of this attempt.
+    pub(super) losses: Losses,
+    pub(super) was_isolated: bool,
     /// True if the message was retried after a call that had no other message.
     pub(super) has_failed_alone: bool,
     /// True if the message was returned to the queue so that other consumers can take it.
@@ -124,7 +130,7 @@ impl InFlight {
             turn: Turn::None,
             size: message.size(),
             small_batch: None,
-            is_suspect: false,
+            suspicion: None,
             is_pinned: false,
             may_be_offered: true,
         };
@@ -147,6 +153,10 @@ impl InFlight {
 
     pub(super) fn is_called(&self) -> bool {
         self.decision.record.is_some()
+    }
+
+    pub(super) fn met_open_circuit(&self) -> bool {
+        matches!(self.decision.outcome, Outcome::Failed(HandlerError::CircuitOpen { .. }))
     }
 
     pub(super) fn kind<'a>(&'a self, routes: Option<&'a Routes>) -> Option<&'a Arc<str>> {

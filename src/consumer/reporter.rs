@@ -17,6 +17,7 @@ use super::scheduler::Scheduler;
 use super::status::{Status, ThrottleReason};
 use crate::error::{Chain, Error, ErrorKind, Result, catch_async};
 use crate::handler::{CallEvent, HandlerError, Observer, Outcome, emit};
+use crate::source::crashes::Losses;
 use crate::source::{Nack, Settlement};
 
 /// A message from further in the future has a wrong time, such as milliseconds in place of seconds.
@@ -127,7 +128,8 @@ impl Reporter {
 fn update_notes(in_flight: &InFlight, result: &Result<()>, State { notes, .. }: &mut State) {
     match (result, &in_flight.decision.settlement) {
         (Err(error), _) if error.kind() == ErrorKind::Stale && in_flight.has_started => {
-            notes.update(&in_flight.message, |notes| notes.losses = notes.losses.saturating_add(1));
+            let count = if in_flight.is_called() { Losses::count_call } else { Losses::count_wait };
+            notes.update(&in_flight.message, |notes| count(&mut notes.losses));
         }
         (Ok(()), Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. }))
             if in_flight.notes != Notes::default() =>

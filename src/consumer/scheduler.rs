@@ -9,30 +9,34 @@
 
 mod backlog;
 mod gate;
+mod isolation;
 mod rate;
 mod routes;
 mod rules;
 mod sharing;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::time::{Duration, Instant};
 
 pub(super) use gate::{CallResult, Mode};
+pub(super) use isolation::Standing;
 pub(super) use rate::RateLimit;
 pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
+use self::isolation::Isolation;
 use self::rate::Rate;
-use self::routes::{MAX_HELD, RouteOutages};
+use self::routes::RouteOutages;
 use self::sharing::{LONG_WAIT, Offer, Sharing};
 use super::in_flight::{InFlight, Turn};
 use super::outage::Outage;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::{after, earliest};
-use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT};
+use crate::source::crashes::IsolationBudget;
 
 /// The time between two checks whether waiting messages must return to the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -76,16 +80,6 @@ pub(super) struct Released {
     pub(super) is_offer: bool,
 }
 
-/// The steps for a message that may be killing the process. A crash counts against each message that the process holds,
-/// and duplicates one whose settlement is half done. So the suspect runs between two releases.
-#[derive(Clone, Copy, PartialEq)]
-enum Isolation {
-    None,
-    Clearing { until: Instant },
-    Cleared,
-    Alone { number: u64, until: Instant },
-}
-
 #[derive(Clone, Copy)]
 struct Review {
     at: Instant,
@@ -105,7 +99,9 @@ pub(super) struct Scheduler {
     rate: Option<Rate>,
     backlog: Backlog,
     release: Release,
-    isolation: Isolation,
+    isolation: Option<Isolation>,
+    isolation_budget: IsolationBudget,
+    standing: Standing,
     review: Option<Review>,
     sharing: Sharing,
     /// True from a pause until its release.
@@ -124,14 +120,8 @@ pub(super) struct Scheduler {
 impl Scheduler {
     /// Returns the messages that may start now. All decisions to start or to receive follow from this.
     fn admission(&self, now: Instant) -> Admission {
-        match (self.release, self.isolation) {
-            (Release::Idle, Isolation::None | Isolation::Cleared)
-                if self.running < self.rules.concurrency =>
-            {
-                self.gate.admission(now)
-            }
-            _ => Admission::None,
-        }
+        let is_free = self.release == Release::Idle && self.running < self.rules.concurrency;
+        if is_free && self.isolation_allows_start() { self.gate.admission(now) } else { Admission::None }
     }
 
     pub(super) fn may_start(&self, now: Instant) -> bool {
@@ -154,13 +144,14 @@ impl Scheduler {
     /// then while settlements run: each frees a key, whose next message can join the batch.
     fn startable(&self, now: Instant) -> usize {
         let (ready, size) = (self.backlog.ready(), self.rules.batch_size);
-        if ready == 0 || self.next_start(now).is_some() {
+        if ready == 0 || self.next_start(now).is_some() && !self.postpones_next() {
             return 0;
         }
         let is_settled = || self.rules.order == Order::None || self.settling == 0;
         match (self.admission(now), self.backlog.small_batch()) {
             (Admission::None, _) => 0,
             (Admission::One, _) => 1,
+            _ if self.is_isolating() => 1,
             (Admission::All, Some(small)) => small,
             _ if ready >= size => size,
             _ if is_settled() && (self.room() == 0 || self.batch_due(now).is_none()) => ready,
@@ -184,7 +175,7 @@ impl Scheduler {
         let (calls, size) = match self.admission(now) {
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
-            _ if self.isolation != Isolation::None => return 0,
+            _ if self.is_isolating() => return 0,
             // Later messages may get their keys, if they are received when this one has its payload.
             _ if self.backlog.has_any_key() => return 0,
             _ if !self.sharing.may_receive() || self.settling >= MAX_SETTLING + self.rules.batch_size => {
@@ -193,10 +184,11 @@ impl Scheduler {
             Admission::All => (self.free(), self.rules.batch_size),
             Admission::One => (1, 1),
         };
-        // Keys can take turns only if the consumer reads past a busy one. A batch needs time to fill.
+        // Keys can take turns only if the consumer reads past a busy one.
         let rate = self.rate.as_ref().filter(|_| self.rules.order == Order::None);
-        let calls = rate
-            .map_or(calls, |rate| rate.starts_within(LOOKAHEAD, now).max(usize::from(size > 1)).min(calls));
+        // A batch needs time to fill, and the next healthy message can be far behind those of a suspected route.
+        let early = usize::from(size > 1 || !self.routes.suspected().is_empty());
+        let calls = rate.map_or(calls, |rate| rate.starts_within(LOOKAHEAD, now).max(early).min(calls));
         // If these messages can start, a worker is about to take them.
         let gathered = if self.may_start(now) { 0 } else { self.backlog.ready() };
         (calls * size).saturating_sub(gathered).min(self.room())
@@ -232,8 +224,10 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn has_rate_limit(&self) -> bool {
+    /// Returns true if a call that has just started counts toward a rate limit.
+    pub(super) fn is_rate_limited(&self, batch: &[Box<InFlight>]) -> bool {
         self.rate.is_some()
+            && batch.first().is_some_and(|first| !matches!(first.place.turn, Turn::Refused(_)))
     }
 
     pub(super) fn concurrency(&self) -> usize {
@@ -274,11 +268,6 @@ impl Scheduler {
         self.routes.changes()
     }
 
-    /// Returns the next turn of a suspected route that has a message for it.
-    fn next_turn(&self) -> Option<(Instant, usize)> {
-        self.routes.next_turn(self.rules.concurrency, |route| self.backlog.held(route) > 0)
-    }
-
     /// Returns false if the consumer only waits for the next message.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         self.in_flight() > 0 || self.is_releasing() || self.next_start(now).is_some()
@@ -290,7 +279,7 @@ impl Scheduler {
         let obstacles = [
             (self.free() == 0).then_some(StallReason::WorkersBusy),
             (self.settling > 0).then_some(StallReason::Source),
-            (self.isolation != Isolation::None).then_some(StallReason::SuspectMessage),
+            self.is_isolating().then_some(StallReason::SuspectMessage),
             self.gate.trial_reason(),
             self.next_start(now).map(|_| StallReason::RateLimit),
             self.backlog.holds_any().then_some(StallReason::SuspectedOutage),
@@ -312,9 +301,7 @@ impl Scheduler {
 
     pub(super) fn status(&self, now: Instant) -> Status {
         match self.gate.status(now) {
-            Status::Running if self.isolation != Isolation::None => {
-                Status::Throttled(ThrottleReason::SuspectMessage)
-            }
+            Status::Running if self.is_isolating() => Status::Throttled(ThrottleReason::SuspectMessage),
             Status::Running if !self.routes.suspected().is_empty() => {
                 Status::Throttled(ThrottleReason::SuspectedOutage)
             }
@@ -324,14 +311,11 @@ impl Scheduler {
 
     /// Returns the next time at which an answer can change by itself.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let isolation = match self.isolation {
-            Isolation::Clearing { until } | Isolation::Alone { until, .. } => Some(until),
-            Isolation::None | Isolation::Cleared => None,
-        };
+        let isolation = self.isolation.and_then(Isolation::deadline);
         let review = self.review.map(|review| review.at);
         let start = self.next_start(now);
         let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
-        let start = start.filter(|_| self.backlog.ready() > 0);
+        let start = start.filter(|_| self.backlog.ready() > 0 || self.backlog.holds_any());
         let routes = self.routes.suspected().first().and_then(|_| {
             earliest(self.next_turn().map(|(at, _)| at).filter(|at| *at > now), self.routes.next_end())
         });
@@ -365,7 +349,9 @@ impl Scheduler {
             rate: None,
             backlog: Backlog::new(rules.per_key),
             release: Release::Idle,
-            isolation: Isolation::None,
+            isolation: None,
+            isolation_budget: IsolationBudget::default(),
+            standing: Standing::Shared,
             review: None,
             sharing: Sharing::default(),
             is_pausing: false,
@@ -402,22 +388,21 @@ impl Scheduler {
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
         self.take_turns(now);
         self.isolate(now);
+        let is_postponed = self.postpones_next();
         batch.extend((0..self.startable(now)).map_while(|_| self.backlog.pop()));
         if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
             let number = first.number;
-            if first.turn == Turn::None && self.routes.suspected().contains(&first.route) {
+            first.suspicion = self.isolation.as_mut().map(|isolation| isolation.start(number, now));
+            if is_postponed {
                 first.turn = Turn::Refused(self.routes.postpone(first.route, now));
             } else {
                 self.routes.start(first.route, now);
+                self.rate.iter_mut().for_each(|rate| rate.start(now));
             }
             self.running += 1;
             self.started += batch.len();
             self.started_bytes += batch.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
             self.gate.start(number, now);
-            self.rate.iter_mut().for_each(|rate| rate.start(now));
-            if self.isolation == Isolation::Cleared {
-                self.isolation = Isolation::Alone { number, until: after(now, ALONE_LIMIT) };
-            }
             return Step::Start;
         }
         let wanted = self.wanted(for_all, now);
@@ -441,6 +426,9 @@ impl Scheduler {
         }
         if in_flight.notes.was_offered {
             self.sharing.note_return(in_flight.place.arrived_at);
+        }
+        if let Some(suspicion) = in_flight.place.suspicion {
+            self.note_suspect(suspicion, in_flight.place.arrived_at);
         }
         self.backlog.push(in_flight);
     }
@@ -489,11 +477,7 @@ impl Scheduler {
         self.started -= 1;
         self.started_bytes -= place.size;
         self.settling -= 1;
-        // Another message may run alone by now.
-        if matches!(self.isolation, Isolation::Alone { number, .. } if number == place.number) {
-            self.isolation = Isolation::None;
-            self.release_unpinned();
-        }
+        self.end_isolation_of(place.number);
     }
 
     /// Takes the steps that follow from the time, and from the last change.
@@ -507,53 +491,6 @@ impl Scheduler {
         if self.is_pausing && (self.rules.order != Order::ByKeyThroughRetries || self.started == 0) {
             self.is_pausing = false;
             self.release_all();
-        }
-    }
-
-    /// Holds the next messages while their routes are suspected, and gives one of the held messages its turn.
-    ///
-    /// If its route holds enough, a message stays ready, and [`next`](Self::next) postpones it. But later messages of its
-    /// key would then overtake it, so a message that must keep its order is always held.
-    fn take_turns(&mut self, now: Instant) {
-        if self.routes.suspected().is_empty() && !self.backlog.holds_any() {
-            return;
-        }
-        self.routes.end_quiet(now);
-        self.backlog.hold_only(self.routes.suspected());
-        // A message that has had a turn may be a bad one, so it leaves the room to others.
-        let max_held = |next: &InFlight| if next.notes.has_had_turn { MAX_HELD / 10 } else { MAX_HELD };
-        while let Some(next @ InFlight { place, .. }) = self.backlog.peek()
-            && place.turn == Turn::None
-            && self.routes.suspected().contains(&place.route)
-            && (self.backlog.held(place.route) < max_held(next).min(self.rules.max_waiting).max(1)
-                || self.rules.keeps_order(next))
-        {
-            self.backlog.hold_next();
-        }
-        if let Some((_, route)) = self.next_turn().filter(|(at, _)| *at <= now)
-            && self.isolation == Isolation::None
-            && self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
-        {
-            self.backlog.grant_turn(route);
-        }
-    }
-
-    fn isolate(&mut self, now: Instant) {
-        let is_needed = self.backlog.peek().is_some_and(|next| next.place.is_suspect);
-        self.isolation = match self.isolation {
-            Isolation::Alone { until, .. } if now < until => return,
-            _ if !is_needed => Isolation::None,
-            Isolation::None | Isolation::Alone { .. } => {
-                Isolation::Clearing { until: after(now, CLEARING_LIMIT) }
-            }
-            step => step,
-        };
-        if let Isolation::Clearing { until } = self.isolation
-            && (self.started == 0 || until <= now)
-        {
-            self.backlog.pin_next();
-            self.release_unpinned();
-            self.isolation = Isolation::Cleared;
         }
     }
 }

@@ -24,7 +24,7 @@ use super::supervisor;
 use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
-use crate::source::{MessageSource, Prefetch, adapt};
+use crate::source::{MessageSource, Prefetch, adapt, innermost};
 
 /// The longest wait of a message for its key if there is no lease to renew. Such brokers limit the time of a delivery,
 /// typically to 30 minutes, and count a longer one against the message.
@@ -104,6 +104,9 @@ impl Settings {
     pub(super) fn start(mut self) -> Result<ConsumerHandle> {
         self.check()?;
         self.source = adapt(self.source)?;
+        if let Some(engine) = innermost(&*self.source).internals().filter(|_| self.limits_deliveries) {
+            engine.state.watch_crashes();
+        }
         let mut rules = self.rules();
         let takes_limits = self.source.set_prefetch(prefetch(rules));
         warn_about_source(&*self.source, rules.order != Order::None && !takes_limits);

@@ -5,10 +5,11 @@
 
 use std::future::pending;
 use std::mem::replace;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::select_all;
+use futures::future::{select, select_all};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 
@@ -18,6 +19,7 @@ use super::control::{Control, LOG, prefetch};
 use super::drain::{Tasks, drain};
 use super::keys::KeyOf;
 use super::losses;
+use super::neighbours;
 use super::progress::StallReason;
 use super::release;
 use super::reporter::Reporter;
@@ -53,7 +55,11 @@ pub(super) fn run(
             sweeping: JoinSet::from_iter([tracked(clock, losses::run(Arc::clone(control)))]),
         };
         let workers = Arc::new(Workers { caller, key_of, settler: Settler { reporter, settling } });
-        if let Err(panic) = catch_async("run consumer", supervise(workers, &mut tasks)).await {
+        // In this order, no worker starts while another consumer runs a prime suspect.
+        let running = async {
+            select(pin!(neighbours::run(control)), pin!(supervise(workers, &mut tasks))).await;
+        };
+        if let Err(panic) = catch_async("run consumer", running).await {
             control.fail(panic);
         }
         drain(control, tasks, drain_timeout).await;

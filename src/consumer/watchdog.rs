@@ -1,7 +1,8 @@
 //! Decides whether a consumer makes progress. Does no I/O, and takes the time as an argument.
 //!
 //! A consumer can stall in two ways. Either nothing ends, as when handlers hang. Or much happens that finishes no
-//! message, as when each one is requeued. The second kind is a run of [`Setbacks`].
+//! message, as when each one is requeued. The second kind is a run of [`Setbacks`]. A router can also crawl, by
+//! [`Congestion`].
 
 use std::time::{Duration, Instant};
 
@@ -21,12 +22,17 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// is shorter than [`STALL_AFTER`], so that a single error is no stall.
 const SETBACK_MEMORY: Duration = Duration::from_secs(20);
 
+/// The detail of a stall by [`Congestion`].
+pub(super) const CONGESTED: &str = "the messages of a failing route must keep their order, and fill the prefetch, so other \
+    routes wait; raise `max_prefetch` and `max_prefetch_bytes`, or give that route its own queue";
+
 pub(super) struct Watchdog {
     status: Status,
     status_since: Instant,
     /// The time at which a call or a settlement last ended, or a release began.
     moved_at: Instant,
     setbacks: Option<Setbacks>,
+    congestion: Option<Congestion>,
     has_work: bool,
     next_check: Option<Instant>,
 }
@@ -39,6 +45,31 @@ struct Setbacks {
     until: Instant,
 }
 
+/// The time for which the messages of suspected routes have filled the backlog. Each of their turns lets one message in,
+/// so the consumer moves, but far too slowly.
+struct Congestion {
+    since: Instant,
+    observed_at: Instant,
+    is_full: bool,
+    /// The time with a full backlog, less that with room.
+    excess: Duration,
+}
+
+impl Congestion {
+    fn observe(&mut self, is_full: bool, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.observed_at);
+        self.excess = match self.is_full {
+            true => (self.excess + elapsed).min(STALL_AFTER + CHECK_INTERVAL),
+            false => self.excess.saturating_sub(elapsed),
+        };
+        if self.excess.is_zero() {
+            self.since = now;
+        }
+        self.observed_at = now;
+        self.is_full = is_full;
+    }
+}
+
 impl Watchdog {
     pub(super) fn new(now: Instant) -> Self {
         Self {
@@ -46,6 +77,7 @@ impl Watchdog {
             status_since: now,
             moved_at: now,
             setbacks: None,
+            congestion: None,
             has_work: false,
             next_check: None,
         }
@@ -61,6 +93,26 @@ impl Watchdog {
         if self.has_work && self.next_check.is_none() {
             self.next_check = Some(after(now, CHECK_INTERVAL));
         }
+    }
+
+    /// Records whether the messages of suspected routes fill the backlog. `None` if none of them waits.
+    pub(super) fn observe_routes(&mut self, is_full: Option<bool>, now: Instant) {
+        match (&mut self.congestion, is_full) {
+            (Some(congestion), Some(is_full)) => congestion.observe(is_full, now),
+            (congestion, is_full) => {
+                *congestion = is_full.map(|is_full| Congestion {
+                    since: now,
+                    observed_at: now,
+                    is_full,
+                    excess: Duration::ZERO,
+                });
+            }
+        }
+    }
+
+    /// Returns true if the messages of suspected routes have filled the backlog for long.
+    fn is_congested(&self) -> bool {
+        self.congestion.as_ref().is_some_and(|congestion| congestion.excess >= STALL_AFTER)
     }
 
     pub(super) fn next_check(&self) -> Option<Instant> {
@@ -114,6 +166,14 @@ impl Watchdog {
         };
         if let Some(reason) = pause {
             return stall(reason, None, self.status_since);
+        }
+        if let Some(Congestion { since, .. }) = self.congestion.as_ref().filter(|_| self.is_congested()) {
+            let lasted = now.saturating_duration_since(*since);
+            return Progress::Stalled(Stall {
+                reason: StallReason::SuspectedOutage,
+                detail: CONGESTED.to_owned(),
+                lasted,
+            });
         }
         if let Some(Setbacks { reason, cause, since, .. }) =
             self.setbacks.as_ref().filter(|run| is_long(run.since))

@@ -122,13 +122,15 @@ impl Workers {
         let (queue, clock) = (Arc::clone(&control.queue), Arc::clone(&control.clock));
         let (shutdown, has_exact_attempts) = (control.shutdown.clone(), control.rules.has_exact_attempts);
         let consumer = Some(Arc::downgrade(&self.caller.control) as _);
+        let lacks_routes =
+            control.routes.is_none() && control.rules.watches_outages && control.rules.batch_size == 1;
         let task = task::id();
         control.update(|state, _| state.worker_tasks.insert(task));
         let mut worker = Worker {
             task,
             shared: &self,
             control,
-            origin: Arc::new(Origin { queue, clock, shutdown, consumer, has_exact_attempts }),
+            origin: Arc::new(Origin { queue, clock, shutdown, consumer, has_exact_attempts, lacks_routes }),
             activity: Activity::None,
             batch: Vec::new(),
             acks: Vec::new(),
@@ -207,7 +209,10 @@ impl Worker<'_> {
             Step::Start => {
                 decision::start(self.control, &mut self.batch, state, now);
                 self.tempo.call_began = now;
-                Activity::Calling { began: now, is_rate_limited: state.scheduler.has_rate_limit() }
+                Activity::Calling {
+                    began: now,
+                    is_rate_limited: state.scheduler.is_rate_limited(&self.batch),
+                }
             }
             Step::Receive(wanted) => Activity::Receiving(wanted),
             Step::Wait => {
@@ -283,7 +288,10 @@ impl Worker<'_> {
     async fn find_keys(&mut self, key_of: &KeyOf) {
         let control = self.control;
         let mut finding = pin!(each(&mut self.batch, |in_flight| async {
-            in_flight.place.key = key_of.key(&control.queue, &in_flight.message).await;
+            // Decoding may be what kills the process, so it has to wait until such a message is alone.
+            if !(in_flight.message.is_prime_suspect() && control.rules.limits_deliveries) {
+                in_flight.place.key = key_of.key(&control.queue, &in_flight.message).await;
+            }
         }));
         if poll!(finding.as_mut()).is_pending() {
             let limit = control.capabilities.lease.map_or(KEY_WAIT, |lease| KEY_WAIT.min(lease / 4));
@@ -320,7 +328,7 @@ impl Worker<'_> {
                 return handling.await;
             }
         }
-        confirm(self.batch.iter().any(|in_flight| in_flight.is_called()));
+        confirm(self.batch.iter().any(|in_flight| in_flight.is_called() && !in_flight.met_open_circuit()));
     }
 
     async fn settle(&mut self) {

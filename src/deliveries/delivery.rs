@@ -11,6 +11,7 @@ use crate::consumer::{RetryPolicy, default_on_result, log};
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::handler::HandlerError;
 use crate::message::Message;
+use crate::source::crashes::neighbours::Exclusion;
 use crate::source::{DeliveryId, Nack, Receipt, Settlement, settle};
 
 /// A message of a [`Deliveries`](super::Deliveries) stream.
@@ -26,12 +27,18 @@ pub struct StreamDelivery {
     id: DeliveryId,
     has_reached_loop: bool,
     tracker: Arc<Tracker>,
+    /// Keeps the other consumers of the process waiting, if the message is a prime suspect.
+    exclusion: Option<Box<Exclusion>>,
 }
 
 impl StreamDelivery {
     pub(super) fn new(message: Message, receipt: Receipt, tracker: Arc<Tracker>) -> Self {
         tracker.begin_holding();
-        Self { message, id: tracker.keeper.add(receipt), has_reached_loop: false, tracker }
+        Self { message, id: tracker.keeper.add(receipt), has_reached_loop: false, tracker, exclusion: None }
+    }
+
+    pub(super) fn keep(&mut self, exclusion: Exclusion) {
+        self.exclusion = Some(Box::new(exclusion));
     }
 
     pub(super) fn pass_to_loop(mut self) -> Self {
@@ -137,7 +144,7 @@ impl StreamDelivery {
         async move { log::settled(tracker.source.queue_name(), &message, &settlement, &settled.await, false) }
     }
 
-    fn take_receipt(&self) -> Option<Receipt> {
+    pub(super) fn take_receipt(&self) -> Option<Receipt> {
         self.tracker.keeper.lock().remove(self.id)
     }
 

@@ -1,7 +1,6 @@
 //! Receives the next message for a stream, and keeps those from the loop that cannot be handled.
 
 use std::future::poll_fn;
-use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +11,15 @@ use futures::{FutureExt, StreamExt};
 
 use super::LOG;
 use super::delivery::StreamDelivery;
+use super::isolation::Isolation;
 use super::tracker::Tracker;
-use crate::clock::within;
 use crate::consumer::outage::{Outage, RetryPosition, postponed};
 use crate::consumer::{RetryPolicy, default_on_result};
-use crate::error::{Chain, Escaped, Result};
+use crate::error::{Escaped, Result};
 use crate::handler::unknown_kinds::Sighting;
 use crate::handler::{Decoder, HandlerError};
 use crate::queue::is_dead_letter_queue;
-use crate::source::crashes::{ALONE_LIMIT, CLEARING_LIMIT, is_suspect, too_many_deliveries};
+use crate::source::crashes::{self, Suspicion};
 use crate::source::{Delivery, MessageSource, Settlement};
 
 /// The pause after an error.
@@ -33,10 +32,7 @@ pub(super) struct Receiver {
     tracker: Arc<Tracker>,
     /// The settlements of rejected messages. The others do not wait for them.
     rejecting: FuturesUnordered<BoxFuture<'static, ()>>,
-    /// True if the last message may be killing the process.
-    has_suspect: bool,
-    /// True if the loop collects deliveries: it has kept one beyond a time limit, and has held some ever since.
-    is_collecting: bool,
+    isolation: Isolation,
     /// The state of the service behind the codec.
     outage: Outage,
 }
@@ -45,7 +41,8 @@ impl Receiver {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
         let tracker = Tracker::new(source);
         let outage = Outage::Unsuspected { failures: 0 };
-        Self { tracker, rejecting: FuturesUnordered::new(), has_suspect: false, is_collecting: false, outage }
+        let isolation = Isolation::new(Arc::clone(&tracker));
+        Self { tracker, rejecting: FuturesUnordered::new(), isolation, outage }
     }
 
     /// Returns the next message that can be decoded, or an error that is not transient.
@@ -132,35 +129,30 @@ impl Receiver {
 
     /// Returns the next message that has not had too many deliveries.
     async fn next_delivery(&mut self) -> Result<StreamDelivery> {
-        if take(&mut self.has_suspect) {
-            self.clear(0, ALONE_LIMIT).await;
-        }
         if let Some(pause) = self.tracker.pause() {
             self.tracker.source.clock().sleep(pause).await;
         }
         loop {
-            let (Delivery { message, receipt }, source) = (self.receive().await?, &self.tracker.source);
+            if let Some(suspect) = self.isolation.before_receive().await {
+                return Ok(suspect);
+            }
+            let Some(Delivery { message, receipt }) = self.receive().await? else { continue };
             let losses = self.tracker.losses(&message);
-            let hopeless = too_many_deliveries(&message, losses, source.capabilities());
-            self.is_collecting &= self.tracker.held() > 0;
+            let broker = self.tracker.source.capabilities();
+            let dead_letter = crashes::dead_letter(&message, losses, broker);
+            let suspicion = Suspicion::of(&message, losses, broker)
+                .filter(|suspicion| !self.tracker.refutes(*suspicion, &message));
             let delivery = StreamDelivery::new(message, receipt, Arc::clone(&self.tracker));
-            if let Some(nack) = hopeless.filter(|_| !self.reads_dead_letters()) {
+            if let Some(nack) = dead_letter.filter(|_| !self.reads_dead_letters()) {
                 self.rejecting.push(delivery.reject(nack).boxed());
-                continue;
+            } else if let Some(delivery) = self.isolation.admit(delivery, suspicion).await {
+                return Ok(delivery);
             }
-            if is_suspect(delivery.message(), losses) {
-                tracing::warn!(
-                    target: LOG, queue = source.queue_name(), id = delivery.message().id(),
-                    "a message may be killing the process, and is delivered alone"
-                );
-                self.clear(1, CLEARING_LIMIT).await;
-                self.has_suspect = true;
-            }
-            return Ok(delivery);
         }
     }
 
-    async fn receive(&mut self) -> Result<Delivery> {
+    /// Returns `None` if an isolation comes first.
+    async fn receive(&mut self) -> Result<Option<Delivery>> {
         let source = &self.tracker.source;
         loop {
             tokio::select! {
@@ -168,24 +160,10 @@ impl Receiver {
                 Some(()) = self.rejecting.next() => {}
                 received = source.receive(), if self.rejecting.len() < MAX_REJECTING => match received {
                     Err(error) if error.is_transient() => source.clock().sleep(PAUSE).await,
-                    received => return received,
+                    received => return received.map(Some),
                 },
+                () = self.isolation.interrupted() => return Ok(None),
             }
-        }
-    }
-
-    /// Waits until the loop holds no delivery, and returns the prefetched ones. A crash would count against them all.
-    ///
-    /// A loop that collects a batch settles nothing before it gets more, so each of its batches waits only once.
-    async fn clear(&mut self, own: usize, limit: Duration) {
-        let source = &self.tracker.source;
-        if !self.is_collecting {
-            let cleared = within(&*source.clock(), limit, self.tracker.until_loop_holds_none(own)).await;
-            self.is_collecting = cleared.is_none();
-        }
-        if let Err(error) = source.release().await {
-            let queue = source.queue_name();
-            tracing::warn!(target: LOG, queue, error = %Escaped(Chain(&error)), "could not return prefetched messages");
         }
     }
 }

@@ -10,6 +10,7 @@ use super::LOG;
 use super::exit::Exit;
 use crate::backoff::Backoff;
 use crate::message::{Message, RecentMessages};
+use crate::source::crashes::{Losses, MAX_SET_ASIDE, Suspicion};
 use crate::source::{
     BackgroundKeeper, BeforeClose, EngineState, FREE_RETRIES, MessageSource, Nack, REQUEUE_PAUSES, Receipt,
     innermost,
@@ -27,7 +28,7 @@ pub(super) struct Tracker {
     counts: Mutex<RecentMessages<Counts>>,
     /// The number of deliveries that the loop or the stream holds.
     held: AtomicUsize,
-    /// Notified when `held` falls to 1 or 0.
+    /// Notified when `held` falls to a number that the stream itself can hold.
     few_held: Notify,
     /// The number of settlements in a row that have returned a circling message at once.
     circling: AtomicU32,
@@ -36,12 +37,12 @@ pub(super) struct Tracker {
     pub(super) has_checked_output: AtomicBool,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq)]
 struct Counts {
     /// The number of times that the message has returned to the queue without a delay from the program.
     returns: u32,
-    /// The number of its deliveries that the broker took back while the loop held them.
-    losses: u32,
+    losses: Losses,
+    was_isolated: bool,
 }
 
 impl Tracker {
@@ -59,16 +60,26 @@ impl Tracker {
         });
         if let Some(engine) = innermost(&*tracker.source).internals() {
             engine.streams.add(Arc::downgrade(&tracker) as _);
+            engine.state.watch_crashes();
         }
         tracker
     }
 
-    pub(super) fn losses(&self, message: &Message) -> u32 {
+    pub(super) fn losses(&self, message: &Message) -> Losses {
         self.lock().get(message).losses
     }
 
+    pub(super) fn note_isolation(&self, message: &Message) {
+        self.lock().update(message, |counts| counts.was_isolated = true);
+    }
+
+    /// Returns true if the suspicion rests only on deliveries, of which this process has survived one.
+    pub(super) fn refutes(&self, suspicion: Suspicion, message: &Message) -> bool {
+        suspicion == Suspicion::Uncounted && self.lock().get(message) != Counts::default()
+    }
+
     pub(super) fn count_loss(&self, message: &Message) {
-        self.lock().update(message, |counts| counts.losses = counts.losses.saturating_add(1));
+        self.lock().update(message, |counts| counts.losses.count_call());
     }
 
     pub(super) fn forget(&self, message: &Message) {
@@ -143,12 +154,12 @@ impl Tracker {
     }
 
     pub(super) fn end_holding(&self) {
-        if self.held.fetch_sub(1, Ordering::SeqCst) <= 2 {
+        if self.held.fetch_sub(1, Ordering::SeqCst) <= MAX_SET_ASIDE + 2 {
             self.few_held.notify_waiters();
         }
     }
 
-    /// Waits until the loop has settled or dropped all its deliveries. The stream itself holds `own`, which is 0 or 1.
+    /// Waits until the loop has settled or dropped all its deliveries. The stream itself holds `own`.
     pub(super) async fn until_loop_holds_none(&self, own: usize) {
         loop {
             let few_held = self.few_held.notified();

@@ -14,6 +14,7 @@ mod errors;
 pub(crate) mod fuzz;
 mod guard;
 mod lanes;
+mod marker;
 mod message;
 mod options;
 mod peer;

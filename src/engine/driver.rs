@@ -189,6 +189,16 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
+    /// Notes that a consumer or a stream needs the number of crashes, even if counting them takes a copy.
+    #[doc(hidden)]
+    fn watch_crashes(&self) {}
+
+    /// Returns the number of connections that the broker has lost so far.
+    #[doc(hidden)]
+    fn lost_connections(&self) -> u64 {
+        0
+    }
+
     #[doc(hidden)]
     fn lookout(&self) -> Option<Lookout<'_>> {
         None

@@ -174,20 +174,24 @@ impl<D: Driver> Shared<D> {
         let (received_at, now) = (self.clock.wall(), self.clock.now());
         state.parallel.end(max, messages.len());
         self.note_fetched(state);
-        self.set_blockage(None);
+        self.set_blockage(state, None);
         // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
         if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
             state.fetch_size.was_fast(max);
         }
         state.pace.feed(now);
         for (message, token) in messages {
-            let (message, claim) = (message.without_error_header(), Claim::new(token, leased_at));
+            let mut message = message.without_error_header();
+            let claim = Claim::new(token, leased_at);
+            state.crashes.note_fetch(&mut message);
             state.budget.observe(message.size());
             if state.is_closing() {
                 self.start(state, claim, Action::Requeue);
             } else if let Some(letter) = DeadLetter::pending(&message) {
                 // The dead-letter queue refused this message before.
                 self.start(state, claim, Action::DeadLetter(letter));
+            } else if state.crashes.is_misleading(&message) && self.may_reset_count(state) {
+                self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });
             } else {
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
                 let message = message.without_origin_header().with_attempt(attempt);
@@ -200,11 +204,23 @@ impl<D: Driver> Shared<D> {
         self.wake_receivers(state);
     }
 
+    /// Returns true if a copy may replace a message, to reset its unsettled deliveries. The copy loses its place.
+    ///
+    /// A lease outlives a lost connection, and a partition keeps its order, so those brokers get no copy.
+    fn may_reset_count(&self, state: &Locked<'_, D>) -> bool {
+        self.capabilities.lease.is_none()
+            && !self.capabilities.partitioned
+            && !state.budget.limits.ordered
+            && !self.driver.has_single_consumer()
+    }
+
     fn note_fetched(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         state.recovery.succeed(Call::Fetch);
         self.follow_lease(state);
-        if let Some(lookout) = self.driver.lookout() {
-            state.looks.reached(lookout.0.lost_connections());
+        let lost_connections = self.driver.lost_connections();
+        state.crashes.note_lost_connections(lost_connections, self.clock.now());
+        if self.driver.lookout().is_some() {
+            state.looks.reached(lost_connections);
             self.plan_look(state);
         }
     }

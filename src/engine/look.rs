@@ -8,7 +8,7 @@ use super::recovery::{Call, is_unreachable};
 use super::shared::{LOG, Locked, Shared};
 use crate::clock::within;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
-use crate::source::Blockage;
+use crate::source::{Blockage, Prefetch};
 
 const OPERATION: &str = "check queue";
 
@@ -16,7 +16,7 @@ impl<D: Driver> Shared<D> {
     /// Looks while the source opens.
     pub(super) async fn look_first(self: &Arc<Self>) -> Result<()> {
         let Some(lookout) = self.driver.lookout() else { return Ok(()) };
-        self.with(|state| state.looks.begin(lookout.0.lost_connections()));
+        self.with(|state| state.looks.begin(self.driver.lost_connections()));
         let findings = lookout.0.look(Look { operation: "open", is_first: true }).await?;
         self.with(|state| {
             self.follow_lease(state);
@@ -27,8 +27,8 @@ impl<D: Driver> Shared<D> {
 
     /// Starts the look that is due.
     pub(super) fn start_look(self: &Arc<Self>, state: &mut Locked<'_, D>) {
-        if let Some(lookout) = self.driver.lookout() {
-            state.looks.begin(lookout.0.lost_connections());
+        if self.driver.lookout().is_some() {
+            state.looks.begin(self.driver.lost_connections());
             state.spawn(Arc::clone(self).look());
         }
     }
@@ -52,7 +52,7 @@ impl<D: Driver> Shared<D> {
                 }
                 Err(error) => {
                     self.record(state, Call::Look, &error);
-                    self.set_blockage(Some(Chain(&error).to_string()));
+                    self.set_blockage(state, Some(Chain(&error).to_string()));
                 }
             }
             self.plan_look(state);
@@ -60,17 +60,26 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Notifies consumers if a blockage begins or ends.
-    pub(super) fn set_blockage(&self, cause: Option<String>) {
-        self.blockage.send_if_modified(|blockage| {
+    pub(super) fn set_blockage(&self, state: &Locked<'_, D>, cause: Option<String>) {
+        let is_blocked = cause.is_some();
+        let has_changed = self.blockage.send_if_modified(|blockage| {
             let since = blockage.take().map(|earlier| earlier.since);
             *blockage =
                 cause.map(|cause| Blockage { cause, since: since.unwrap_or_else(|| self.clock.now()) });
             since.is_some() != blockage.is_some()
         });
+        // Each consumer sets limits, and subscribes if it can find the engine.
+        let may_be_hidden = state.budget.limits != Prefetch::default() && self.blockage.receiver_count() == 0;
+        if is_blocked && has_changed && may_be_hidden && !state.crashes.is_wanted {
+            tracing::warn!(
+                target: LOG, queue = self.driver.queue_name(),
+                "no consumer reports that this source is blocked; if a wrapper is around it, implement `MessageSource::inner_source`"
+            );
+        }
     }
 
     fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
-        self.set_blockage(findings.blockage.take());
+        self.set_blockage(state, findings.blockage.take());
         state.looks.end(self.clock.now());
         state.looks.schedule(&findings);
         state.recovery.succeed(Call::Look);

@@ -20,7 +20,6 @@ const GAP: Duration = Duration::from_secs(5);
 /// has never received does not look.
 pub(crate) trait Looking: Sync {
     fn look(&self, request: Look) -> BoxFuture<'_, Result<Findings>>;
-    fn lost_connections(&self) -> u64;
 }
 
 /// Leads from a built-in [`Driver`](super::Driver) to its private methods. Other crates cannot name it.

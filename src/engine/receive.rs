@@ -11,7 +11,7 @@ use super::driver::Driver;
 use super::pace::MAX_AHEAD;
 use super::recovery::Call;
 use super::shared::{LOG, Locked, Shared};
-use super::state::Phase;
+use super::state::{Phase, State};
 use crate::error::{ErrorKind, Result};
 use crate::source::Delivery;
 
@@ -93,8 +93,14 @@ impl<D: Driver> Shared<D> {
         let may_start = move |claim: &Claim<_>| owns(claim) && self.driver.set_in_use(&claim.token, true);
         let has_gap = self.gap();
         from_fn(move || {
-            let delivery = if has_gap(state) { None } else { state.buffer.deliver(&may_start) };
-            delivery.inspect(|_| state.pace.count_received()).map(|delivery| self.guard(delivery))
+            if has_gap(state) {
+                return None;
+            }
+            let State { buffer, crashes, pace, .. } = &mut **state;
+            let mut delivery = buffer.deliver(&may_start)?;
+            crashes.note_delivery(&mut delivery.message, buffer);
+            pace.count_received();
+            Some(self.guard(delivery))
         })
     }
 

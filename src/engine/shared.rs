@@ -105,7 +105,13 @@ impl<D: Driver> Shared<D> {
         Arc::new_cyclic(|this| Self {
             capabilities,
             lease: LeaseLength::new(capabilities.lease),
-            state: Mutex::new(State::new(driver.prefetch_time(), parallel, allowance, clock.now())),
+            state: Mutex::new(State::new(
+                driver.prefetch_time(),
+                parallel,
+                allowance,
+                driver.lost_connections(),
+                clock.now(),
+            )),
             driver,
             clock,
             arrived: Notify::new(),

@@ -6,6 +6,7 @@ use super::allowance::Allowance;
 use super::batches::{BatchSize, Batches};
 use super::budget::Budget;
 use super::buffer::Buffer;
+use super::crashes::CrashWatch;
 use super::delayed::Delayed;
 use super::looks::Looks;
 use super::pace::Pace;
@@ -37,6 +38,7 @@ pub(super) struct State<T> {
     pub(super) delayed: Delayed<T>,
     pub(super) recovery: Recovery,
     pub(super) looks: Looks,
+    pub(super) crashes: CrashWatch,
     /// The number of deliveries of each message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
     /// True once a loop has dropped a delivery.
@@ -99,6 +101,7 @@ impl<T> State<T> {
         prefetch_time: Duration,
         parallel: Parallel,
         allowance: Option<Allowance>,
+        lost_connections: u64,
         now: Instant,
     ) -> Self {
         Self {
@@ -112,6 +115,7 @@ impl<T> State<T> {
             delayed: Delayed::new(),
             recovery: Recovery::default(),
             looks: Looks::new(now),
+            crashes: CrashWatch::new(lost_connections, now),
             postponements: RecentMessages::default(),
             has_dropped_delivery: false,
             fatal: None,

@@ -1,12 +1,12 @@
 use std::collections::HashMap;
+use std::sync::Once;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use uuid::Uuid;
 
-use super::{CircuitBreaker, Context, Handler, HandlerError, Routes};
+use super::{Context, Handler, HandlerError, InnerHandler};
 use crate::broker::Broker;
 use crate::codec::Codec;
 use crate::error::{Error, ErrorKind, Result};
@@ -194,16 +194,8 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
         stream::iter(published).buffered(at_once).try_collect().await.map_err(classify)
     }
 
-    fn circuit_breakers(&self) -> Vec<CircuitBreaker> {
-        self.handler.circuit_breakers()
-    }
-
-    fn handler_name(&self) -> &str {
-        self.handler.handler_name()
-    }
-
-    fn routes(&self) -> Option<Arc<Routes>> {
-        self.handler.routes()
+    fn inner_handler(&self) -> Option<InnerHandler<'_>> {
+        Some(InnerHandler::new(&self.handler))
     }
 }
 

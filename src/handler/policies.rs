@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::concurrency::Limit;
 use super::event::{CallEvent, Observer, Outcome, emit};
 use super::guard::{caught, guarded};
-use super::{CircuitBreaker, Context, Handler, HandlerError, Routes};
+use super::{CircuitBreaker, Context, Handler, HandlerError, InnerHandler};
 use crate::backoff::{Backoff, seed};
 use crate::error::BoxError;
 
@@ -277,8 +277,8 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
         &self.name
     }
 
-    fn routes(&self) -> Option<Arc<Routes>> {
-        self.handler.routes()
+    fn inner_handler(&self) -> Option<InnerHandler<'_>> {
+        Some(InnerHandler::new(&self.handler))
     }
 }
 

@@ -1,8 +1,8 @@
 //! The part of a router that a consumer needs before a call: the route of each message.
 //!
 //! A router is a handler, but the scheduler must know the route of a message before it starts. So a hidden method of
-//! `Handler` returns the table of routes, and the wrappers of windlass forward it. Behind a program's own wrapper, a router
-//! still works, with one outage for all routes.
+//! `Handler` returns the table of routes, which wrappers pass on by `inner_handler`. Behind any other wrapper, a router
+//! warns, and has one outage for all routes.
 
 use std::fmt;
 use std::num::NonZeroUsize;

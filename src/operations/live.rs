@@ -95,6 +95,9 @@ impl WaitingMessages {
     }
 
     /// Selects the message with this id. Call it again to add another id.
+    ///
+    /// On NATS, an id also selects a message that was delivered and not acked, such as a
+    /// [poison message](crate::guide::poison_messages).
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.conditions.ids.push(id.into());
         self
@@ -179,7 +182,8 @@ impl WaitingMessages {
                     }
                     if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 };
-                let visitor = Visitor::new(part, limit, &mut judge);
+                let is_named = part == Part::Ready && !self.conditions.ids.is_empty();
+                let visitor = Visitor::new(if is_named { Part::Named } else { part }, limit, &mut judge);
                 self.broker.backend("list messages")?.scan(&self.queue, &self.options, visitor).await?;
                 if left == 0 {
                     break;

@@ -1,17 +1,27 @@
-//! The rules for messages whose deliveries end without a settlement. Consumers and streams share them.
+//! The rules for poison messages, which kill the process. Consumers and streams share them.
 //!
-//! Before and after a message that may be killing the process, the consumer returns the others to the queue, and completes
-//! all settlements. So the crash does not count against them, and duplicates none. The message waits for running handlers for
-//! at most 30 s, and is alone for at most 60 s. A stream follows the same rules.
+//! A broker counts a crash against each message that the process holds, and cannot tell it from a lost connection. So a
+//! count is only a suspicion, which isolation has to prove:
+//!
+//! | crashes | the message |
+//! |---|---|
+//! | from 10 | is a suspect, and runs alone in its consumer, as far as the [`IsolationBudget`] allows |
+//! | from 15 | is a prime suspect, and always runs alone, while the [`neighbours`] of its consumer wait, too |
+//! | from 20 | is dead-lettered |
+//!
+//! A process that has survived the loss of a delivery knows that the count is too high, and dead-letters nothing by it. A
+//! real poison message kills that process, too, and the next one ends it.
 
-use std::time::Duration;
+pub(crate) mod neighbours;
+mod suspicion;
 
+use std::env;
+
+pub(crate) use self::suspicion::{CLEARING_LIMIT, IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
 use super::{Capabilities, Cause, Nack};
 use crate::message::Message;
 
-/// The time limits for the other messages to end before a suspect starts, and for its time alone. Handlers may hang.
-pub(crate) const CLEARING_LIMIT: Duration = Duration::from_secs(30);
-pub(crate) const ALONE_LIMIT: Duration = Duration::from_secs(60);
+const LOG: &str = "windlass::consumer::worker";
 
 /// After this many unsettled deliveries, a message is dead-lettered.
 const MAX_UNSETTLED: u32 = 20;
@@ -20,27 +30,89 @@ const MAX_UNSETTLED: u32 = 20;
 /// crashes all count.
 const MAX_DELIVERIES: u32 = 1_000;
 
-/// Returns true if a message may be killing the process.
+/// The environment variable with the suspects that an operator wants to dead-letter, separated by commas.
 ///
-/// `losses` is the number of its deliveries that the broker has taken back from this process, which has survived them.
-pub(crate) fn is_suspect(message: &Message, losses: u32) -> bool {
-    message.unsettled_deliveries().saturating_sub(losses) >= Message::SUSPICIOUS
+/// SQS and RabbitMQ cannot remove a single message from outside, but the next process is sure to receive it.
+const POISON_IDS: &str = "WINDLASS_POISON_IDS";
+
+/// The deliveries of a message that the broker has taken back from this process after their start.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct Losses {
+    total: u32,
+    /// Those since the last call of the handler has ended.
+    during_one_call: u32,
+}
+
+impl Losses {
+    /// Counts a delivery whose call has ended.
+    pub(crate) fn count_call(&mut self) {
+        self.total = self.total.saturating_add(1);
+        self.during_one_call = 0;
+    }
+
+    /// Counts a delivery that has waited in vain for the call of an earlier one.
+    pub(crate) fn count_wait(&mut self) {
+        self.total = self.total.saturating_add(1);
+        self.during_one_call = self.during_one_call.saturating_add(1);
+    }
+
+    pub(crate) fn total(self) -> u32 {
+        self.total
+    }
+
+    /// Returns the losses that the handler must have caused, by hanging or by outlasting a limit of the broker.
+    fn of_handler(self, message: &Message, broker: Capabilities) -> u32 {
+        // Each deploy moves partitions.
+        let excused =
+            if broker.partitioned { self.total } else { message.crash_facts().lost_connections.into() };
+        self.total.saturating_sub(excused).max(self.during_one_call)
+    }
 }
 
 /// Returns the dead letter for a message that must not be handled again.
-///
-/// The broker's own count is not enough: classic queues of RabbitMQ have none, and since 4.3, that of a quorum queue
-/// leaves out `consumer_timeout`.
-pub(crate) fn too_many_deliveries(message: &Message, losses: u32, broker: Capabilities) -> Option<Nack> {
-    let (unsettled, deliveries) = (message.unsettled_deliveries(), message.attempt());
-    let detail = if losses >= MAX_UNSETTLED {
-        format!("the broker took back {losses} deliveries before their handler ended")
-    } else if unsettled >= MAX_UNSETTLED {
-        format!("{unsettled} deliveries ended with a crash or a lost connection")
-    } else if deliveries > MAX_DELIVERIES && !broker.exact_attempts {
-        format!("{deliveries} deliveries")
-    } else {
-        return None;
-    };
+pub(crate) fn dead_letter(message: &Message, losses: Losses, broker: Capabilities) -> Option<Nack> {
+    if Suspicion::of(message, losses, broker).is_some() && is_named_by_operator(message) {
+        let detail = format!("an operator has named it in `{POISON_IDS}`");
+        return Some(Nack::dead_letter(Cause::new("poison_message").with_detail(detail)));
+    }
+    let detail = too_many_deliveries(message, losses, broker)?;
     Some(Nack::dead_letter(Cause::new("too_many_deliveries").with_detail(detail)))
+}
+
+/// The broker's own count is not enough: since RabbitMQ 4.3, that of a quorum queue leaves out `consumer_timeout`.
+fn too_many_deliveries(message: &Message, losses: Losses, broker: Capabilities) -> Option<String> {
+    let unsettled = message.unsettled_deliveries();
+    let has_survived_some = losses.total > 0 || message.crashes() < unsettled;
+    if losses.of_handler(message, broker) >= MAX_UNSETTLED {
+        Some(format!("the broker took back {} deliveries before their handler ended", losses.total))
+    } else if unsettled >= MAX_UNSETTLED && !has_survived_some {
+        Some(format!("{unsettled} deliveries ended with a crash or a lost connection"))
+    } else if message.attempt() > MAX_DELIVERIES && !broker.exact_attempts {
+        Some(format!("{} deliveries", message.attempt()))
+    } else {
+        None
+    }
+}
+
+fn is_named_by_operator(message: &Message) -> bool {
+    // An id can have commas, too.
+    env::var(POISON_IDS).is_ok_and(|ids| format!(",{ids},").contains(&format!(",{},", message.stable_id())))
+}
+
+/// Names a suspect that is about to run. After a crash, this is the last line of windlass in the log.
+pub(crate) fn announce(queue: &str, message: &Message, suspicion: Suspicion) {
+    let id = &*message.stable_id();
+    match suspicion {
+        Suspicion::Crashes(crashes) => tracing::warn!(
+            target: LOG, queue, id, crashes,
+            "a message may be killing the process, and is delivered alone; to dead-letter it before crash \
+             {MAX_UNSETTLED}, set the environment variable `{POISON_IDS}` to its id"
+        ),
+        Suspicion::Uncounted => tracing::warn!(
+            target: LOG, queue, id, attempt = message.attempt(),
+            "a message may be killing the process, and is delivered alone; this queue cannot count crashes, so if the \
+             process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
+        ),
+        Suspicion::Bystander => {}
+    }
 }

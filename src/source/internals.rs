@@ -24,10 +24,14 @@ pub struct Internals<'a> {
     pub(crate) is_wrapped: &'a AtomicBool,
 }
 
-/// Reads the state of an engine. Each method takes its lock.
+/// The state of an engine. Each method takes its lock.
 pub(crate) trait EngineState: Sync {
     /// Returns the message of a receipt, unless it is settled.
     fn in_flight(&self, receipt: &Receipt) -> Option<Message>;
+
+    /// Notes that a consumer or a stream applies the rules for [crashes](super::crashes). The source may then replace a
+    /// message with a copy, to correct its count.
+    fn watch_crashes(&self);
 
     /// Returns true if later messages must not overtake a requeued one.
     fn has_order(&self) -> bool;

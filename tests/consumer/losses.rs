@@ -84,3 +84,39 @@ async fn a_waiting_message_does_not_start_after_its_connection_was_cut_although_
     let calls = events.iter().filter(|event| event.message.id() == "m-1" && event.call.is_some());
     assert_eq!((calls.count(), bench.queue.acked()), (1, 2), "{}", bench.journal);
 }
+
+/// Takes 10 s, unless it is cancelled.
+async fn slow_job(_: Bytes, context: Context) -> Result<(), HandlerError> {
+    let job = context.clock().sleep(secs(10));
+    context.cancellation().run_until_cancelled(job).await.ok_or_else(|| HandlerError::failed("cancelled"))
+}
+
+#[tokio::test]
+async fn lost_connections_dead_letter_neither_running_nor_waiting_messages() {
+    for lease in [None, Some(secs(30))] {
+        let bench = bench(5);
+        lease.into_iter().for_each(|lease| bench.queue.set_lease(lease));
+        let _consumer =
+            bench.consumer(slow_job).max_concurrent(4).ordered_by(|_| Some("key")).start().unwrap();
+        for _ in 0..50 {
+            bench.clock.advance(secs(5)).await;
+            bench.queue.cut_connections();
+        }
+        bench.clock.advance(secs(120)).await;
+        assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (5, 0), "{lease:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_deploy_after_many_lost_connections_dead_letters_nothing() {
+    let bench = bench(4);
+    let consumer = bench.consumer(slow_job).max_concurrent(4).drain_timeout(secs(1)).start().unwrap();
+    for _ in 0..50 {
+        bench.clock.advance(secs(5)).await;
+        bench.queue.cut_connections();
+    }
+    bench.stop(consumer).await;
+    let _consumer = bench.consumer(slow_job).max_concurrent(4).start().unwrap();
+    bench.clock.advance(secs(120)).await;
+    assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (4, 0));
+}

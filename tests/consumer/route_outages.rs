@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use windlass::clock::{Clock, ControlledClock};
-use windlass::consumer::{Status, header_key};
-use windlass::handler::{CircuitBreaker, WithPolicies, WithState};
+use windlass::consumer::{Progress, StallReason, Status, header_key};
+use windlass::handler::{CircuitBreaker, Handler, InnerHandler, WithPolicies, WithState};
 use windlass::memory::MemoryQueue;
 use windlass::router::Undecoded;
 use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer, Router};
@@ -50,9 +50,16 @@ impl Service {
         Arc::new(Self { clock, start, queue, source, is_down, failing, done })
     }
 
+    fn router(self: &Arc<Self>) -> Router<Arc<Self>> {
+        Router::new()
+            .with_state(Arc::clone(self))
+            .route("mail", mail)
+            .route("bill", bill)
+            .route("audit", mail)
+    }
+
     fn consumer(self: &Arc<Self>, workers: usize) -> QueueConsumer<Router<Arc<Self>>, Undecoded> {
-        let router = Router::new().with_state(Arc::clone(self)).route("mail", mail).route("bill", bill);
-        QueueConsumer::new(Arc::clone(&self.source), router.route("audit", mail)).max_concurrent(workers)
+        QueueConsumer::new(Arc::clone(&self.source), self.router()).max_concurrent(workers)
     }
 
     fn message(&self, kind: &str) -> Message {
@@ -66,11 +73,15 @@ impl Service {
 
     /// Publishes a message for `mail` and one for `bill`, 10 times a second.
     async fn traffic(&self, seconds: u32) {
-        for number in 0..seconds * 10 {
+        self.traffic_at(10, seconds).await;
+    }
+
+    async fn traffic_at(&self, rate: u32, seconds: u32) {
+        for number in 0..seconds * rate {
             for kind in ["mail", "bill"] {
                 self.queue.publish(self.message(kind).with_id(format!("{kind}-{number}")));
             }
-            self.clock.advance(SECOND / 10).await;
+            self.clock.advance(SECOND / rate).await;
         }
     }
 
@@ -220,4 +231,83 @@ async fn the_open_circuit_of_one_route_does_not_stop_the_other() {
     service.recover(600).await;
     let dead = service.queue.dead_letters().len();
     assert!(dead <= 2 && service.take("mail").0 == 300 - dead, "{dead}");
+}
+
+#[tokio::test]
+async fn a_suspected_route_leaves_the_rate_limit_to_the_other() {
+    for (kind, workers) in KINDS.into_iter().flat_map(|kind| [(kind, 1), (kind, 16)]) {
+        let service = Service::new(kind, Duration::ZERO);
+        let _consumer = service.consumer(workers).rate_limit(10, SECOND).start().unwrap();
+        // Until the route is suspected, its retries use the rate, too. On some brokers, they even go first.
+        let at_first = if matches!(kind, Kind::Plain) { SECOND * 2 } else { SECOND * 3 };
+        for limit in [at_first, SECOND / 2] {
+            service.traffic_at(4, 30).await;
+            service.clock.advance(limit).await;
+            let (done, latency) = service.take("bill");
+            assert!(done == 120 && latency < limit, "{kind:?} {workers}: {done} within {latency:?}");
+        }
+        service.recover(90).await;
+        assert_eq!(service.take("mail").0 + service.queue.dead_letters().len(), 240, "{kind:?}");
+    }
+}
+
+fn own_key(message: &Message) -> Option<String> {
+    Some(message.id().to_owned())
+}
+
+#[tokio::test]
+async fn the_ordered_keys_of_a_suspected_route_do_not_hold_up_other_keys() {
+    let service = Service::new(Kind::Plain, Duration::ZERO);
+    let _consumer = service.consumer(16).ordered_by(own_key).start().unwrap();
+    service.traffic_at(100, 60).await;
+    let (done, latency) = service.take("bill");
+    assert!(done == 6_000 && latency < SECOND * 2, "{done} within {latency:?}");
+    assert!(service.queue.dead_letters().len() <= 30);
+}
+
+#[tokio::test]
+async fn a_stall_is_reported_if_the_order_forbids_reading_past_a_suspected_route() {
+    // Either failed messages stay in the process, or the calls that would postpone them are too slow.
+    for retries_in_place in [true, false] {
+        let service = Service::new(Kind::Plain, if retries_in_place { Duration::ZERO } else { SECOND });
+        let consumer = service.consumer(4).ordered_by(own_key).max_prefetch(50);
+        let consumer = if retries_in_place { consumer.retry_in_place() } else { consumer }.start().unwrap();
+        service.traffic(60).await;
+        let Progress::Stalled(stall) = consumer.progress() else { panic!("{retries_in_place}: no stall") };
+        assert_eq!(stall.reason, StallReason::SuspectedOutage);
+        assert!(stall.detail.contains("`max_prefetch`"), "{stall}");
+        service.recover(120).await;
+        assert!(matches!(consumer.progress(), Progress::Idle));
+    }
+}
+
+struct Wrapper {
+    router: Router<Arc<Service>>,
+    names_inner_handler: bool,
+}
+
+impl Handler<Undecoded> for Wrapper {
+    type Output = ();
+
+    async fn handle(&self, payload: Undecoded, context: Context) -> Result<(), HandlerError> {
+        self.router.handle(payload, context).await
+    }
+
+    fn inner_handler(&self) -> Option<InnerHandler<'_>> {
+        self.names_inner_handler.then(|| InnerHandler::new(&self.router))
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_keeps_the_routes_with_one_method_which_a_warning_names() {
+    for names_inner_handler in [true, false] {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let service = Service::new(Kind::Plain, Duration::ZERO);
+        let wrapper = Wrapper { router: service.router(), names_inner_handler };
+        let _consumer = QueueConsumer::new(Arc::clone(&service.source), wrapper).start().unwrap();
+        service.traffic(30).await;
+        assert_eq!(service.queue.dead_letters().is_empty(), names_inner_handler);
+        assert_eq!(logs.count("`Handler::inner_handler`"), usize::from(!names_inner_handler));
+    }
 }

@@ -14,6 +14,7 @@ mod order;
 mod outages;
 mod own_source;
 mod parallel;
+mod poison;
 mod prefetch;
 mod refusals;
 mod rules;

@@ -5,12 +5,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{self, SubscriberExt};
+use tracing_subscriber::{Layer, registry};
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::source::DeadLetter;
 use windlass::{Broker, Context, HandlerError, Message, QueueConsumer};
 
 use super::child::{self, Child};
+use super::logs::Logs;
 use super::wait::{LIMIT, is_empty, receive, until};
 
 /// Positions of the three killers in the queue.
@@ -19,6 +23,19 @@ pub const SPREAD: [usize; 3] = [3, 11, 19];
 
 const HEALTHY: usize = 20;
 const MAX_CRASHES: usize = 200;
+
+/// Sends each warning of a child to its test.
+struct SendWarnings;
+
+impl<S: Subscriber> Layer<S> for SendWarnings {
+    fn on_event(&self, event: &Event<'_>, context: layer::Context<'_, S>) {
+        if *event.metadata().level() == Level::WARN {
+            let logs = Logs::default();
+            logs.on_event(event, context);
+            logs.text().lines().for_each(child::send);
+        }
+    }
+}
 
 /// Runs the consumer for [`check`]. Each binary calls this in its test `mixed::child_that_aborts`.
 pub async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
@@ -33,6 +50,7 @@ pub async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
         child::send(context.message().id());
         Ok(())
     }
+    tracing::subscriber::set_global_default(registry().with(SendWarnings)).unwrap();
     let [url, queue, key] = child::arguments().try_into().unwrap();
     let broker = connect(&url).await;
     let mut consumer = QueueConsumer::with_codec(broker.source(&queue).await.unwrap(), Raw, handle);
@@ -53,15 +71,66 @@ pub fn ids(killers: &[usize]) -> Vec<String> {
 /// Checks that each killer is dead-lettered once, and each healthy message is handled. The consumers connect to `url`.
 pub async fn check(broker: &Broker, url: &str, queue: &str, killers: [usize; 3]) {
     broker.create_queue(queue).await.unwrap();
-    let ids = ids(&killers);
-    for id in &ids {
-        broker.publish(queue, Message::new("").with_id(id.clone())).await.unwrap();
-    }
+    let ids = publish(broker, queue, &killers).await;
     check_published(broker, url, queue, &ids, None).await;
 }
 
+/// Publishes the messages of [`ids`], each with its own value in the header `key`.
+pub async fn publish(broker: &Broker, queue: &str, killers: &[usize]) -> Vec<String> {
+    let ids = ids(killers);
+    for id in &ids {
+        broker
+            .publish(queue, Message::new("").with_id(id.clone()).with_header("key", id.clone()))
+            .await
+            .unwrap();
+    }
+    ids
+}
+
+/// Checks that all healthy messages are handled within 25 crashes, and that the last warning before a crash names
+/// `killer-00`. For a queue that does not dead-letter it.
+pub async fn check_isolated(url: &str, queue: &str, key: Option<&str>) {
+    let mut handled = BTreeSet::new();
+    let mut warning = String::new();
+    for _ in 0..25 {
+        let mut child = Child::start("mixed::child_that_aborts", &[url, queue, key.unwrap_or_default()]);
+        while let Some(line) = child.receive().await {
+            if line.contains("WINDLASS_POISON_IDS") {
+                warning = line;
+            } else if !line.starts_with("WARN") {
+                handled.insert(line);
+            }
+        }
+        assert!(child::has_aborted(child.stop().await));
+        if handled.len() == HEALTHY && warning.contains(r#"id="killer-00""#) {
+            return;
+        }
+    }
+    panic!("{queue}: {} handled after 25 crashes; the last warning: {warning}", handled.len());
+}
+
+/// Checks that the fix in the warning dead-letters `killer-00`.
+pub async fn check_removed(broker: &Broker, url: &str, queue: &str, key: Option<&str>) {
+    let arguments = [url, queue, key.unwrap_or_default()];
+    let mut child = Child::start_with("mixed::child_that_aborts", &arguments, |command| {
+        command.env("WINDLASS_POISON_IDS", "another,killer-00");
+    });
+    while !child.receive().await.expect("the child survives").contains("poison_message") {}
+    assert!(child.stop().await.success());
+    let letters = broker.browse(&format!("{queue}.dlq"), 10).await.unwrap();
+    assert_eq!(Vec::from_iter(letters.iter().map(Message::id)), ["killer-00"]);
+}
+
 /// Like [`check`], for a queue that has messages with these ids. `key` names the header that sets the order.
-pub async fn check_published(broker: &Broker, url: &str, queue: &str, ids: &[String], key: Option<&str>) {
+///
+/// Returns the number of crashes.
+pub async fn check_published(
+    broker: &Broker,
+    url: &str,
+    queue: &str,
+    ids: &[String],
+    key: Option<&str>,
+) -> usize {
     let killers: Vec<_> = ids.iter().filter(|id| id.starts_with("killer")).collect();
     let healthy = ids.len() - killers.len();
     let dlq = format!("{queue}.dlq");
@@ -79,6 +148,7 @@ pub async fn check_published(broker: &Broker, url: &str, queue: &str, ids: &[Str
         let deadline = SystemClock.now() + LIMIT;
         loop {
             match within(&SystemClock, Duration::from_millis(200), child.receive()).await {
+                Some(Some(line)) if line.starts_with("WARN") => {}
                 Some(Some(id)) => _ = handled.insert(id),
                 Some(None) => break,
                 None if is_done(handled.len()).await || SystemClock.now() > deadline => break,
@@ -110,6 +180,7 @@ pub async fn check_published(broker: &Broker, url: &str, queue: &str, ids: &[Str
     }
     assert_eq!(handled.len(), healthy, "{summary}");
     assert_no_killer_remains(broker, queue).await;
+    crashes
 }
 
 /// Reads the queue to its end, because RabbitMQ does not count the messages that the last consumer had prefetched.

@@ -8,19 +8,20 @@ use std::time::{Duration, Instant};
 use rustc_hash::FxHashMap;
 
 use crate::consumer::in_flight::{InFlight, Place, Turn};
+use crate::source::crashes::Suspicion;
 
 type Queue = VecDeque<Box<InFlight>>;
 
 /// The messages that wait.
 ///
 /// A message takes a turn of its key while it is ready, held, delayed or started. A key has a line exactly while one of its
-/// turns is taken. Messages wait in a line only while all turns are. `len` and `bytes` cover all collections.
+/// turns is taken. Messages wait in a line only while all turns are. The counts cover all collections.
 #[derive(Default)]
 pub(super) struct Backlog {
     ready: Queue,
     /// Ready messages that need a small batch. They start first, so that they do not split the batches of the others.
     ready_small: Queue,
-    /// Messages that wait for a retry in place, by the end of their delay.
+    /// Messages that wait for a retry in place or are set aside, by the end of their delay.
     delayed: BTreeMap<(Instant, u64), Box<InFlight>>,
     /// Messages that wait for a turn of their suspected route, by the route. No queue is empty.
     held: BTreeMap<usize, Queue>,
@@ -31,6 +32,7 @@ pub(super) struct Backlog {
     arrivals: u64,
     len: usize,
     bytes: usize,
+    prime_suspects: usize,
 }
 
 #[derive(Default)]
@@ -50,6 +52,22 @@ impl Backlog {
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) fn has_prime_suspect(&self) -> bool {
+        self.prime_suspects > 0
+    }
+
+    fn count_in(&mut self, place: &Place) {
+        self.len += 1;
+        self.bytes += place.size;
+        self.prime_suspects += usize::from(place.is_prime_suspect());
+    }
+
+    fn count_out(&mut self, place: &Place) {
+        self.len -= 1;
+        self.bytes -= place.size;
+        self.prime_suspects -= usize::from(place.is_prime_suspect());
     }
 
     /// Returns the number of messages that wait neither for their key nor for a retry.
@@ -110,8 +128,7 @@ impl Backlog {
 
     pub(super) fn push(&mut self, mut in_flight: Box<InFlight>) {
         self.arrivals += 1;
-        self.len += 1;
-        self.bytes += in_flight.place.size;
+        self.count_in(&in_flight.place);
         in_flight.place.number = self.arrivals;
         let place = &in_flight.place;
         if place.key.is_some() && !(self.behind_any_key.is_empty() && self.may_join_a_line(place)) {
@@ -154,16 +171,40 @@ impl Backlog {
         Some(sizes().take(size).take_while(|other| *other == Some(size)).count())
     }
 
-    pub(super) fn pin_next(&mut self) {
+    /// Keeps the next message for its isolation, also when the suspect that made it a bystander has left.
+    pub(super) fn pin_next(&mut self, suspicion: Suspicion) {
         if let Some(next) = self.ready_small.front_mut().or(self.ready.front_mut()) {
             next.place.is_pinned = true;
+            next.place.suspicion = Some(suspicion);
+        }
+    }
+
+    /// Lets retries in place return to the queue with the next release.
+    pub(super) fn unpin_retries(&mut self) {
+        let retries = self.delayed.values_mut().chain(&mut self.ready).chain(&mut self.ready_small);
+        retries.for_each(|retry| retry.place.is_pinned = false);
+    }
+
+    /// Lets the next message wait, with its key and its suspicion.
+    pub(super) fn set_next_aside(&mut self, until: Instant) {
+        if let Some(mut next) = self.ready_small.pop_front().or_else(|| self.ready.pop_front()) {
+            next.place.is_pinned = true;
+            self.delayed.insert((until, next.place.number), next);
+        }
+    }
+
+    /// Ends the shortest waits of the messages that are set aside, so that at most `max` remain.
+    pub(super) fn limit_set_aside(&mut self, max: usize) {
+        let set_aside = self.delayed.iter().filter(|(_, in_flight)| in_flight.place.suspicion.is_some());
+        let waits = Vec::from_iter(set_aside.map(|(wait, _)| *wait));
+        for wait in &waits[..waits.len().saturating_sub(max)] {
+            self.delayed.remove(wait).into_iter().for_each(|due| self.push_ready(due));
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<Box<InFlight>> {
         let next = self.ready_small.pop_front().or_else(|| self.ready.pop_front())?;
-        self.len -= 1;
-        self.bytes -= next.place.size;
+        self.count_out(&next.place);
         Some(next)
     }
 
@@ -180,10 +221,10 @@ impl Backlog {
 
     /// Lets a message that has started wait again, with its key.
     pub(super) fn delay(&mut self, mut in_flight: Box<InFlight>, until: Instant) {
-        (in_flight.place.is_pinned, in_flight.place.is_suspect) = (true, false);
+        in_flight.place.is_pinned = true;
+        in_flight.place.suspicion = None;
         in_flight.place.turn = Turn::None;
-        self.len += 1;
-        self.bytes += in_flight.place.size;
+        self.count_in(&in_flight.place);
         self.delayed.insert((until, in_flight.place.number), in_flight);
     }
 
@@ -245,8 +286,7 @@ impl Backlog {
             taken.push(in_flight);
         }
         self.join_lines();
-        self.len -= taken.len();
-        self.bytes -= taken.iter().map(|in_flight| in_flight.place.size).sum::<usize>();
+        taken.iter().for_each(|in_flight| self.count_out(&in_flight.place));
         taken.sort_by_key(|in_flight| in_flight.place.number);
         taken
     }

@@ -24,6 +24,14 @@ const QUIET: Duration = Duration::from_secs(120);
 /// The least time between two returns of postponed messages, on average. It limits the work that they cause.
 const RETURN_SPACING: Duration = Duration::from_millis(1);
 
+/// Under a rate limit, the number of healthy calls after which a suspected route goes first. Only a call ends a suspicion.
+const CALLS_BETWEEN_TURNS: u32 = 9;
+
+/// The extra turns that each success of a healthy route earns, and their limit. So a service that is down gets more
+/// calls only while these let other work through.
+const EXTRA_TURNS_PER_SUCCESS: u32 = 20;
+const MAX_EXTRA_TURNS: u32 = 2_000;
+
 /// The outages of all routes. Without a router, or without the rule, there are no routes.
 pub(super) struct RouteOutages {
     routes: Vec<Route>,
@@ -33,6 +41,8 @@ pub(super) struct RouteOutages {
     changes: u64,
     /// The failures since the last success of any route.
     failures: u32,
+    calls_since_turn: u32,
+    extra_turns: u32,
 }
 
 struct Route {
@@ -62,7 +72,14 @@ impl RouteOutages {
             returns: BinaryHeap::new(),
             active_until: None,
         };
-        Self { routes: (0..routes).map(route).collect(), suspected: Vec::new(), changes: 0, failures: 0 }
+        Self {
+            routes: (0..routes).map(route).collect(),
+            suspected: Vec::new(),
+            changes: 0,
+            failures: 0,
+            calls_since_turn: 0,
+            extra_turns: 0,
+        }
     }
 
     pub(super) fn suspected(&self) -> &[usize] {
@@ -91,7 +108,18 @@ impl RouteOutages {
         turns.min().filter(|_| running < (concurrency / 2).max(1))
     }
 
+    pub(super) fn is_turn_overdue(&self) -> bool {
+        self.calls_since_turn >= CALLS_BETWEEN_TURNS
+    }
+
+    /// Returns true if a turn may come before its time.
+    pub(super) fn take_extra_turn(&mut self) -> bool {
+        self.extra_turns.checked_sub(1).inspect(|left| self.extra_turns = *left).is_some()
+    }
+
     pub(super) fn start(&mut self, route: usize, now: Instant) {
+        self.calls_since_turn =
+            if self.suspected.contains(&route) { 0 } else { self.calls_since_turn.saturating_add(1) };
         if let Some(route) = self.routes.get_mut(route) {
             route.running += 1;
             route.outage.start(now);
@@ -117,6 +145,7 @@ impl RouteOutages {
                 if self.suspected.is_empty() {
                     return None;
                 }
+                self.extra_turns = MAX_EXTRA_TURNS.min(self.extra_turns + EXTRA_TURNS_PER_SUCCESS);
             }
             CallResult::Failure { position, evidence } => {
                 // If all routes fail, a rare one must not spend its own 20 messages on finding that out.

@@ -9,6 +9,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::consumer::in_flight::InFlight;
 use crate::message::Message;
 use crate::source::Receipt;
+use crate::source::crashes::Suspicion;
 
 const RULES: Rules = Rules {
     concurrency: 2,
@@ -47,7 +48,8 @@ impl Run {
         let mut in_flight = InFlight::new(Message::new("").with_id(name), Receipt::new(), self.now);
         let place = &mut in_flight.place;
         (place.key, place.size) = (Some(name.as_bytes()[0].into()), 10);
-        (place.is_suspect, place.small_batch) = (name.ends_with('!'), name.ends_with('?').then_some(1));
+        place.suspicion = name.ends_with('!').then_some(Suspicion::Crashes(10));
+        place.small_batch = name.ends_with('?').then_some(1);
         self.scheduler.arrive(in_flight);
     }
 

@@ -111,6 +111,8 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
 
     fn note_drop(&self, _: &Self::Token, _marked: &Message) {}
 
+    fn watch_crashes(&self) {}
+
     fn has_single_consumer(&self) -> bool {
         false
     }
@@ -247,6 +249,14 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
         self.0.close()
     }
 
+    fn watch_crashes(&self) {
+        self.0.watch_crashes();
+    }
+
+    fn lost_connections(&self) -> u64 {
+        self.0.facts().lost_connections
+    }
+
     fn lookout(&self) -> Option<Lookout<'_>> {
         self.0.facts().looks.then_some(Lookout(self))
     }
@@ -255,9 +265,5 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 impl<D: BuiltinDriver> Looking for AsDriver<D> {
     fn look(&self, request: Look) -> BoxFuture<'_, Result<Findings>> {
         Box::pin(self.0.look(request))
-    }
-
-    fn lost_connections(&self) -> u64 {
-        self.0.facts().lost_connections
     }
 }

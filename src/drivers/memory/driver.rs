@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::Shared;
-use super::store::{Operation, Store, next_number};
+use super::store::{Cuts, Operation, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
@@ -32,16 +32,16 @@ pub(crate) struct MemoryDriver {
     pub(super) is_owner: bool,
     source: u64,
     lease: Option<Duration>,
-    lost_before: Arc<AtomicU64>,
+    cuts: Arc<Cuts>,
     received_before: Arc<AtomicU64>,
 }
 
 impl MemoryDriver {
     pub(super) fn new(shared: Arc<Shared>, queue: String, name: &str) -> Self {
-        let (lease, lost_before, dead_letters) = {
+        let (lease, cuts, dead_letters) = {
             let mut store = shared.lock();
             let queue = store.create(&queue);
-            (queue.lease, Arc::clone(&queue.lost_before), queue.dead_letters.clone())
+            (queue.lease, Arc::clone(&queue.cuts), queue.dead_letters.clone())
         };
         let (name, source, received_before) = (name.to_owned(), next_number(), Arc::default());
         Self {
@@ -53,7 +53,7 @@ impl MemoryDriver {
             is_owner: false,
             source,
             lease,
-            lost_before,
+            cuts,
             received_before,
         }
     }
@@ -79,11 +79,11 @@ impl MemoryDriver {
     /// Creates an exclusive queue again if it was deleted. Returns an error while another queue has its name.
     fn regain(&self, store: &mut Store) -> Result<()> {
         match store.queue(&self.queue) {
-            Ok(queue) if Arc::ptr_eq(&queue.lost_before, &self.lost_before) => {}
+            Ok(queue) if Arc::ptr_eq(&queue.cuts, &self.cuts) => {}
             Ok(_) => return Err(taken("receive", &self.queue).with_transient(true)),
             Err(_) => {
                 let topic = Some(&*self.name).filter(|name| *name != self.queue);
-                store.create_exclusive(&self.queue, topic).lost_before = Arc::clone(&self.lost_before);
+                store.create_exclusive(&self.queue, topic).cuts = Arc::clone(&self.cuts);
             }
         }
         Ok(())
@@ -96,7 +96,7 @@ impl MemoryDriver {
             let mut store = self.shared.lock();
             match store.queue_at(now, &self.queue) {
                 // The queue may have been deleted, and created again for another source.
-                Ok(queue) if !Arc::ptr_eq(&queue.lost_before, &self.lost_before) => {}
+                Ok(queue) if !Arc::ptr_eq(&queue.cuts, &self.cuts) => {}
                 Ok(queue) if queue.exclusive => store.delete(&self.queue),
                 Ok(queue) => queue.take_back_from(self.source, now),
                 Err(_) => {}
@@ -118,6 +118,7 @@ impl BuiltinDriver for MemoryDriver {
             // `wait` misses nothing, so there is no need to poll.
             poll_interval: LONGEST_WAIT,
             is_subscriber: self.name != self.queue,
+            lost_connections: self.cuts.count.load(Ordering::Relaxed),
             ..SourceFacts::new(
                 "memory",
                 Capabilities::new()
@@ -223,7 +224,7 @@ impl BuiltinDriver for MemoryDriver {
     }
 
     fn is_lost(&self, delivery: &u64) -> bool {
-        *delivery < self.lost_before.load(Ordering::Relaxed)
+        *delivery < self.cuts.lost_before.load(Ordering::Relaxed)
     }
 
     async fn close(&self) -> Result<()> {

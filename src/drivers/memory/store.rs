@@ -60,8 +60,7 @@ pub(super) struct Queue {
     pub(super) faults: VecDeque<(Operation, Error)>,
     /// The queue belongs to one source.
     pub(super) exclusive: bool,
-    /// Deliveries with a smaller number were lost with their connection.
-    pub(super) lost_before: Arc<AtomicU64>,
+    pub(super) cuts: Arc<Cuts>,
     /// For each source, the number below which its deliveries were received. A source receives in the order of its fetches.
     pub(super) received_before: BTreeMap<u64, Arc<AtomicU64>>,
     /// The last ack or nack of deliveries in `in_flight`.
@@ -69,6 +68,14 @@ pub(super) struct Queue {
     pub(super) history: Log,
     pub(super) dead_letters: String,
     pub(super) keys: Keys,
+}
+
+/// The lost connections of a queue. Its sources read them without the lock.
+#[derive(Default)]
+pub(super) struct Cuts {
+    pub(super) count: AtomicU64,
+    /// The deliveries with a lower number have lost their connection.
+    pub(super) lost_before: AtomicU64,
 }
 
 struct Stored {
@@ -375,7 +382,8 @@ impl Queue {
 
     /// Returns all unsettled messages to the queue.
     pub(super) fn cut_connections(&mut self, now: Instant) {
-        self.lost_before.store(next_number(), Ordering::Relaxed);
+        self.cuts.lost_before.store(next_number(), Ordering::Relaxed);
+        self.cuts.count.fetch_add(1, Ordering::Relaxed);
         self.disconnect(|_| true, now);
     }
 

@@ -121,7 +121,7 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
     {
         let stream = &queue.stream.name;
         // Other streams keep acked messages, and the server does not name those that are still unacked.
-        let takes_all = part == Part::Delayed || part == Part::Browsed && queue.stream.is_work_queue();
+        let takes_all = part == Part::Delayed || part != Part::Ready && queue.stream.is_work_queue();
         let mut start = if takes_all { 1 } else { queue.consumer.delivered.stream_seq + 1 };
         while let wanted @ 1.. = visitor.wanted() {
             let page = match part {
@@ -142,7 +142,9 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
                 } else {
                     found.with_ready_at(time)
                 };
-                visitor.visit_at(found, changes::key(&main, names, place.sequence));
+                let is_delivered =
+                    part == Part::Named && place.sequence <= queue.consumer.delivered.stream_seq;
+                visitor.visit_at(found, changes::key(&main, names, place.sequence, is_delivered));
             }
             if is_last {
                 break;

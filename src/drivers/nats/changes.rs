@@ -13,10 +13,12 @@ use crate::error::Result;
 /// The number of messages that are changed at once.
 const MAX_CONCURRENT: usize = 16;
 
-/// Returns the key of a message in the stream of `queue`.
-pub(super) fn key(queue: &Queue, names: &Names, sequence: u64) -> Key {
+/// Returns the key of a message in the stream of `queue`: its sequence, which is negative if it is known to be delivered.
+pub(super) fn key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> Key {
     match i64::try_from(sequence) {
-        Ok(sequence) if is_private(&queue.stream, &names.group) => Key::Number(sequence),
+        Ok(sequence) if is_private(&queue.stream, &names.group) => {
+            Key::Number(if is_delivered { -sequence } else { sequence })
+        }
         _ => Key::Fixed(
             "the stream belongs to another program, and other consumers may read it; use `nats stream`",
         ),
@@ -25,21 +27,22 @@ pub(super) fn key(queue: &Queue, names: &Names, sequence: u64) -> Key {
 
 pub(super) async fn apply(api: Api<'_>, names: &Names, change: Change, keys: &[Key]) -> Result<u64> {
     let queue = &Queue::get(api, &names.queue, &names.group).await?;
-    let sequences = keys.iter().filter_map(Key::number).map(i64::unsigned_abs);
-    let changes =
-        Vec::from_iter(sequences.map(|sequence| Box::pin(apply_to(api, names, queue, change, sequence))));
+    let keys = keys.iter().filter_map(Key::number);
+    let changes = Vec::from_iter(keys.map(|key| Box::pin(apply_to(api, names, queue, change, key))));
     stream::iter(changes)
         .buffered(MAX_CONCURRENT)
         .try_fold(0, async |sum, is_changed| Ok(sum + u64::from(is_changed)))
         .await
 }
 
-async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, sequence: u64) -> Result<bool> {
+async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, key: i64) -> Result<bool> {
+    let sequence = key.unsigned_abs();
     let stream = &*queue.stream.name;
     let found = api.message(stream, sequence, ">").await?.filter(|stored| stored.seq == sequence);
     let Some(stored) = found else { return Ok(false) };
     let is_delayed = stored.subject != names::subject(stream);
-    if !is_delayed && (change == Change::RunNow || sequence <= queue.consumer.delivered.stream_seq) {
+    let is_taken_since = key > 0 && sequence <= queue.consumer.delivered.stream_seq;
+    if !is_delayed && (change == Change::RunNow || is_taken_since) {
         return Ok(false);
     }
     let place = Place { queue: &names.queue, stream, sequence };

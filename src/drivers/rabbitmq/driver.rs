@@ -2,6 +2,7 @@
 
 mod consumers;
 mod copies;
+mod crashes;
 mod dead_letters;
 mod fixed;
 mod look;
@@ -21,6 +22,7 @@ use lapin::options::BasicQosOptions;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::copies::Copies;
+use self::crashes::CrashCounter;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
 use self::look::Setup;
 use super::client::Client;
@@ -59,6 +61,7 @@ pub(super) struct RabbitDriver {
     sees_arguments: AtomicBool,
     ceiling: Ceiling,
     copies: Copies,
+    crashes: CrashCounter,
     /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
     /// the queue for the lost connection.
     is_claiming: AtomicBool,
@@ -89,6 +92,7 @@ impl RabbitDriver {
             options,
             ceiling: Ceiling::default(),
             copies: Copies::default(),
+            crashes: CrashCounter::default(),
             queue,
             renamed: AtomicU64::new(0),
             access,
@@ -138,6 +142,26 @@ impl RabbitDriver {
         self.lock().as_mut().map(work).ok_or_else(|| Error::new(ErrorKind::Disconnected, "receive"))
     }
 
+    fn take_pushed(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
+        let mut subscription = self.lock();
+        let Some(open) = &mut *subscription else {
+            return Err(Error::new(ErrorKind::Disconnected, "receive"));
+        };
+        if let Some(error) = open.collect().cloned() {
+            // Closes the channel. The broker may have requeued its deliveries already.
+            *subscription = None;
+            return Err(error.with_context("queue", &self.queue));
+        }
+        if open.reading.tenure == Tenure::AnchoredOrFixed {
+            return Ok(Vec::new()); // the next call of `adapt` needs the first message
+        }
+        if open.is_silent && open.pushed.is_empty() {
+            return Err(unanswered("receive", &self.queue));
+        }
+        open.fetched_at = SystemClock.now();
+        Ok(open.pushed.fetch(max, bytes))
+    }
+
     /// Waits until `is_done`, or until the subscription has ended.
     async fn wait_until(&self, is_done: impl Fn(&Subscription) -> bool) {
         poll_fn(|context| {
@@ -175,24 +199,12 @@ impl BuiltinDriver for RabbitDriver {
         self.check(request).await
     }
 
-    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        let mut subscription = self.lock();
-        let Some(open) = &mut *subscription else {
-            return Err(Error::new(ErrorKind::Disconnected, "receive"));
-        };
-        if let Some(error) = open.collect().cloned() {
-            // Closes the channel. The broker may have requeued its deliveries already.
-            *subscription = None;
-            return Err(error.with_context("queue", &self.queue));
-        }
-        if open.reading.tenure == Tenure::AnchoredOrFixed {
-            return Ok(Vec::new()); // the next call of `adapt` needs the first message
-        }
-        if open.is_silent && open.pushed.is_empty() {
-            return Err(unanswered("receive", &self.queue));
-        }
-        open.fetched_at = SystemClock.now();
-        Ok(open.pushed.fetch(max, bytes))
+    async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, Token)>> {
+        self.count_crashes(self.take_pushed(request)?).await
+    }
+
+    fn watch_crashes(&self) {
+        self.crashes.is_wanted.store(true, Ordering::Relaxed);
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
@@ -244,7 +256,10 @@ impl BuiltinDriver for RabbitDriver {
     async fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::Relaxed);
         self.set_vigil(None); // it may hold the lock while it waits for a silent node
-        let _guard = self.changing.lock().await;
-        self.end().await
+        let end = async {
+            let _guard = self.changing.lock().await;
+            self.end().await
+        };
+        tokio::join!(end, Box::pin(self.end_crash_counting())).0
     }
 }

@@ -47,6 +47,8 @@ pub(super) struct Token {
     pub(super) kept: Option<Message>,
     /// True for a copy, which has reached the queue with another routing key than the original.
     pub(super) is_rerouted: bool,
+    /// True if the message is redelivered, and no requeue of this source explains that.
+    pub(super) is_returned_by_other: bool,
 }
 
 /// The treatment of the deliveries of a queue.
@@ -118,6 +120,8 @@ pub(super) struct Subscription {
     pub(super) round_time: Option<Duration>,
     /// False if the last message was a first delivery. The queue delivers returned messages before those.
     pub(super) may_have_returns: bool,
+    /// The number of requeued messages that have not arrived again, and that no other source had returned before.
+    pub(super) own_returns: usize,
     /// True after a fixed consumer has tried to get all returned messages.
     pub(super) has_sought_returns: bool,
     /// The time from which the prefetch of a fixed consumer may grow. `None` while it is high enough.
@@ -179,6 +183,7 @@ impl Subscription {
             is_ordered: false,
             round_time: None,
             may_have_returns: true,
+            own_returns: 0,
             has_sought_returns: false,
             grows_at: None,
             events: 0,
@@ -325,6 +330,8 @@ impl Subscription {
             self.ceiling.set(None);
         }
         self.may_have_returns = delivery.redelivered;
+        let is_returned_by_other = delivery.redelivered && self.own_returns == 0;
+        self.own_returns = self.own_returns.saturating_sub(delivery.redelivered.into());
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
         self.last_failures = Some(message.unsettled_deliveries());
@@ -336,7 +343,10 @@ impl Subscription {
             || is_requeued_as_copy(&message, safe_requeues);
         let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
         self.acks.deliver(tag);
-        self.pushed.push(message, Token { generation: self.generation, tag, consumer, kept, is_rerouted });
+        self.pushed.push(
+            message,
+            Token { generation: self.generation, tag, consumer, kept, is_rerouted, is_returned_by_other },
+        );
     }
 
     pub(super) fn has_ended(&mut self) -> bool {

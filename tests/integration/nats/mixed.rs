@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::sync::OnceCell;
 use windlass::Broker;
+use windlass::live::WaitingMessages;
 
 use crate::steps::with_queue;
 use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::{SHORT_LEASE, hold_and_stop, mixed_tests};
 use crate::support::nats::Nats;
-use crate::support::{Logs, log_to};
+use crate::support::{Logs, crashes, is_empty, log_to, until};
 
 /// Connects to a server that only these tests share.
 async fn connect(lease: Duration) -> Broker {
@@ -52,4 +53,25 @@ async fn a_second_restart_in_a_row_warns_about_the_order() {
 async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     let server = Nats::start().await;
     crate::support::exits::check_gets_past(&server.url()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by the tests of killers"]
+async fn child_that_aborts() {
+    crashes::consume_as_child(async |url| windlass::open(url).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_killer_is_isolated_and_an_operator_can_see_and_delete_it() {
+    let server = Nats::start().await;
+    let url = format!("{}?lease_ms=1000", server.url());
+    let broker = windlass::open(&url).await.unwrap();
+    broker.create_queue("killer").await.unwrap();
+    crashes::publish(&broker, "killer", &[0]).await;
+    crashes::check_isolated(&url, "killer", None).await;
+
+    let killer = WaitingMessages::new(&broker, "killer").id("killer-00");
+    assert_eq!(killer.list().await.unwrap().len(), 1);
+    assert_eq!(killer.plan_delete().await.unwrap().run().await.unwrap(), 1);
+    until("the queue is empty", || is_empty(&broker, "killer")).await;
 }

@@ -23,6 +23,7 @@ mod messages;
 mod mixed;
 mod network;
 mod permissions;
+mod poison;
 mod probes;
 mod publishing;
 mod python;

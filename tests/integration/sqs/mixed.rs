@@ -2,6 +2,7 @@
 
 use windlass::sqs::Sqs;
 
+use crate::support::crashes;
 use crate::support::handler_cases::handler_tests;
 use crate::support::mixed_cases::mixed_tests;
 use crate::{broker, config, shared_server};
@@ -29,4 +30,20 @@ handler_tests! {
 #[tokio::test]
 async fn a_loop_gets_past_the_message_at_which_its_program_ends() {
     crate::support::exits::check_gets_past(&crate::url(shared_server().await, "long_polls=false")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by the tests of killers"]
+async fn child_that_aborts() {
+    crashes::consume_as_child(async |url| windlass::open(url).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_killer_is_isolated_and_an_operator_can_dead_letter_it() {
+    let url = crate::url(shared_server().await, "long_polls=false&lease_ms=2000");
+    let broker = windlass::open(&url).await.unwrap();
+    broker.create_queue("killer").await.unwrap();
+    crashes::publish(&broker, "killer", &[0]).await;
+    crashes::check_isolated(&url, "killer", None).await;
+    crashes::check_removed(&broker, &url, "killer", None).await;
 }

@@ -12,6 +12,7 @@ use super::vigil::Vigil;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
 use crate::rabbitmq::acks::SETTLING_TIME;
 use crate::rabbitmq::channel::Channel;
 use crate::rabbitmq::client::count_until;
@@ -30,7 +31,11 @@ impl RabbitDriver {
         let setup = self.setup();
         let reading = Reading {
             tenure,
-            safe_requeues: setup.profile.safe_requeues(),
+            safe_requeues: if self.counts_crashes() {
+                Message::SUSPICIOUS
+            } else {
+                setup.profile.safe_requeues()
+            },
             has_dead_letters: setup.dead_letters.queue == self.queue,
             cancels_late_consumers: setup.profile.kind != Kind::Classic,
         };
@@ -186,6 +191,12 @@ impl RabbitDriver {
         if self.setup().profile.kind != Kind::Classic {
             // A failure or a silent broker also shows when the channel closes.
             let _ = within(&SystemClock, SETTLING_TIME * 2, self.leave_quorum_queue()).await;
+        } else if self
+            .lock()
+            .as_mut()
+            .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.reading.safe_requeues))
+        {
+            let _ = within(&SystemClock, SETTLING_TIME * 2, self.requeue_suspects()).await;
         }
         let Some(mut subscription) = self.lock().take() else { return Ok(()) };
         subscription.resume_acks();
@@ -201,6 +212,12 @@ impl RabbitDriver {
         }
         // The reply comes after the broker has processed all earlier acks.
         channel.run(channel.close(200, "".into())).await.map_err(|error| classify("close", &error))
+    }
+
+    /// Requeues the pushed messages of a classic queue, for which closing would count as a [crash](super::crashes).
+    async fn requeue_suspects(&self) -> Result<()> {
+        self.cancel_except(None, 0).await?;
+        self.requeue_pushed(0).await
     }
 
     /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.

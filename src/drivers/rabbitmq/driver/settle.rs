@@ -120,7 +120,10 @@ impl RabbitDriver {
                 "returned messages lose their order if this quorum queue has no delivery limit; set a high `delivery-limit` in a policy"
             ));
         }
-        self.with(token, |open| open.requeue(token.tag))
+        self.with(token, |open| {
+            open.own_returns += usize::from(!token.is_returned_by_other);
+            open.requeue(token.tag)
+        })
     }
 
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {

@@ -1,0 +1,70 @@
+//! Fits the turns of [suspected routes](super::routes) between the calls of healthy ones.
+
+use std::time::Instant;
+
+use super::routes::MAX_HELD;
+use super::{Order, Scheduler};
+use crate::consumer::in_flight::{InFlight, Turn};
+
+impl Scheduler {
+    /// Returns the next turn of a suspected route that has a message for it.
+    pub(super) fn next_turn(&self) -> Option<(Instant, usize)> {
+        self.routes.next_turn(self.rules.concurrency, |route| self.backlog.held(route) > 0)
+    }
+
+    /// Returns true if the next message gets no call now, because its route is suspected.
+    pub(super) fn postpones_next(&self) -> bool {
+        let next = self.backlog.peek().map(|next| &next.place);
+        next.is_some_and(|next| next.turn == Turn::None && self.routes.suspected().contains(&next.route))
+    }
+
+    /// Returns true if the messages that wait for a turn leave no room for others. `None` if there are none.
+    pub(in crate::consumer) fn is_filled_by_routes(&self) -> Option<bool> {
+        let has_retries = !self.routes.suspected().is_empty() && self.backlog.next_due().is_some();
+        (self.backlog.holds_any() || has_retries).then(|| self.room() == 0)
+    }
+
+    /// Holds the next messages while their routes are suspected, and gives one of the held messages its turn.
+    ///
+    /// If its route holds enough, a message stays ready, and [`next`](Self::next) postpones it. But later messages of its
+    /// key would then overtake it, so a message that must keep its order is always held.
+    pub(super) fn take_turns(&mut self, now: Instant) {
+        if self.routes.suspected().is_empty() && !self.backlog.holds_any() {
+            return;
+        }
+        self.routes.end_quiet(now);
+        self.backlog.hold_only(self.routes.suspected());
+        while self.postpones_next() && self.backlog.peek().is_some_and(|next| self.may_hold(next)) {
+            self.backlog.hold_next();
+        }
+        if let Some((at, route)) = self.next_turn()
+            && !self.is_isolating()
+            && self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
+            && self.has_spare_rate(now)
+            && (at <= now || self.needs_room() && self.routes.take_extra_turn())
+        {
+            self.backlog.grant_turn(route);
+        }
+    }
+
+    fn may_hold(&self, next: &InFlight) -> bool {
+        // A message that has had a turn may be a bad one, so it leaves the room to others.
+        let max = if next.notes.has_had_turn { MAX_HELD / 10 } else { MAX_HELD };
+        self.backlog.held(next.place.route) < max.min(self.rules.max_waiting).max(1)
+            || self.rules.keeps_order(next)
+    }
+
+    /// Returns true if the rate limit allows a call now that no healthy message needs more.
+    fn has_spare_rate(&self, now: Instant) -> bool {
+        let is_needed = self.backlog.ready() > 0 && !self.postpones_next() && !self.routes.is_turn_overdue();
+        self.rate.is_none() || self.next_start(now).is_none() && !is_needed
+    }
+
+    /// Returns true if ordered messages fill the backlog, and calls would make room: later messages of a key may overtake one
+    /// that has failed, but none that has had no call.
+    fn needs_room(&self) -> bool {
+        let is_full = self.backlog.len() >= self.rules.max_waiting
+            || self.backlog.bytes() > self.rules.max_waiting_bytes;
+        is_full && self.rules.order == Order::ByKey && self.rules.per_key == 1
+    }
+}

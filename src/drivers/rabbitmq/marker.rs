@@ -1,0 +1,93 @@
+//! An empty queue that shows whether a process has crashed while it held redelivered messages.
+//!
+//! Each source with such messages consumes the marker, and the last one deletes it. So only a crash or a lost connection
+//! leaves it without a consumer.
+
+use std::time::Duration;
+
+use lapin::Consumer;
+use lapin::options::{BasicConsumeOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+
+use super::LOG;
+use super::channel::Channel;
+use super::client::{Client, count};
+use super::message::{short, table, text};
+use crate::clock::{Clock, SystemClock, within};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+
+/// The time after which the broker deletes an abandoned marker. It outlasts the pause before a restart.
+const EXPIRY_MILLIS: i64 = 3_600_000;
+
+/// The time in which another source becomes the consumer of a marker that it has just created.
+const HEAD_START: Duration = Duration::from_millis(200);
+
+/// The time limit for taking or leaving the marker. Messages wait meanwhile.
+pub(super) const LIMIT: Duration = Duration::from_secs(3);
+
+const OPERATION: &str = "check for a crash";
+
+pub(super) struct Marker {
+    name: ShortString,
+    channel: Channel,
+    consumer: Consumer,
+    /// True if the marker was there without a consumer.
+    pub(super) was_abandoned: bool,
+}
+
+impl Marker {
+    pub(super) fn name(queue: &str) -> String {
+        // Users who may retry messages have the permissions for this name.
+        format!("{queue}.wait.redelivered")
+    }
+
+    pub(super) async fn take(client: &Client, queue: &str) -> Result<Self> {
+        let name = short("the name of the queue", &Self::name(queue))?;
+        limited(async {
+            let existed = client.may_exist(OPERATION, name.as_str()).await?;
+            let channel = client.consuming.channel().await?;
+            let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+            let arguments = table([
+                ("x-queue-type", text("classic")),
+                ("x-expires", AMQPValue::LongLongInt(EXPIRY_MILLIS)),
+            ]);
+            let found =
+                channel.answer(OPERATION, channel.queue_declare(name.clone(), options, arguments)).await?;
+            let mut was_abandoned = existed && found.consumer_count() == 0;
+            if was_abandoned {
+                SystemClock.sleep(HEAD_START).await;
+                was_abandoned =
+                    channel.answer(OPERATION, count(&channel, name.as_str())).await?.consumer_count() == 0;
+            }
+            let consume = channel.basic_consume(
+                name.clone(),
+                "".into(),
+                BasicConsumeOptions::default(),
+                FieldTable::default(),
+            );
+            let consumer = channel.answer(OPERATION, consume).await?;
+            Ok(Self { name, channel, consumer, was_abandoned })
+        })
+        .await
+    }
+
+    pub(super) async fn leave(self) {
+        let Self { name, channel, consumer, .. } = &self;
+        let left = limited(async {
+            channel.answer(OPERATION, channel.basic_cancel(consumer.tag(), Default::default())).await?;
+            let options =
+                QueueDeleteOptions { if_unused: true, if_empty: true, ..QueueDeleteOptions::default() };
+            channel.answer(OPERATION, channel.queue_delete(name.clone(), options)).await
+        });
+        if let Err(error) = left.await {
+            let queue = name.as_str();
+            tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "the marker stays for other sources, or expires");
+        }
+    }
+}
+
+async fn limited<T>(commands: impl Future<Output = Result<T>>) -> Result<T> {
+    within(&SystemClock, LIMIT, commands)
+        .await
+        .unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, OPERATION)))
+}

@@ -1,0 +1,140 @@
+//! Lets the consumers and streams of a tokio runtime wait while one of them runs a prime suspect.
+//!
+//! A crash ends them all. Without this, a poison message in one queue would dead-letter the slow jobs of another.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::runtime::{self, Handle};
+use tokio::sync::watch;
+
+use super::{CLEARING_LIMIT, Suspicion};
+use crate::clock::{Clock, within};
+
+type Group = watch::Sender<State>;
+
+/// One group for each runtime, so that tests in one process do not wait for each other.
+static GROUPS: Mutex<Vec<(runtime::Id, Weak<Group>)>> = Mutex::new(Vec::new());
+
+#[derive(Default)]
+struct State {
+    request: Option<Request>,
+    /// The members that may hold messages.
+    active: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct Request {
+    number: u64,
+    member: u64,
+    /// The longest wait of the other members.
+    limit: Duration,
+}
+
+fn next_number() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Relaxed)
+}
+
+fn current_group() -> Arc<Group> {
+    let Ok(runtime) = Handle::try_current().map(|runtime| runtime.id()) else { return Arc::default() };
+    let mut groups = GROUPS.lock().unwrap_or_else(PoisonError::into_inner);
+    groups.retain(|(_, group)| group.strong_count() > 0);
+    let known = groups.iter().filter(|(id, _)| *id == runtime).find_map(|(_, group)| group.upgrade());
+    known.unwrap_or_else(|| {
+        let group = Arc::default();
+        groups.push((runtime, Arc::downgrade(&group)));
+        group
+    })
+}
+
+fn end_request(group: &Group, number: u64) {
+    group.send_if_modified(|state| state.request.take_if(|request| request.number == number).is_some());
+}
+
+/// The membership of one consumer or stream. Dropping it leaves the group.
+pub(crate) struct Neighbours {
+    group: Arc<Group>,
+    member: u64,
+    clock: Arc<dyn Clock>,
+}
+
+/// Keeps the other members waiting until it is dropped.
+pub(crate) struct Exclusion {
+    group: Arc<Group>,
+    number: u64,
+}
+
+impl Neighbours {
+    pub(crate) fn join(clock: Arc<dyn Clock>) -> Self {
+        let neighbours = Self { group: current_group(), member: next_number(), clock };
+        neighbours.group.send_if_modified(|state| state.active.insert(neighbours.member));
+        neighbours
+    }
+
+    /// Asks the others to wait, and gives them some time to end their calls. Returns `None` if one of them has asked first.
+    pub(crate) async fn exclude(&self, suspicion: Suspicion) -> Option<Exclusion> {
+        let limit = CLEARING_LIMIT * 2 + suspicion.time_alone();
+        let request = Request { number: next_number(), member: self.member, limit };
+        let is_first = self.group.send_if_modified(|state| {
+            let is_first = self.request_of_other(state).is_none();
+            if is_first {
+                state.request = Some(request);
+            }
+            is_first
+        });
+        let exclusion =
+            is_first.then(|| Exclusion { group: Arc::clone(&self.group), number: request.number })?;
+        within(&*self.clock, CLEARING_LIMIT, self.until(|state| state.active.len() <= 1)).await;
+        Some(exclusion)
+    }
+
+    /// Returns true if this member must return its messages, and then [`stand_by`](Self::stand_by).
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.request_of_other(&self.group.borrow()).is_some()
+    }
+
+    pub(crate) async fn until_excluded(&self) {
+        self.until(|state| self.request_of_other(state).is_some()).await;
+    }
+
+    /// Waits until this member may go on. `cleared` ends when it holds no more messages.
+    pub(crate) async fn stand_by(&self, cleared: impl Future<Output = ()>) {
+        let Some(request) = self.request_of_other(&self.group.borrow()) else { return };
+        let report = async {
+            cleared.await;
+            self.group.send_if_modified(|state| state.active.remove(&self.member));
+            std::future::pending().await
+        };
+        let ended = self.until(|state| state.request.is_none_or(|current| current.number != request.number));
+        tokio::select! {
+            biased;
+            _ = within(&*self.clock, request.limit, ended) => end_request(&self.group, request.number),
+            () = report => {}
+        }
+        self.group.send_if_modified(|state| state.active.insert(self.member));
+    }
+
+    fn request_of_other(&self, state: &State) -> Option<Request> {
+        state.request.filter(|request| request.member != self.member)
+    }
+
+    async fn until(&self, is_done: impl FnMut(&State) -> bool) {
+        // This member has the sender, so the wait cannot fail.
+        drop(self.group.subscribe().wait_for(is_done).await);
+    }
+}
+
+impl Drop for Neighbours {
+    fn drop(&mut self) {
+        self.group.send_if_modified(|state| state.active.remove(&self.member));
+    }
+}
+
+impl Drop for Exclusion {
+    fn drop(&mut self) {
+        end_request(&self.group, self.number);
+    }
+}
