@@ -11,7 +11,7 @@
 //! |---|---|
 //! | handlers | [`prefetch`] (concurrency and order), [`limits`], [`batches`], [`once`], [`http`], [`testing`] |
 //! | brokers | [`brokers`], [`connecting`], [`existing_queues`], [`producers`], [`from_a_client_loop`] |
-//! | operation | [`on_call`], [`monitoring`], [`outages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
+//! | operation | [`on_call`], [`monitoring`], [`outages`], [`poison_messages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
 //! | windlass itself | [`architecture`], [`writing_a_source`], [`writing_a_driver`] |
 
 #[doc = include_str!("guide/architecture.md")]

@@ -186,8 +186,8 @@ impl Scheduler {
         };
         // Keys can take turns only if the consumer reads past a busy one.
         let rate = self.rate.as_ref().filter(|_| self.rules.order == Order::None);
-        // A batch needs time to fill, and the next healthy message can be far behind those of a suspected route.
-        let early = usize::from(size > 1 || !self.routes.suspected().is_empty());
+        // A batch needs time to fill, and the next healthy message can be far behind those of a failing route.
+        let early = usize::from(size > 1 || self.has_failing_route());
         let calls = rate.map_or(calls, |rate| rate.starts_within(LOOKAHEAD, now).max(early).min(calls));
         // If these messages can start, a worker is about to take them.
         let gathered = if self.may_start(now) { 0 } else { self.backlog.ready() };

@@ -141,6 +141,7 @@ impl<D: Driver> Shared<D> {
         let has_room = self.with(|state| {
             state.parallel.end(requested, 0);
             self.note_fetched(state);
+            self.warn_if_blockage_is_hidden(state);
             // Waiting can reserve messages, as a long poll of SQS does.
             state.pace.measure_if_outdated(self.clock.now());
             state.room() > 0
@@ -174,7 +175,7 @@ impl<D: Driver> Shared<D> {
         let (received_at, now) = (self.clock.wall(), self.clock.now());
         state.parallel.end(max, messages.len());
         self.note_fetched(state);
-        self.set_blockage(state, None);
+        self.set_blockage(None);
         // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
         if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {
             state.fetch_size.was_fast(max);

@@ -1,6 +1,7 @@
 //! Lets a driver look at its broker again, because permissions, settings and leaders change while a source is open.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::driver::{CALL_LIMIT, Driver};
 use super::looks::{Findings, Look};
@@ -52,25 +53,34 @@ impl<D: Driver> Shared<D> {
                 }
                 Err(error) => {
                     self.record(state, Call::Look, &error);
-                    self.set_blockage(state, Some(Chain(&error).to_string()));
+                    self.set_blockage(Some(Chain(&error).to_string()));
                 }
             }
+            self.warn_if_blockage_is_hidden(state);
             self.plan_look(state);
         });
     }
 
     /// Notifies consumers if a blockage begins or ends.
-    pub(super) fn set_blockage(&self, state: &Locked<'_, D>, cause: Option<String>) {
-        let is_blocked = cause.is_some();
-        let has_changed = self.blockage.send_if_modified(|blockage| {
+    pub(super) fn set_blockage(&self, cause: Option<String>) {
+        self.blockage.send_if_modified(|blockage| {
             let since = blockage.take().map(|earlier| earlier.since);
             *blockage =
                 cause.map(|cause| Blockage { cause, since: since.unwrap_or_else(|| self.clock.now()) });
             since.is_some() != blockage.is_some()
         });
-        // Each consumer sets limits, and subscribes if it can find the engine.
-        let may_be_hidden = state.budget.limits != Prefetch::default() && self.blockage.receiver_count() == 0;
-        if is_blocked && has_changed && may_be_hidden && !state.crashes.is_wanted {
+    }
+
+    /// Warns once if the source is blocked, and a wrapper may hide that from its consumer.
+    pub(super) fn warn_if_blockage_is_hidden(&self, state: &Locked<'_, D>) {
+        // Each consumer sets limits. If it can find the engine, it also subscribes, and a stream watches crashes.
+        let is_hidden = state.budget.limits != Prefetch::default()
+            && self.blockage.receiver_count() == 0
+            && !state.crashes.is_wanted;
+        if is_hidden
+            && self.blockage.borrow().is_some()
+            && !self.wrapper.has_hidden_blockage.swap(true, Relaxed)
+        {
             tracing::warn!(
                 target: LOG, queue = self.driver.queue_name(),
                 "no consumer reports that this source is blocked; if a wrapper is around it, implement `MessageSource::inner_source`"
@@ -79,7 +89,7 @@ impl<D: Driver> Shared<D> {
     }
 
     fn adopt(&self, state: &mut Locked<'_, D>, mut findings: Findings) {
-        self.set_blockage(state, findings.blockage.take());
+        self.set_blockage(findings.blockage.take());
         state.looks.end(self.clock.now());
         state.looks.schedule(&findings);
         state.recovery.succeed(Call::Look);

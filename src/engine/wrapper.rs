@@ -9,6 +9,8 @@ use crate::message::{Message, RecentMessages};
 pub(super) struct Wrapper {
     /// True once a consumer or a stream has found the engine through `inner_source`.
     pub(super) exists: AtomicBool,
+    /// True once the log has said that no consumer sees a blockage.
+    pub(super) has_hidden_blockage: AtomicBool,
     drops: AtomicU32,
     drops_by_message: Mutex<RecentMessages<u32>>,
 }

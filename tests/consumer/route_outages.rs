@@ -238,14 +238,10 @@ async fn a_suspected_route_leaves_the_rate_limit_to_the_other() {
     for (kind, workers) in KINDS.into_iter().flat_map(|kind| [(kind, 1), (kind, 16)]) {
         let service = Service::new(kind, Duration::ZERO);
         let _consumer = service.consumer(workers).rate_limit(10, SECOND).start().unwrap();
-        // Until the route is suspected, its retries use the rate, too. On some brokers, they even go first.
-        let at_first = if matches!(kind, Kind::Plain) { SECOND * 2 } else { SECOND * 3 };
-        for limit in [at_first, SECOND / 2] {
-            service.traffic_at(4, 30).await;
-            service.clock.advance(limit).await;
-            let (done, latency) = service.take("bill");
-            assert!(done == 120 && latency < limit, "{kind:?} {workers}: {done} within {latency:?}");
-        }
+        service.traffic_at(4, 60).await;
+        service.clock.advance(SECOND).await;
+        let (done, latency) = service.take("bill");
+        assert!(done == 240 && latency < SECOND, "{kind:?} {workers}: {done} within {latency:?}");
         service.recover(90).await;
         assert_eq!(service.take("mail").0 + service.queue.dead_letters().len(), 240, "{kind:?}");
     }

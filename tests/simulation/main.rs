@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
+mod combinations;
 mod decisions;
 mod faulty;
 mod handler;
@@ -32,6 +33,11 @@ fn no_fault_loses_a_message() {
 #[test]
 fn healthy_messages_finish_in_time_whatever_is_mixed_in() {
     for_each_seed("healthy_messages", 10, progress::simulate);
+}
+
+#[test]
+fn no_combination_of_features_holds_up_a_healthy_message() {
+    for_each_seed("no_combination", 50, combinations::simulate);
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub(super) struct Backlog {
     ready_small: Queue,
     /// Messages that wait for a retry in place or are set aside, by the end of their delay.
     delayed: BTreeMap<(Instant, u64), Box<InFlight>>,
-    /// Messages that wait for a turn of their suspected route, by the route. No queue is empty.
+    /// Messages that wait for a turn of their failing route, by the route. No queue is empty.
     held: BTreeMap<usize, Queue>,
     lines: FxHashMap<u64, Line>,
     /// Messages with a key that cannot join a line yet, because of one with [any key](Place::ANY_KEY).
@@ -117,9 +117,9 @@ impl Backlog {
     }
 
     /// Makes the held messages of all other routes ready.
-    pub(super) fn hold_only(&mut self, routes: &[usize]) {
+    pub(super) fn hold_only(&mut self, is_held: impl Fn(usize) -> bool) {
         self.held.retain(|route, held| {
-            if !routes.contains(route) {
+            if !is_held(*route) {
                 self.ready.append(held);
             }
             !held.is_empty()

@@ -24,7 +24,11 @@ const QUIET: Duration = Duration::from_secs(120);
 /// The least time between two returns of postponed messages, on average. It limits the work that they cause.
 const RETURN_SPACING: Duration = Duration::from_millis(1);
 
-/// Under a rate limit, the number of healthy calls after which a suspected route goes first. Only a call ends a suspicion.
+/// Under a rate limit, the number of failures in a row after which a route lets the others go first. Retries count, too:
+/// they are no evidence of an outage, but could use up the whole rate.
+const FAILURES_TO_YIELD: u32 = 5;
+
+/// Under a rate limit, the number of healthy calls after which a failing route goes first. Only a call ends a suspicion.
 const CALLS_BETWEEN_TURNS: u32 = 9;
 
 /// The extra turns that each success of a healthy route earns, and their limit. So a service that is down gets more
@@ -37,6 +41,8 @@ pub(super) struct RouteOutages {
     routes: Vec<Route>,
     /// The numbers of the routes whose outage is suspected.
     suspected: Vec<usize>,
+    /// The numbers of the routes with [`FAILURES_TO_YIELD`] failures in a row.
+    failing: Vec<usize>,
     /// The number of times that `suspected` has changed.
     changes: u64,
     /// The failures since the last success of any route.
@@ -48,6 +54,7 @@ pub(super) struct RouteOutages {
 struct Route {
     outage: Outage,
     running: usize,
+    failures_in_a_row: u32,
     /// The times at which the messages return that were postponed without a call.
     returns: BinaryHeap<Reverse<Instant>>,
     /// The time of the last failure, or of the last return that is expected.
@@ -69,12 +76,14 @@ impl RouteOutages {
         let route = |_| Route {
             outage: Outage::Unsuspected { failures: 0 },
             running: 0,
+            failures_in_a_row: 0,
             returns: BinaryHeap::new(),
             active_until: None,
         };
         Self {
             routes: (0..routes).map(route).collect(),
             suspected: Vec::new(),
+            failing: Vec::new(),
             changes: 0,
             failures: 0,
             calls_since_turn: 0,
@@ -84,6 +93,15 @@ impl RouteOutages {
 
     pub(super) fn suspected(&self) -> &[usize] {
         &self.suspected
+    }
+
+    pub(super) fn failing(&self) -> &[usize] {
+        &self.failing
+    }
+
+    /// Returns true if the messages of a route wait for turns.
+    pub(super) fn takes_turns(&self, route: usize, has_rate_limit: bool) -> bool {
+        self.suspected.contains(&route) || has_rate_limit && self.failing.contains(&route)
     }
 
     pub(super) fn changes(&self) -> u64 {
@@ -112,14 +130,25 @@ impl RouteOutages {
         self.calls_since_turn >= CALLS_BETWEEN_TURNS
     }
 
+    /// Returns a route that waits only for spare rate, among those that `have_messages`. They take turns.
+    pub(super) fn next_unsuspected(&mut self, have_messages: impl Fn(usize) -> bool) -> Option<usize> {
+        let place =
+            self.failing.iter().position(|route| have_messages(*route) && !self.suspected.contains(route))?;
+        self.failing.rotate_left(place + 1);
+        self.failing.last().copied()
+    }
+
     /// Returns true if a turn may come before its time.
     pub(super) fn take_extra_turn(&mut self) -> bool {
         self.extra_turns.checked_sub(1).inspect(|left| self.extra_turns = *left).is_some()
     }
 
     pub(super) fn start(&mut self, route: usize, now: Instant) {
-        self.calls_since_turn =
-            if self.suspected.contains(&route) { 0 } else { self.calls_since_turn.saturating_add(1) };
+        self.calls_since_turn = if self.suspected.contains(&route) || self.failing.contains(&route) {
+            0
+        } else {
+            self.calls_since_turn.saturating_add(1)
+        };
         if let Some(route) = self.routes.get_mut(route) {
             route.running += 1;
             route.outage.start(now);
@@ -141,6 +170,8 @@ impl RouteOutages {
         match result {
             CallResult::Success => {
                 self.failures = 0;
+                self.failing.retain(|other| *other != number);
+                route.failures_in_a_row = 0;
                 route.outage.succeed();
                 if self.suspected.is_empty() {
                     return None;
@@ -148,6 +179,10 @@ impl RouteOutages {
                 self.extra_turns = MAX_EXTRA_TURNS.min(self.extra_turns + EXTRA_TURNS_PER_SUCCESS);
             }
             CallResult::Failure { position, evidence } => {
+                route.failures_in_a_row = route.failures_in_a_row.saturating_add(1);
+                if route.failures_in_a_row == FAILURES_TO_YIELD {
+                    self.failing.push(number);
+                }
                 // If all routes fail, a rare one must not spend its own 20 messages on finding that out.
                 let weight = if self.failures >= FAILURES { FAILURES } else { 1 };
                 self.failures = self.failures.saturating_add(evidence);

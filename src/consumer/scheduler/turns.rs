@@ -1,4 +1,4 @@
-//! Fits the turns of [suspected routes](super::routes) between the calls of healthy ones.
+//! Fits the turns of [failing routes](super::routes) between the calls of healthy ones.
 
 use std::time::Instant;
 
@@ -24,39 +24,64 @@ impl Scheduler {
         (self.backlog.holds_any() || has_retries).then(|| self.room() == 0)
     }
 
-    /// Holds the next messages while their routes are suspected, and gives one of the held messages its turn.
+    /// Holds the next messages while their routes fail, and gives one of the held messages its turn.
     ///
     /// If its route holds enough, a message stays ready, and [`next`](Self::next) postpones it. But later messages of its
     /// key would then overtake it, so a message that must keep its order is always held.
     pub(super) fn take_turns(&mut self, now: Instant) {
-        if self.routes.suspected().is_empty() && !self.backlog.holds_any() {
+        if !self.has_failing_route() && !self.backlog.holds_any() {
             return;
         }
         self.routes.end_quiet(now);
-        self.backlog.hold_only(self.routes.suspected());
-        while self.postpones_next() && self.backlog.peek().is_some_and(|next| self.may_hold(next)) {
+        let has_rate_limit = self.rate.is_some();
+        self.backlog.hold_only(|route| self.routes.takes_turns(route, has_rate_limit));
+        while self.next_needs_turn() && self.backlog.peek().is_some_and(|next| self.may_hold(next)) {
             self.backlog.hold_next();
         }
-        if let Some((at, route)) = self.next_turn()
-            && !self.is_isolating()
+        if !self.is_isolating()
             && self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
             && self.has_spare_rate(now)
-            && (at <= now || self.needs_room() && self.routes.take_extra_turn())
+            && let Some(route) = self.choose_route(now)
         {
             self.backlog.grant_turn(route);
         }
     }
 
+    /// Returns true if the messages of some route take turns.
+    pub(super) fn has_failing_route(&self) -> bool {
+        !self.routes.suspected().is_empty() || self.rate.is_some() && !self.routes.failing().is_empty()
+    }
+
+    fn next_needs_turn(&self) -> bool {
+        let next = self.backlog.peek().map(|next| &next.place);
+        next.is_some_and(|next| {
+            next.turn == Turn::None && self.routes.takes_turns(next.route, self.rate.is_some())
+        })
+    }
+
+    /// Returns the route that gets a turn now. One that is not suspected yet goes first, because it soon is, or recovers.
+    fn choose_route(&mut self, now: Instant) -> Option<usize> {
+        self.routes.next_unsuspected(|route| self.backlog.held(route) > 0).or_else(|| {
+            let (at, route) = self.next_turn()?;
+            (at <= now || self.needs_room() && self.routes.take_extra_turn()).then_some(route)
+        })
+    }
+
     fn may_hold(&self, next: &InFlight) -> bool {
-        // A message that has had a turn may be a bad one, so it leaves the room to others.
-        let max = if next.notes.has_had_turn { MAX_HELD / 10 } else { MAX_HELD };
+        let max = match self.routes.suspected().contains(&next.place.route) {
+            // Nothing is postponed yet, and the last process may have returned all that it held.
+            false => MAX_HELD * 2,
+            // A message that has had a turn may be a bad one, so it leaves the room to others.
+            true if next.notes.has_had_turn => MAX_HELD / 10,
+            true => MAX_HELD,
+        };
         self.backlog.held(next.place.route) < max.min(self.rules.max_waiting).max(1)
             || self.rules.keeps_order(next)
     }
 
     /// Returns true if the rate limit allows a call now that no healthy message needs more.
     fn has_spare_rate(&self, now: Instant) -> bool {
-        let is_needed = self.backlog.ready() > 0 && !self.postpones_next() && !self.routes.is_turn_overdue();
+        let is_needed = self.backlog.ready() > 0 && !self.next_needs_turn() && !self.routes.is_turn_overdue();
         self.rate.is_none() || self.next_start(now).is_none() && !is_needed
     }
 

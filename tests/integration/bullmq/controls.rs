@@ -1,10 +1,13 @@
 //! The controls of a queue in Node: its pause, its global concurrency and its rate limit. Also flows and deduplication.
 
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use windlass::bullmq::job_name;
 use windlass::consumer::{Progress, StallReason};
-use windlass::source::Nack;
-use windlass::{Context, HandlerError, QueueConsumer};
+use windlass::source::{Delivery, Nack, Prefetch, Receipt};
+use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
 use crate::support::bullmq::Node;
 use crate::support::{Logs, log_to, receive, until};
@@ -45,6 +48,51 @@ async fn a_consumer_reports_jobs_that_wait_in_a_paused_queue() {
     assert!(matches!(consumer.progress(), Progress::Stalled(stall) if stall.reason == StallReason::Blocked));
     shop.node.run("await kept.queue.resume()").await;
     until("it goes on", async || consumer.stats().acked == 1 && consumer.progress() == Progress::Idle).await;
+}
+
+struct Wrapper {
+    source: Arc<dyn MessageSource>,
+    names_inner_source: bool,
+}
+
+impl MessageSource for Wrapper {
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        self.names_inner_source.then_some(&*self.source)
+    }
+
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
+        self.source.set_prefetch(limits)
+    }
+
+    fn receive(&self) -> BoxFuture<'_, windlass::Result<Delivery>> {
+        self.source.receive()
+    }
+
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, windlass::Result<()>> {
+        self.source.ack(receipt)
+    }
+
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, windlass::Result<()>> {
+        self.source.nack(receipt, nack)
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_keeps_the_stall_with_one_method_which_a_warning_names() {
+    let mut shop = Shop::open(6).await;
+    shop.node.run("await kept.queue.pause()").await;
+    shop.broker.publish("orders", "{}").await.unwrap();
+    for names_inner_source in [true, false] {
+        let logs = Logs::default();
+        let _guard = log_to(logs.clone());
+        let source = Arc::new(Wrapper { source: shop.source().await, names_inner_source });
+        let handle = async |_: Value, _: Context| Ok::<_, HandlerError>(());
+        let consumer = QueueConsumer::new(source, handle).start().unwrap();
+        let has_warning = || logs.count("no consumer reports that this source is blocked") == 1;
+        let is_stalled = || matches!(consumer.progress(), Progress::Stalled(_));
+        until("the blockage shows", async || has_warning() || is_stalled()).await;
+        assert_eq!(has_warning(), !names_inner_source, "{}", logs.text());
+    }
 }
 
 /// Each way into the list of waiting jobs is taken during the pause.

@@ -39,6 +39,7 @@ async fn child_that_aborts() {
 }
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_killer_is_isolated_and_an_operator_can_dead_letter_it() {
     let url = crate::url(shared_server().await, "long_polls=false&lease_ms=2000");
     let broker = windlass::open(&url).await.unwrap();

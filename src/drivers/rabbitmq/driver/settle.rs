@@ -105,7 +105,9 @@ impl RabbitDriver {
             if reading.tenure == Tenure::Fixed {
                 return self.with(token, |open| open.restore(message, token));
             }
-            if is_requeued_as_copy(message, reading.safe_requeues) {
+            // A copy would erase the sign of a crash that is not counted yet.
+            let keeps_flag = token.is_returned_by_other && self.counts_crashes();
+            if is_requeued_as_copy(message, reading.safe_requeues) && !keeps_flag {
                 let copy = counted_for(message, &self.queue).with_id_origin();
                 match self.replace(token, &self.queue(), None, &copy).await {
                     Ok(()) => return Ok(()),
