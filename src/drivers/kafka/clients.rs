@@ -2,7 +2,8 @@
 //!
 //! Hosted clusters limit connections and logins, so a client serves many topics. The state of a topic is a `Feed`.
 //!
-//! - A **member** joins the group, gives partitions to its feeds, and commits them. It fetches nothing.
+//! - A **member** joins the group, gives partitions to its feeds, and commits them. It fetches nothing. A topic with several partitions
+//!   has its own member, so that the group balances it.
 //! - A **fetcher** reads the partitions of many feeds, and joins no group. In a member, librdkafka would stop all partitions while one of them
 //!   waits for a handler.
 //! - The **inspector** answers all questions about topics and offsets. With it, the `watcher` finds out which topic an error means, and when a

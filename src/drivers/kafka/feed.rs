@@ -33,6 +33,8 @@ use crate::error::{Error, ErrorKind, Result};
 pub(super) struct Feed {
     pub(super) topic: Topic,
     pub(super) destinations: Arc<Destinations>,
+    /// The number of partitions that the topic had when its source opened. For retries, the default number.
+    pub(super) partition_count: usize,
     /// The number of partitions that begin at their end if the group has no commit.
     pub(super) skipped_partitions: AtomicI32,
     /// True if a client has reported an error that may be about this topic. The [watcher](super::watcher) finds out.
@@ -63,10 +65,16 @@ struct Identity {
 }
 
 impl Feed {
-    pub(super) fn new(topic: &Topic, destinations: &Arc<Destinations>, arrived: &Arc<Notify>) -> Arc<Self> {
+    pub(super) fn new(
+        topic: &Topic,
+        partition_count: usize,
+        destinations: &Arc<Destinations>,
+        arrived: &Arc<Notify>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             topic: topic.clone(),
             destinations: Arc::clone(destinations),
+            partition_count,
             skipped_partitions: 0.into(),
             is_suspect: false.into(),
             withheld: Mutex::default(),

@@ -50,7 +50,9 @@ impl Checked {
         let topics = clients.cluster.options.names.topics(queue, options)?;
         let destinations = Arc::new(Destinations::new(queue, topics, options));
         let (rights, topic) = (inspect(clients, &destinations).await?, destinations.topics.first());
-        let feed = Feed::new(topic, &destinations, arrived);
+        let counted = topic.clone();
+        let partitions = clients.inspect("open", move |inspector| inspector.partitions(&counted)).await?;
+        let feed = Feed::new(topic, partitions.len(), &destinations, arrived);
         if clients.cluster.options.skips_uncommitted(topic, false) {
             let topic = topic.clone();
             let skipped = clients.inspect("open", move |inspector| skipped_partitions(inspector, &topic));
@@ -106,7 +108,7 @@ impl Input {
         &self.main.feed.destinations
     }
 
-    /// Waits until the member has joined its group. A source that shares a running member does not wait for a rebalance.
+    /// Waits until the member has joined its group. Only the first queues of a broker wait for a rebalance.
     pub(super) async fn until_joined(&self) -> Result<()> {
         let Reading { feed, member, .. } = &*self.main;
         member.until_joined().await?;

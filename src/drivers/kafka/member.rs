@@ -58,6 +58,8 @@ pub(super) struct Opening<'a>(&'a Members);
 pub(super) struct Member {
     shared: Arc<Shared>,
     thread: Thread,
+    /// True if the group had already accepted a member of this broker for other topics.
+    follows_another: bool,
 }
 
 /// The state that the threads of a member share with the sources.
@@ -96,23 +98,27 @@ impl Members {
 
     /// Returns the member that serves `feed` until that is closed.
     pub(super) fn attach(&self, clients: &Arc<Clients>, feed: &Arc<Feed>) -> Result<Arc<Member>> {
-        let (mut all, topic, now) = (lock(&self.all), &feed.topic, SystemClock.now());
+        let options = &clients.cluster.options;
+        let topic = &feed.topic;
+        let now = SystemClock.now();
+        let mut all = lock(&self.all);
         all.retain(|member| member.strong_count() > 0);
         // The id of a static member has the name of its topic.
-        let is_shared = topic.role == Role::Main && !clients.cluster.options.is_static(topic);
-        for member in all.iter().filter_map(Weak::upgrade).filter(|_| is_shared) {
+        let is_shared = topic.role == Role::Main && !options.is_static(topic);
+        let mut siblings = Vec::from_iter(all.iter().filter_map(Weak::upgrade));
+        siblings.retain(|member| is_shared && member.could_serve(topic));
+        if let Some(member) = choose(&siblings, feed, options.max_members) {
             let mut roster = lock(&member.shared.roster);
-            let is_free = roster.feeds.iter().all(|other| other.topic.name != topic.name);
-            if member.shared.first.group == topic.group
-                && is_free
-                && roster.attached > 0
-                && member.health().is_ok()
-            {
+            // Its last source can have closed meanwhile.
+            if roster.attached > 0 {
                 roster.feeds.push(Arc::clone(feed));
-                (roster.changed_at, roster.attached) = (now, roster.attached + 1);
-                return Ok(Arc::clone(&member));
+                roster.changed_at = now;
+                roster.attached += 1;
+                return Ok(Arc::clone(member));
             }
         }
+        let follows_another =
+            siblings.iter().any(|member| matches!(*member.shared.status.borrow(), Status::Joined));
         let shared = Arc::new(Shared {
             first: topic.clone(),
             roster: Mutex::new(Roster { feeds: vec![Arc::clone(feed)], changed_at: now, attached: 1 }),
@@ -123,10 +129,31 @@ impl Members {
         });
         let parts = (Arc::clone(clients), Arc::clone(&shared));
         let thread = clients.cluster.threads.spawn(move |stop| session::run(&parts.0, &parts.1, stop))?;
-        let member = Arc::new(Member { shared, thread });
+        let member = Arc::new(Member { shared, thread, follows_another });
         all.extend(is_shared.then(|| Arc::downgrade(&member)));
         Ok(member)
     }
+}
+
+/// Returns the member that a feed shares, or `None` if it gets its own.
+///
+/// The sticky assignors of both protocols balance only the total number of partitions of each member. With one member for
+/// two topics, each process can get a whole topic, so a second process adds nothing to either. Topics with one partition
+/// need the opposite: with a member for each, all would stay in the first process.
+fn choose<'a>(members: &'a [Arc<Member>], feed: &Feed, max_members: usize) -> Option<&'a Arc<Member>> {
+    if feed.partition_count == 1
+        && let Some(member) = members.iter().find(|member| member.has_only_single_partitions())
+    {
+        return Some(member);
+    }
+    if members.len() < max_members {
+        return None;
+    }
+    tracing::info!(
+        target: LOG, topic = feed.topic.name, max_members,
+        "the topic shares a group member, so processes may get unequal parts of it; raise `max_members` to avoid that"
+    );
+    members.iter().min_by_key(|member| lock(&member.shared.roster).attached)
 }
 
 impl Drop for Opening<'_> {
@@ -172,8 +199,24 @@ impl Shared {
 }
 
 impl Member {
+    fn could_serve(&self, topic: &Topic) -> bool {
+        let roster = lock(&self.shared.roster);
+        self.shared.first.group == topic.group
+            && roster.attached > 0
+            && roster.feeds.iter().all(|feed| feed.topic.name != topic.name)
+            && self.health().is_ok()
+    }
+
+    fn has_only_single_partitions(&self) -> bool {
+        self.shared.feeds().iter().all(|feed| feed.partition_count == 1)
+    }
+
     /// Waits until the member has its first partitions, which may be none.
     pub(super) async fn until_joined(&self) -> Result<()> {
+        // The other member has shown that the settings fit. A rebalance for each queue would only delay the start.
+        if self.follows_another {
+            return self.shared.failure().map_or(Ok(()), Err);
+        }
         let is_decided = |status: &Status| match status {
             Status::Joining => false,
             Status::Joined => true,

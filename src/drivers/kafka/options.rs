@@ -1,5 +1,6 @@
 //! Turns the URL and the settings into those of librdkafka. Does no I/O.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
@@ -32,6 +33,9 @@ const REBALANCE_MARGIN: Duration = Duration::from_secs(5);
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 const COMMIT_INTERVALS: &str = "a number of milliseconds from 1 to 3600000";
+
+/// The default limit for the members of one broker in a group. Each has its own threads and two connections.
+const MAX_MEMBERS: usize = 16;
 
 /// The time after which an unchanged offset is committed again. A broker can expire offsets after one minute.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
@@ -119,6 +123,7 @@ pub(super) struct Options {
     pub(super) publish_limit: Duration,
     pub(super) revoke_limit: Duration,
     pub(super) commit_interval: Duration,
+    pub(super) max_members: usize,
     client: ClientConfig,
 }
 
@@ -161,6 +166,8 @@ impl Options {
             Some(millis @ 1..=3_600_000) => Duration::from_millis(millis),
             Some(_) => return Err(wrong_value("commit_interval_ms", COMMIT_INTERVALS)),
         };
+        let max_members =
+            url.take_as("max_members", "a number from 1 on")?.map_or(MAX_MEMBERS, NonZeroUsize::get);
         let mut client = ClientConfig::new();
         client.set_log_level(RDKafkaLogLevel::Debug).set("bootstrap.servers", hosts(url));
         client.set("client.id", "windlass");
@@ -179,6 +186,7 @@ impl Options {
             publish_limit: endpoint.publish_timeout.unwrap_or(REQUEST_LIMIT),
             revoke_limit: fit_revoke_limit(revoke_limit.map(Duration::from_millis), &mut client),
             commit_interval,
+            max_members,
             client,
         })
     }

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::LOG;
 use super::clients::Clients;
+use super::copies::CLASSES;
 use super::destinations::Destinations;
 use super::feed::Feed;
 use super::inspector::{ByPartition, Inspector, without};
@@ -95,7 +96,7 @@ impl Retries {
     pub(super) fn join(&self) {
         let mut state = lock(&self.state);
         if matches!(*state, State::Waiting) {
-            let feed = Feed::new(&self.topic, &self.destinations, &self.arrived);
+            let feed = Feed::new(&self.topic, CLASSES as usize, &self.destinations, &self.arrived);
             match Reading::start(&self.clients, &self.main, feed) {
                 Ok(reading) => *state = State::Reading(Arc::new(reading)),
                 // The watcher tries again.

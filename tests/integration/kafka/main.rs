@@ -30,6 +30,7 @@ mod read_only;
 mod rebalances;
 mod replicas;
 mod retries;
+mod scaling;
 mod secured;
 mod security;
 mod settings;

@@ -231,3 +231,19 @@ async fn the_connections_of_sources_and_tools_do_not_grow_with_the_topics() {
     }
     assert!(proxy.counts().accepted - for_status <= 15, "{}", proxy.counts().accepted);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_beyond_the_limit_share_members() {
+    let kafka = Kafka::shared().await;
+    assert_fails(windlass::open(&kafka.url("capped&max_members=0")).await, ErrorKind::Invalid, "max_members");
+    for number in 0..3 {
+        kafka.create_topic(&format!("capped-{number}"), 2, &[]).await;
+    }
+    let broker = kafka.open("capped&max_members=2").await;
+    let queues = create(&broker, "capped", 3).await;
+    let sources = try_join_all(queues.iter().map(|queue| broker.source(queue))).await.unwrap();
+    for source in &sources {
+        assert_works(&broker, source, 0).await;
+    }
+    assert_eq!(group_state(kafka, "capped").1, 2);
+}

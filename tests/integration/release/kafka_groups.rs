@@ -1,4 +1,4 @@
-//! Both versions read several queues in one Kafka group. The release has a member for each queue, and the new version one for all.
+//! Both versions read several queues in one Kafka group. They can differ in which queues share a member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
