@@ -25,6 +25,7 @@ use futures::future::{BoxFuture, join_all, ready};
 
 pub use dead_letter::DeadLetter;
 pub use options::{Body, SourceOptions};
+pub(crate) use prefetch::PartitionLimits;
 pub use prefetch::Prefetch;
 pub use receipt::Receipt;
 pub use settlement::{Cause, Nack, Settlement};

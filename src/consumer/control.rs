@@ -109,6 +109,7 @@ pub(super) fn prefetch(rules: Rules) -> Prefetch {
         messages: rules.max_waiting.saturating_add(rules.concurrency * rules.batch_size),
         bytes: rules.max_waiting_bytes,
         ordered: rules.order != Order::None,
+        partitions: rules.partition_limits(),
     }
 }
 

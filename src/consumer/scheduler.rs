@@ -154,9 +154,17 @@ impl Scheduler {
             _ if self.is_isolating() => 1,
             (Admission::All, Some(small)) => small,
             _ if ready >= size => size,
-            _ if is_settled() && (self.room() == 0 || self.batch_due(now).is_none()) => ready,
+            _ if is_settled() && (self.cannot_grow() || self.batch_due(now).is_none()) => ready,
             _ => 0,
         }
+    }
+
+    /// Returns true if the backlog is full, apart from the reserve for partitions that may have no messages.
+    fn cannot_grow(&self) -> bool {
+        self.rules.partition_limits().map_or(self.room() == 0, |limits| {
+            self.room() <= limits.reserved_messages
+                || self.backlog.bytes() + self.started_bytes >= limits.pooled_bytes
+        })
     }
 
     /// Returns the time at which the rate limit allows the next call, if that is after `now`.

@@ -189,6 +189,7 @@ impl Settings {
                 (_, true) => Order::ByKeyThroughRetries,
             },
             per_key,
+            is_partitioned: capabilities.partitioned,
             // With one turn for each key, another consumer would break the order. A partition has only one consumer.
             shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,

@@ -21,6 +21,17 @@ pub struct Prefetch {
     /// True if prefetched messages stay until they are received or the source is released. Default: false, so they
     /// return to the queue after 10 s or a quarter of their lease, whichever is shorter, and can lose their place.
     pub ordered: bool,
+    /// Set by a consumer with keys, for a partitioned source.
+    pub(crate) partitions: Option<PartitionLimits>,
+}
+
+/// The prefetch in two parts: a pool that any partition may fill, and a reserve of which each has an equal share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PartitionLimits {
+    pub(crate) pooled_messages: usize,
+    pub(crate) pooled_bytes: usize,
+    pub(crate) reserved_messages: usize,
+    pub(crate) reserved_bytes: usize,
 }
 
 impl Prefetch {
@@ -48,6 +59,6 @@ impl Prefetch {
 
 impl Default for Prefetch {
     fn default() -> Self {
-        Self { messages: usize::MAX, bytes: 64 << 20, ordered: false }
+        Self { messages: usize::MAX, bytes: 64 << 20, ordered: false, partitions: None }
     }
 }

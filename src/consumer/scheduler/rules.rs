@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::consumer::in_flight::InFlight;
-use crate::source::{Nack, Settlement};
+use crate::source::{Nack, PartitionLimits, Settlement};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Rules {
@@ -19,6 +19,7 @@ pub(crate) struct Rules {
     pub(crate) longest_wait: Option<Duration>,
     pub(crate) order: Order,
     pub(crate) per_key: usize,
+    pub(crate) is_partitioned: bool,
     /// True if waiting messages are [offered](super::sharing) to other consumers.
     pub(crate) shares_backlog: bool,
     /// False if the broker counts each delivery as an attempt.
@@ -31,6 +32,19 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
+    /// Reserves a quarter of the prefetch, so that a busy key in one partition does not stop the others.
+    pub(in crate::consumer) fn partition_limits(&self) -> Option<PartitionLimits> {
+        let reserved_messages = self.max_waiting / 4;
+        let reserved_bytes = self.max_waiting_bytes / 4;
+        (self.is_partitioned && self.order != Order::None).then(|| PartitionLimits {
+            pooled_messages: (self.max_waiting - reserved_messages)
+                .saturating_add(self.concurrency * self.batch_size),
+            pooled_bytes: self.max_waiting_bytes - reserved_bytes,
+            reserved_messages,
+            reserved_bytes,
+        })
+    }
+
     /// Returns true if later messages of the key must not start before this one.
     pub(in crate::consumer) fn keeps_order(&self, in_flight: &InFlight) -> bool {
         self.per_key == 1 && in_flight.place.key.is_some() || self.retries_in_place(in_flight)

@@ -20,6 +20,7 @@ const RULES: Rules = Rules {
     max_waiting_bytes: 1_000,
     longest_wait: None,
     order: Order::ByKey,
+    is_partitioned: false,
     shares_backlog: false,
     has_exact_attempts: true,
     watches_outages: true,

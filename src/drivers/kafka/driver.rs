@@ -1,24 +1,25 @@
 //! Fetches and settles for the queues of a source.
 
 use std::iter::{empty, repeat_n};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 
 use super::clients::Clients;
-use super::feed::{Room, Token};
+use super::feed::{Room, Shares, Token};
 use super::findings;
 use super::inputs::Inputs;
 use super::names::Role;
+use super::reading::Reading;
 use super::threads::lock;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::{Capabilities, SourceOptions};
+use crate::source::{Capabilities, PartitionLimits, SourceOptions};
 
 /// The time without a record after which a stopped partition counts as a stall of the source.
 const QUIET: Duration = Duration::from_secs(20);
@@ -33,12 +34,47 @@ pub(super) struct KafkaDriver {
     fetched_at: Mutex<Instant>,
     /// Decides which topic is asked first, so that none holds up the others.
     turn: AtomicUsize,
+    limits: Mutex<Option<PartitionLimits>>,
+    /// True if records may wait for room in the share of their partition.
+    awaits_room: AtomicBool,
 }
 
 impl KafkaDriver {
     pub(super) async fn join(clients: &Arc<Clients>, name: &str, options: &SourceOptions) -> Result<Self> {
         let inputs = Inputs::open(clients, name, options).await?;
-        Ok(Self { name: name.into(), inputs, fetched_at: Mutex::new(SystemClock.now()), turn: 0.into() })
+        Ok(Self {
+            name: name.into(),
+            inputs,
+            fetched_at: Mutex::new(SystemClock.now()),
+            turn: 0.into(),
+            limits: Mutex::default(),
+            awaits_room: false.into(),
+        })
+    }
+
+    /// Returns `None` if no partition can hold up another.
+    fn shares(&self, readings: &[Arc<Reading>]) -> Option<Shares> {
+        let limits = (*lock(&self.limits))?;
+        // The partitions of other members count, too, because a rebalance can bring them while the pool is full.
+        let feeds = readings.iter().map(|reading| &reading.feed);
+        let partitions =
+            feeds.clone().map(|feed| feed.partition_count.max(feed.assignment().partitions.len())).sum();
+        if partitions < 2 {
+            return None;
+        }
+        // Set before counting, so that no settlement is missed.
+        self.awaits_room.store(true, Ordering::SeqCst);
+        let mut shares = Shares::new(limits, partitions);
+        for feed in feeds {
+            feed.assignment().partitions.values().for_each(|partition| shares.count(&partition.ownership));
+        }
+        Some(shares)
+    }
+
+    fn announce_room(&self) {
+        if self.awaits_room.load(Ordering::SeqCst) {
+            self.inputs.arrived.notify_one();
+        }
     }
 }
 
@@ -83,13 +119,21 @@ impl BuiltinDriver for KafkaDriver {
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        let (mut room, mut fetched, mut readings) =
-            (Room { records: max, bytes }, Vec::new(), self.inputs.readings());
+        let mut room = Room { records: max, bytes };
+        let mut fetched = Vec::new();
+        let mut readings = self.inputs.readings();
+        let mut shares = self.shares(&readings);
         readings.retain(|reading| reading.feed.has_available());
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % readings.len().max(1);
         readings.rotate_left(first);
-        let commits: Vec<_> =
-            readings.iter().filter_map(|reading| reading.take(&mut room, &mut fetched)).collect();
+        let commits: Vec<_> = readings
+            .iter()
+            .filter_map(|reading| reading.take(&mut room, shares.as_mut(), &mut fetched))
+            .collect();
+        if let Some(shares) = shares {
+            fetched.iter().for_each(|(message, token)| token.enter_prefetch(message));
+            self.awaits_room.store(shares.is_exhausted, Ordering::SeqCst);
+        }
         join_all(commits).await;
         if fetched.is_empty() {
             self.inputs.health()?;
@@ -100,6 +144,11 @@ impl BuiltinDriver for KafkaDriver {
     }
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        // Also if the action fails: a retry that then waits in this process is no part of the prefetch.
+        for (token, _) in batch.iter().filter(|(_, action)| !matches!(action, Action::Extend)) {
+            token.leave_prefetch();
+        }
+        self.announce_room();
         let is_local = |(token, action): &(Token, Action)| {
             matches!(action, Action::Remove | Action::Requeue) && token.role() != Role::DeadLetters
         };
@@ -132,7 +181,16 @@ impl BuiltinDriver for KafkaDriver {
     }
 
     fn set_in_use(&self, token: &Token, in_use: bool) -> bool {
-        token.set_in_use(in_use)
+        let is_owned = token.set_in_use(in_use);
+        if in_use {
+            self.announce_room();
+        }
+        is_owned
+    }
+
+    async fn prefetch(&self, credit: Credit) -> Result<()> {
+        *lock(&self.limits) = credit.limits.partitions;
+        Ok(())
     }
 
     async fn flush(&self) -> Result<()> {

@@ -5,6 +5,7 @@
 
 mod assignment;
 mod partition;
+mod shares;
 mod token;
 
 use std::iter::once;
@@ -17,6 +18,7 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 pub(super) use partition::{Flow, Partition, Polled, Room};
+pub(super) use shares::Shares;
 pub(super) use token::{Ownership, Token};
 
 use self::assignment::Assignment;
@@ -165,8 +167,8 @@ impl Feed {
     }
 
     /// Puts records in flight. Returns true if that must be committed before they start.
-    pub(super) fn take(&self, room: &mut Room, tokens: &mut Vec<Token>) -> bool {
-        self.assignment().take(room, tokens, SystemClock.wall())
+    pub(super) fn take(&self, room: &mut Room, shares: Option<&mut Shares>, tokens: &mut Vec<Token>) -> bool {
+        self.assignment().take(room, shares, tokens, SystemClock.wall())
     }
 
     pub(super) fn next_due(&self) -> Option<SystemTime> {

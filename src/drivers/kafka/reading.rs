@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use super::clients::Clients;
-use super::feed::{Feed, Partition, Room, Token};
+use super::feed::{Feed, Partition, Room, Shares, Token};
 use super::fetcher::Fetcher;
 use super::member::Member;
 use super::names::Topic;
@@ -53,10 +53,11 @@ impl Reading {
     pub(super) fn take(
         &self,
         room: &mut Room,
+        shares: Option<&mut Shares>,
         fetched: &mut Vec<(Message, Token)>,
     ) -> Option<impl Future<Output = ()> + use<>> {
         let mut tokens = Vec::new();
-        let must_count = self.feed.take(room, &mut tokens);
+        let must_count = self.feed.take(room, shares, &mut tokens);
         if self.feed.assignment().runs_low() {
             self.fetcher.wake();
         }

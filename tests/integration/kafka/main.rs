@@ -34,6 +34,7 @@ mod scaling;
 mod secured;
 mod security;
 mod settings;
+mod shares;
 mod sharing;
 mod static_members;
 mod steps;

@@ -7,6 +7,7 @@
 use std::time::SystemTime;
 
 use super::partition::{Flow, Partition, Room};
+use super::shares::Shares;
 use super::token::Token;
 use crate::drivers::kafka::inspector::ByPartition;
 
@@ -38,7 +39,13 @@ impl Assignment {
     }
 
     /// Puts records of all partitions in flight. Returns true if that must be committed before they start.
-    pub(super) fn take(&mut self, room: &mut Room, tokens: &mut Vec<Token>, now: SystemTime) -> bool {
+    pub(super) fn take(
+        &mut self,
+        room: &mut Room,
+        mut shares: Option<&mut Shares>,
+        tokens: &mut Vec<Token>,
+        now: SystemTime,
+    ) -> bool {
         let prepared = self.partitions.values_mut().filter_map(|each| each.prepare(now).then_some(each));
         let (mut available, mut must_count): (Vec<_>, _) = (prepared.collect(), false);
         if available.is_empty() || room.records == 0 {
@@ -47,7 +54,11 @@ impl Assignment {
         self.turn = (self.turn + 1) % available.len();
         available.rotate_left(self.turn);
         while let Some(partition) = available.pop() {
-            must_count |= partition.take(room.records.div_ceil(available.len() + 1), room, tokens);
+            let count = room.records.div_ceil(available.len() + 1);
+            must_count |= match &mut shares {
+                Some(shares) => take_share(partition, count, shares, room, tokens),
+                None => partition.take(count, room, tokens),
+            };
         }
         must_count
     }
@@ -75,6 +86,9 @@ impl Assignment {
     pub(in crate::drivers::kafka) fn update_pauses(&mut self, is_drained: bool) -> (Vec<i32>, Vec<i32>) {
         let (available, mut pause, mut resume) = (self.available_bytes(), Vec::new(), Vec::new());
         self.is_slow &= available > 0;
+        // The records of a throttled partition can wait for long, so the others must not wait until those are taken.
+        let has_supply =
+            self.partitions.values().any(|each| !each.is_throttled && each.available_bytes() > 0);
         for (id, partition) in &mut self.partitions {
             let (own_limit, common_limit) = match partition.flow {
                 Flow::Stopped => continue,
@@ -82,7 +96,7 @@ impl Assignment {
                 Flow::Running => (OVERFLOW, OVERFLOW),
                 Flow::Paused => (FULL_PARTITION / 2, FULL_TOPIC / 2),
             };
-            partition.is_busy = partition.is_busy && available > 0 || partition.available_bytes() >= BACKLOG;
+            partition.is_busy = partition.is_busy && has_supply || partition.available_bytes() >= BACKLOG;
             // One large record that waits for its delay does not stop its partition.
             let is_full = partition.bytes() >= own_limit && partition.len() > 1
                 || partition.is_busy && available >= common_limit;
@@ -101,4 +115,24 @@ impl Assignment {
     pub(super) fn close(&mut self) {
         self.partitions.values_mut().for_each(Partition::close);
     }
+}
+
+/// Like [`Partition::take`], within the share of the partition.
+fn take_share(
+    partition: &mut Partition,
+    count: usize,
+    shares: &mut Shares,
+    room: &mut Room,
+    tokens: &mut Vec<Token>,
+) -> bool {
+    let share = shares.room_for(&partition.ownership);
+    partition.is_throttled = share.records == 0 || share.bytes == 0;
+    shares.is_exhausted |= partition.is_throttled;
+    let allowed = Room { records: share.records.min(room.records), bytes: share.bytes.min(room.bytes) };
+    let mut left = allowed;
+    let must_count = partition.take(count, &mut left, tokens);
+    let taken = allowed.minus(left);
+    shares.spend(&partition.ownership, taken);
+    *room = room.minus(taken);
+    must_count
 }

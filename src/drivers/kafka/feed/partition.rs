@@ -20,10 +20,20 @@ const OVERHEAD: usize = 300;
 /// delivers, so from then on its crashes count. Records that are newer than the assignment cannot have killed an owner.
 const COUNTED_FETCHES: u32 = 20;
 
-/// The part of a fetch that is still free.
+/// The part of a fetch that is still free, or another amount of records.
+#[derive(Clone, Copy)]
 pub(in crate::drivers::kafka) struct Room {
     pub(in crate::drivers::kafka) records: usize,
     pub(in crate::drivers::kafka) bytes: usize,
+}
+
+impl Room {
+    pub(super) fn minus(self, other: Self) -> Self {
+        Self {
+            records: self.records.saturating_sub(other.records),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
 }
 
 /// A record that a poll has returned.
@@ -66,6 +76,8 @@ pub(in crate::drivers::kafka) struct Partition {
     pub(in crate::drivers::kafka) flow: Flow,
     /// True if the partition has had a backlog since its topic last ran out of records.
     pub(super) is_busy: bool,
+    /// True if the partition had used up its [share](super::shares) at the last fetch.
+    pub(super) is_throttled: bool,
     position: i64,
     /// The end of the partition at the time of its assignment.
     first_end: i64,
@@ -91,6 +103,7 @@ impl Partition {
             needs_renewal: false,
             flow: Flow::Stopped,
             is_busy: false,
+            is_throttled: false,
             ready: VecDeque::new(),
             delayed: BTreeMap::new(),
             ready_bytes: 0,

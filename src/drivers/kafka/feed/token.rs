@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use uuid::Uuid;
 
-use super::{Feed, stale};
+use super::{Feed, Room, stale};
 use crate::drivers::kafka::message::Stored;
 use crate::drivers::kafka::names::{Role, Topic};
 use crate::error::Result;
@@ -23,6 +23,9 @@ pub(in crate::drivers::kafka) struct Ownership {
     is_revoked: AtomicBool,
     is_lost: AtomicBool,
     in_use: AtomicUsize,
+    /// The deliveries that count toward the [share](super::shares) of the partition, and their size.
+    prefetched: AtomicUsize,
+    prefetched_bytes: AtomicUsize,
 }
 
 impl Ownership {
@@ -34,6 +37,8 @@ impl Ownership {
             is_revoked: false.into(),
             is_lost: false.into(),
             in_use: 0.into(),
+            prefetched: 0.into(),
+            prefetched_bytes: 0.into(),
         })
     }
 
@@ -52,6 +57,14 @@ impl Ownership {
 
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost.load(SeqCst)
+    }
+
+    pub(super) fn prefetched(&self) -> Room {
+        Room { records: self.prefetched.load(SeqCst), bytes: self.prefetched_bytes.load(SeqCst) }
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        self.prefetched.load(SeqCst) > self.in_use.load(SeqCst)
     }
 
     pub(in crate::drivers::kafka) fn is_in_use(&self) -> bool {
@@ -77,12 +90,20 @@ struct Delivery {
     entry: Entry,
     is_in_use: AtomicBool,
     is_settled: AtomicBool,
+    /// The size with which the delivery counts as prefetched, or 0.
+    prefetched_bytes: AtomicUsize,
 }
 
 impl Token {
     pub(super) fn new(ownership: &Arc<Ownership>, entry: Entry) -> Self {
         let ownership = Arc::clone(ownership);
-        Self(Arc::new(Delivery { ownership, entry, is_in_use: false.into(), is_settled: false.into() }))
+        Self(Arc::new(Delivery {
+            ownership,
+            entry,
+            is_in_use: false.into(),
+            is_settled: false.into(),
+            prefetched_bytes: 0.into(),
+        }))
     }
 
     /// Returns the record at the first call. The engine can repeat an action, or requeue after an unknown outcome.
@@ -92,6 +113,18 @@ impl Token {
 
     pub(in crate::drivers::kafka) fn message(&self, topic: &Topic) -> Message {
         self.0.entry.stored.message(topic).with_unsettled_deliveries(self.0.entry.crashes.into())
+    }
+
+    /// Counts a new delivery toward the share of its partition.
+    pub(in crate::drivers::kafka) fn enter_prefetch(&self, message: &Message) {
+        let bytes = message.size().max(1);
+        self.0.prefetched_bytes.store(bytes, SeqCst);
+        self.0.ownership.prefetched.fetch_add(1, SeqCst);
+        self.0.ownership.prefetched_bytes.fetch_add(bytes, SeqCst);
+    }
+
+    pub(in crate::drivers::kafka) fn leave_prefetch(&self) {
+        self.0.leave_prefetch();
     }
 
     /// Returns the feed of a delivery that is not lost.
@@ -132,6 +165,13 @@ impl Token {
 }
 
 impl Delivery {
+    fn leave_prefetch(&self) {
+        if let bytes @ 1.. = self.prefetched_bytes.swap(0, SeqCst) {
+            self.ownership.prefetched.fetch_sub(1, SeqCst);
+            self.ownership.prefetched_bytes.fetch_sub(bytes, SeqCst);
+        }
+    }
+
     fn count(&self, in_use: bool) {
         match (self.is_in_use.swap(in_use, SeqCst), in_use) {
             (false, true) => self.ownership.in_use.fetch_add(1, SeqCst),
@@ -144,5 +184,6 @@ impl Delivery {
 impl Drop for Delivery {
     fn drop(&mut self) {
         self.count(false);
+        self.leave_prefetch();
     }
 }
