@@ -28,6 +28,7 @@ mod names;
 mod native;
 mod options;
 mod packed;
+mod patterns;
 mod publisher;
 mod reading;
 mod record;

@@ -102,6 +102,17 @@ impl Reader<'_> {
         self.with_consumer(&Vec::from_iter(ends), |consumer| self.next(consumer, |_| true).map(drop))
     }
 
+    /// Returns true if the first record is a retry or a dead letter, and `None` if there is no record.
+    pub(super) fn starts_with_copy(&self) -> Result<Option<bool>> {
+        let mut is_copy = None;
+        self.read(self.stored()?, |_, _, incoming| {
+            let Incoming::Message(stored) = incoming else { return ControlFlow::Continue(()) };
+            is_copy = Some(stored.is_copy);
+            ControlFlow::Break(())
+        })?;
+        Ok(is_copy)
+    }
+
     /// Returns the number of dead letters that are due, and of those that a consumer has delayed.
     pub(super) fn count_dead_letters(&self) -> Result<(u64, u64)> {
         let (remaining, now) = (self.scan(&self.stored()?)?, SystemClock.wall());

@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tokio_util::task::AbortOnDropHandle;
 
-use super::LOG;
 use super::admin::Admin;
 use super::browse::Readers;
 use super::cached::{Cached, LINGER};
@@ -23,9 +22,9 @@ use super::copies::Copies;
 use super::fetcher::Fetchers;
 use super::inspector::{Inspector, Plain};
 use super::member::Members;
+use super::patterns::{self, Patterns};
 use super::publisher::{Client, Producer};
-use super::selection::{Selection, namesakes};
-use super::threads::lock;
+use super::selection::Selection;
 use super::watcher::Watcher;
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
@@ -43,8 +42,7 @@ pub(super) struct Clients {
     pub(super) members: Members,
     pub(super) fetchers: Fetchers,
     pub(super) watcher: Mutex<Weak<Watcher>>,
-    /// The topics that a warning has named, because a pattern leaves them out.
-    left_out: Mutex<BTreeSet<String>>,
+    pub(super) patterns: Patterns,
     /// The client, and the task that keeps it for a while.
     admin: tokio::sync::Mutex<(Weak<Admin>, Option<AbortOnDropHandle<()>>)>,
 }
@@ -62,7 +60,7 @@ impl Clients {
             members: Members::default(),
             fetchers: Fetchers::default(),
             watcher: Mutex::default(),
-            left_out: Mutex::default(),
+            patterns: Patterns::default(),
             admin: tokio::sync::Mutex::default(),
         })
     }
@@ -79,29 +77,14 @@ impl Clients {
 
     /// Returns the queues that a name stands for now.
     pub(super) async fn select(
-        &self,
+        self: &Arc<Self>,
         selection: &Selection,
         options: &SourceOptions,
     ) -> Result<BTreeSet<String>> {
         match selection {
             Selection::List(queues) => Ok(queues.clone()),
-            Selection::Pattern(pattern) => {
-                let topics = self.publisher.list_topics().await?;
-                for topic in
-                    namesakes(pattern, &topics).into_iter().filter(|topic| self.is_first_mention(topic))
-                {
-                    tracing::warn!(
-                        target: LOG, topic,
-                        "a pattern matches no topic whose name ends with `.dlq`; to read this one, open it with `:topic` after its name"
-                    );
-                }
-                Ok(Selection::matches(pattern, &topics, &self.cluster.options.names, options))
-            }
+            Selection::Pattern(pattern) => patterns::find(self, pattern, options).await,
         }
-    }
-
-    fn is_first_mention(&self, topic: &str) -> bool {
-        lock(&self.left_out).insert(topic.into())
     }
 
     pub(super) async fn admin(&self) -> Result<Arc<Admin>> {

@@ -26,6 +26,7 @@ use super::LOG;
 use super::checkpoint::Checkpoint;
 use super::destinations::Destinations;
 use super::inspector::ByPartition;
+use super::message::Incoming;
 use super::names::Topic;
 use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
@@ -39,6 +40,8 @@ pub(super) struct Feed {
     pub(super) partition_count: usize,
     /// The number of partitions that begin at their end if the group has no commit.
     pub(super) skipped_partitions: AtomicI32,
+    /// True if a pattern has chosen the topic. Retries in it belong to the group that has it as its `retry_topic`.
+    pub(super) skips_retries: AtomicBool,
     /// True if a client has reported an error that may be about this topic. The [watcher](super::watcher) finds out.
     pub(super) is_suspect: AtomicBool,
     /// The partitions whose records Kafka does not deliver, as the watcher has last found them.
@@ -78,6 +81,7 @@ impl Feed {
             destinations: Arc::clone(destinations),
             partition_count,
             skipped_partitions: 0.into(),
+            skips_retries: false.into(),
             is_suspect: false.into(),
             withheld: Mutex::default(),
             assignment: Mutex::default(),
@@ -134,7 +138,11 @@ impl Feed {
     /// Passes polled records to their partitions.
     pub(super) fn push(&self, records: impl Iterator<Item = Polled>) {
         let (mut assignment, now) = (self.assignment(), SystemClock.wall());
-        for record in records {
+        let skips_retries = self.skips_retries.load(SeqCst);
+        for mut record in records {
+            if skips_retries && matches!(&record.incoming, Incoming::Message(stored) if stored.is_retry()) {
+                record.incoming = Incoming::NotOurs;
+            }
             let (id, offset) = (record.partition, record.offset);
             let partition =
                 assignment.partitions.get_mut(&id).filter(|partition| partition.flow != Flow::Stopped);

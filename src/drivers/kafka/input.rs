@@ -72,6 +72,12 @@ impl Checked {
         self
     }
 
+    /// Leaves out the retries that other queues keep in this topic.
+    pub(super) fn skip_retries(self) -> Self {
+        self.feed.skips_retries.store(true, SeqCst);
+        self
+    }
+
     /// Starts to read, and does not wait for the group.
     pub(super) fn start(self, clients: &Arc<Clients>, arrived: &Arc<Notify>) -> Result<Input> {
         let Self { queue, feed, rights } = self;

@@ -86,7 +86,8 @@ impl Inputs {
     }
 
     async fn check(&self, queue: &str) -> Result<Checked> {
-        Checked::new(&self.clients, queue, &self.options, &self.arrived).await
+        let checked = Checked::new(&self.clients, queue, &self.options, &self.arrived).await?;
+        Ok(if self.has_pattern() { checked.skip_retries() } else { checked })
     }
 
     fn start(&self, queue: Checked) -> Result<()> {

@@ -225,7 +225,7 @@ pub(super) enum Incoming {
 #[derive(Clone, Default)]
 pub(super) struct Stored {
     record: Packed,
-    is_copy: bool,
+    pub(super) is_copy: bool,
     pub(super) due: Option<SystemTime>,
     /// Identifies a dead letter in its partition. For a record of another program, this is the offset.
     pub(super) identity: Uuid,
@@ -252,6 +252,15 @@ pub(super) fn read(record: Packed, topic: &Topic) -> Incoming {
 impl Stored {
     pub(super) fn size(&self) -> usize {
         self.record.size()
+    }
+
+    /// Returns true for the retry of any queue. The owner of a dead letter is only a group.
+    pub(super) fn is_retry(&self) -> bool {
+        self.is_copy
+            && self
+                .record
+                .headers()
+                .any(|(name, owner)| name == OWNER && owner.is_some_and(|owner| owner.contains(&b'@')))
     }
 
     /// Returns the end of the delay, or else the time of this record.

@@ -166,20 +166,29 @@ impl Names {
         (self.retry_topic.is_none() && name != retries.name).then(|| Topic { name, ..retries.clone() })
     }
 
-    fn derive(&self, topic: &str, group: &str, suffix: &str) -> String {
+    pub(super) fn derive(&self, topic: &str, group: &str, suffix: &str) -> String {
         derive(&format!("{}{topic}", self.prefix), group, suffix)
     }
 
-    /// Leaves out the topics of Kafka itself, and those for the copies of any group.
+    /// Returns true for the topics of Kafka itself, for `retry_topic`, and for names that stand for dead letters.
+    pub(super) fn is_reserved(&self, name: &str) -> bool {
+        name.starts_with("__") || self.retry_topic.as_deref() == Some(name) || origin_of(name).is_some()
+    }
+
+    /// Returns true if some group would use this name for the retries of one of `topics`.
+    pub(super) fn may_have_retries(&self, name: &str, topics: &BTreeSet<String>) -> bool {
+        let Some(stem) = name.strip_suffix(".retry") else { return false };
+        let mut stems = stem.strip_prefix(&self.prefix).into_iter().chain([stem]);
+        stems.any(|stem| is_topic_and_group(stem, topics))
+    }
+
+    /// Returns the queues to list. That needs no permission to read, so only the names decide.
     pub(super) fn queues_among(&self, topics: &BTreeSet<String>) -> Vec<String> {
-        let is_derived = |name: &str| name.match_indices('.').any(|(dot, _)| topics.contains(&name[..dot]));
-        let is_queue = |name: &&String| {
-            let has_retries = self.retry_topic.as_ref() == Some(name)
-                || name.ends_with(".retry")
-                    && (is_derived(name) || name.strip_prefix(&self.prefix).is_some_and(is_derived));
-            !(name.starts_with("__") || has_retries || origin_of(name).is_some())
-        };
-        topics.iter().filter(is_queue).cloned().collect()
+        topics
+            .iter()
+            .filter(|name| !self.is_reserved(name) && !self.may_have_retries(name, topics))
+            .cloned()
+            .collect()
     }
 
     /// Returns a name for the dead letters of a queue that [`topics`](Self::topics) understands without the options.
@@ -193,6 +202,11 @@ impl Names {
         let is_default = options.dead_letter_queue.is_none() && Some(owner) == self.group.as_ref();
         Ok(if is_default { dead_letter_queue(queue) } else { format!("{name}@{owner}") })
     }
+}
+
+/// Returns true if a name is one of `topics`, followed by a dot and more.
+pub(super) fn is_topic_and_group(name: &str, topics: &BTreeSet<String>) -> bool {
+    name.match_indices('.').any(|(dot, _)| topics.contains(&name[..dot]))
 }
 
 /// Returns the topic for the name of a queue that is no dead-letter queue.

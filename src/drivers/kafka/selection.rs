@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use regex_lite::Regex;
 
-use super::names::Names;
+use super::names::is_topic_and_group;
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{is_dead_letter_queue, origin_of};
-use crate::source::SourceOptions;
 
 /// The queues behind a name. No topic has a comma or a `^` in its name.
 pub(super) enum Selection {
@@ -42,26 +41,13 @@ impl Selection {
             .map(Self::Pattern)
             .map_err(|error| invalid(format!("the pattern `{name}` is invalid: {error}")))
     }
-
-    /// Returns the queues among `topics` that match. Topics for retries and dead letters never do.
-    pub(super) fn matches(
-        pattern: &Regex,
-        topics: &BTreeSet<String>,
-        names: &Names,
-        options: &SourceOptions,
-    ) -> BTreeSet<String> {
-        let own_dead_letters =
-            options.dead_letter_queue.as_ref().filter(|_| options.dead_letter_broker().is_none());
-        let queues = names.queues_among(topics).into_iter();
-        queues.filter(|queue| pattern.is_match(queue) && Some(queue) != own_dead_letters).collect()
-    }
 }
 
 /// Returns the topics that a pattern leaves out only because of the end of their names, and that are not ours.
 pub(super) fn namesakes<'a>(pattern: &Regex, topics: &'a BTreeSet<String>) -> Vec<&'a str> {
-    let is_ours = |origin: &str| origin.match_indices('.').any(|(dot, _)| topics.contains(&origin[..dot]));
-    let is_namesake =
-        |topic: &&str| pattern.is_match(topic) && origin_of(topic).is_some_and(|origin| !is_ours(origin));
+    let is_namesake = |topic: &&str| {
+        pattern.is_match(topic) && origin_of(topic).is_some_and(|origin| !is_topic_and_group(origin, topics))
+    };
     topics.iter().map(String::as_str).filter(is_namesake).collect()
 }
 

@@ -8,6 +8,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::{DeadLetter, Nack, SourceOptions};
 
 use crate::secured::assert_fails;
+use crate::steps::{ack_all, bodies};
 use crate::support::LIMIT;
 use crate::support::kafka::Kafka;
 use crate::support::{Logs, log_to, receive, until};
@@ -155,4 +156,33 @@ async fn the_call_that_an_error_advises_creates_a_chosen_topic_for_dead_letters(
     let source = broker.source_with("advice", &options).await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
     assert_eq!(DeadLetters::new(&broker, "advice").options(options).count().await.unwrap(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pattern_tells_retries_from_other_records_by_their_headers() {
+    let kafka = Kafka::shared().await;
+    let broker = kafka.open("store").await;
+    broker.create_queue("store.pay").await.unwrap();
+    broker.publish("store.pay", "0").await.unwrap();
+    for group in ["store-audit", "store-mail&retry_topic=store.again"] {
+        let other = kafka.open(group).await;
+        other.create_queue("store.pay").await.unwrap();
+        let source = other.source("store.pay").await.unwrap();
+        source.nack(receive(&source).await.receipt, Nack::retry_after(LIMIT, "test")).await.unwrap();
+        source.close().await.unwrap();
+    }
+    for (topic, body) in [("store.pay.retry", "1"), ("store.pay.eu.retry", "2")] {
+        kafka.create_topic(topic, 1, &[]).await;
+        broker.publish(topic, body).await.unwrap();
+    }
+    let pattern = r"^store\.";
+    broker.create_queue(pattern).await.unwrap();
+    let expected = ["store.pay.eu.retry.store.dlq", "store.pay.retry.store.dlq"];
+    assert_eq!(Vec::from_iter(topics_with(kafka, ".retry.store.dlq")), expected);
+    assert!(broker.list_queues().await.unwrap().iter().any(|queue| queue.name == "store.pay.retry"));
+
+    let source = broker.source(pattern).await.unwrap();
+    assert_eq!(bodies(&ack_all(&source, 3).await), ["0", "1", "2"]);
+    until("the retry of the other group is passed", async || broker.stats(pattern).await.unwrap().ready == 0)
+        .await;
 }

@@ -1,0 +1,97 @@
+//! Finds the queues that a pattern matches.
+//!
+//! `shop.pay.eu.retry` can have the retries of the group `eu`, or the records of another program. The headers of its first
+//! record decide. While such a topic is empty, there is nothing to read, so each search looks again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use regex_lite::Regex;
+
+use super::LOG;
+use super::browse::Reader;
+use super::clients::Clients;
+use super::inspector::Inspector;
+use super::names::{Role, Topic};
+use super::selection::namesakes;
+use super::threads::lock;
+use crate::error::{Chain, ErrorKind, Escaped, Result};
+use crate::source::SourceOptions;
+
+/// The facts that the searches of a broker have found.
+#[derive(Default)]
+pub(super) struct Patterns {
+    /// For each topic whose first record was read, true if that was a copy.
+    has_copies: Mutex<BTreeMap<String, bool>>,
+    /// The topics that a warning has named, because a pattern leaves them out.
+    left_out: Mutex<BTreeSet<String>>,
+}
+
+impl Patterns {
+    fn is_first_mention(&self, topic: &str) -> bool {
+        lock(&self.left_out).insert(topic.into())
+    }
+
+    /// Returns true if a topic with the name of one for retries has other records. Blocks.
+    fn is_queue(&self, inspector: Inspector<'_>, name: &str, group: &str) -> Result<bool> {
+        if let Some(has_copies) = lock(&self.has_copies).get(name) {
+            return Ok(!has_copies);
+        }
+        let topic = Topic { name: name.into(), role: Role::Main, group: group.into(), owner: String::new() };
+        match (Reader { inspector: inspector.once(), topic: &topic }).starts_with_copy() {
+            Ok(Some(has_copies)) => {
+                lock(&self.has_copies).insert(name.into(), has_copies);
+                return Ok(!has_copies);
+            }
+            Ok(None) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) if inspector.stop.is_cancelled() => return Err(error),
+            Err(error) if self.is_first_mention(name) => tracing::warn!(
+                target: LOG, topic = name, error = %Escaped(Chain(&error)),
+                "a pattern leaves out a topic that it cannot read; ignore this if it has the retries of another group"
+            ),
+            Err(error) => {
+                tracing::debug!(target: LOG, topic = name, error = %Escaped(Chain(&error)), "cannot read")
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Returns the queues that match now. Topics for retries and dead letters never do.
+pub(super) async fn find(
+    clients: &Arc<Clients>,
+    pattern: &Regex,
+    options: &SourceOptions,
+) -> Result<BTreeSet<String>> {
+    let names = &clients.cluster.options.names;
+    let topics = clients.publisher.list_topics().await?;
+    lock(&clients.patterns.has_copies).retain(|topic, _| topics.contains(topic));
+    for topic in
+        namesakes(pattern, &topics).into_iter().filter(|topic| clients.patterns.is_first_mention(topic))
+    {
+        tracing::warn!(
+            target: LOG, topic,
+            "a pattern matches no topic whose name ends with `.dlq`; to read this one, open it with `:topic` after its name"
+        );
+    }
+
+    // librdkafka needs some group to read, although it does not join it.
+    let group = names.group_of(options).unwrap_or("windlass").to_owned();
+    let mut own = BTreeSet::from_iter(topics.iter().map(|topic| names.derive(topic, &group, "retry")));
+    own.extend(options.dead_letter_queue.clone().filter(|_| options.dead_letter_broker().is_none()));
+    let (unclear, mut queues): (BTreeSet<_>, _) = topics
+        .iter()
+        .filter(|topic| pattern.is_match(topic) && !names.is_reserved(topic) && !own.contains(*topic))
+        .cloned()
+        .partition(|topic| names.may_have_retries(topic, &topics));
+    let found = clients.inspect("find topic", move |inspector| {
+        for topic in unclear {
+            if inspector.clients.patterns.is_queue(inspector, &topic, &group)? {
+                queues.insert(topic);
+            }
+        }
+        Ok(queues)
+    });
+    found.await
+}
