@@ -10,6 +10,7 @@ mod checks;
 mod clients;
 mod connection;
 mod copies;
+mod corruption;
 mod destinations;
 mod driver;
 mod errors;

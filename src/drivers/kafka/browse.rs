@@ -22,6 +22,7 @@ use super::names::{Role, Topic};
 use super::options::REQUEST_LIMIT;
 use super::packed::Packed;
 use super::record::Record;
+use super::signals::BadBatch;
 use super::threads::{TICK, lock};
 use crate::broker::{Part, Visitor};
 use crate::clock::{Clock, SystemClock, after};
@@ -31,11 +32,17 @@ use crate::message::Message;
 /// The time after which a task no longer waits for the one that has the shared consumer, and creates its own.
 const TURN_LIMIT: Duration = Duration::from_secs(2);
 
+/// The time limit for finding out if one batch can be read. Other partitions may wait for the result.
+const PROBE_LIMIT: Duration = Duration::from_secs(4);
+
 /// The number of offsets in each partition that a count of the due retries reads.
 const MAX_COUNTED: i64 = 2_000;
 
 /// The offsets of the dead letters that remain in a partition, with the due times of the delayed ones.
 type Remaining = BTreeMap<i64, Option<SystemTime>>;
+
+/// A partition with the offset and the meaning of its next record, or with `None` at its end.
+type Next = (i32, Option<(i64, Incoming)>);
 
 /// The consumer that tasks use in turn.
 #[derive(Default)]
@@ -100,6 +107,16 @@ impl Reader<'_> {
     pub(super) fn check_permission(&self) -> Result<()> {
         let ends = self.inspector.partitions(self.topic)?.into_iter().map(|id| (id, Offset::End));
         self.with_consumer(&Vec::from_iter(ends), |consumer| self.next(consumer, |_| true).map(drop))
+    }
+
+    /// Returns the next batch from `offset` on, if it cannot be decoded.
+    pub(super) fn bad_batch_at(&self, partition: i32, offset: i64) -> Result<Option<BadBatch>> {
+        let mut found = None;
+        self.with_consumer(&[(partition, Offset::Offset(offset))], |consumer| {
+            found = self.poll(consumer, PROBE_LIMIT, |id| id == partition)?.err();
+            Ok(())
+        })?;
+        Ok(found)
     }
 
     /// Returns true if the first record is a retry or a dead letter, and `None` if there is no record.
@@ -266,26 +283,32 @@ impl Reader<'_> {
         run().inspect_err(|_| cached.discard(&consumer))
     }
 
-    /// Returns a partition with its next record, or with `None` at its end. Other partitions do not extend the wait.
-    fn next(
+    fn next(&self, consumer: &Plain, is_wanted: impl Fn(i32) -> bool) -> Result<Next> {
+        self.poll(consumer, REQUEST_LIMIT, is_wanted)?.map_err(|batch| self.request().undecodable(&batch))
+    }
+
+    /// Waits for a wanted partition. Other partitions do not extend the wait.
+    fn poll(
         &self,
         consumer: &Plain,
+        limit: Duration,
         is_wanted: impl Fn(i32) -> bool,
-    ) -> Result<(i32, Option<(i64, Incoming)>)> {
-        let end = after(SystemClock.now(), REQUEST_LIMIT);
+    ) -> Result<Result<Next, BadBatch>> {
+        let end = after(SystemClock.now(), limit);
         while SystemClock.now() < end && !self.inspector.stop.is_cancelled() {
             match consumer.poll(TICK) {
                 Some(Ok(record)) if is_wanted(record.partition()) => {
-                    return Ok((
-                        record.partition(),
-                        Some((record.offset(), read(Packed::new(&record, None), self.topic))),
-                    ));
+                    let incoming = read(Packed::new(&record, None), self.topic);
+                    return Ok(Ok((record.partition(), Some((record.offset(), incoming)))));
                 }
-                Some(Err(KafkaError::PartitionEOF(id))) if is_wanted(id) => return Ok((id, None)),
+                Some(Err(KafkaError::PartitionEOF(id))) if is_wanted(id) => return Ok(Ok((id, None))),
                 None | Some(Ok(_) | Err(KafkaError::PartitionEOF(_))) => {}
                 // The consumer has a group only because librdkafka asks for one.
                 Some(Err(error)) if error.rdkafka_error_code() == Some(Code::GroupAuthorizationFailed) => {}
-                Some(Err(error)) => self.tolerate(consumer, error)?,
+                Some(Err(error)) => match consumer.context().signals.take_bad_batch() {
+                    Some(batch) => return Ok(Err(batch)),
+                    None => self.tolerate(consumer, error)?,
+                },
             }
         }
         let timeout = || self.request().failed(KafkaError::MessageConsumption(Code::OperationTimedOut));

@@ -376,6 +376,7 @@ impl<T: Send + Sync> ClientContext for Context<T> {
         // An earlier line can have the cause.
         self.logs.serve(self);
         let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
+        self.signals.note_error(code, reason);
         match of_connection(code, reason, self.cluster.has_connected.load(Ordering::Relaxed)) {
             Some(error) => {
                 self.note_failure(&error);

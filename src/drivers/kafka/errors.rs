@@ -6,6 +6,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use super::names::{Role, Topic};
 use super::options::STRATEGY;
+use super::signals::BadBatch;
 use crate::error::{Error, ErrorKind};
 use crate::queue::missing;
 
@@ -49,6 +50,14 @@ impl<'a> Request<'a> {
 
     pub(super) fn read(operation: &'static str, topic: &'a Topic) -> Self {
         Self { group: &topic.group, ..Self::new(operation, "Read", &topic.name, topic.role) }
+    }
+
+    pub(super) fn undecodable(self, batch: &BadBatch) -> Error {
+        Error::new(ErrorKind::Other, self.operation).with_message(format!(
+            "a record batch of the topic {:?} is corrupt: {}; make an intact replica the leader, or set `check.crcs=false` \
+             to accept damaged records",
+            self.topic, batch.reason
+        ))
     }
 
     pub(super) fn failed(self, cause: KafkaError) -> Error {

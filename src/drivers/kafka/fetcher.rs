@@ -12,7 +12,6 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset};
 use tokio_util::sync::CancellationToken;
 
-use super::LOG;
 use super::clients::Clients;
 use super::connection::persist;
 use super::errors::Request;
@@ -21,8 +20,9 @@ use super::inspector::{Inspector, Plain, list};
 use super::message::read;
 use super::names::{Role, Topic};
 use super::packed::{Block, Packed};
-use super::signals::Rewrite;
+use super::signals::{BadBatch, Rewrite};
 use super::threads::{TICK, Thread, lock, panicked, pause};
+use super::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
@@ -167,6 +167,10 @@ impl Session<'_> {
             }
             let polled = if has_enough { self.poll(1, TICK / 10) } else { self.poll(BATCH, TICK) };
             self.distribute()?;
+            // The position of this client may now be past records that it has not delivered.
+            if let Some(batch) = self.consumer.context().signals.take_bad_batch() {
+                return self.stop_at(&batch);
+            }
             polled.or_else(|error| self.note(error))?;
             if self.review_at <= SystemClock.now() {
                 self.pass_markers()?;
@@ -282,6 +286,18 @@ impl Session<'_> {
         Ok(())
     }
 
+    fn stop_at(&self, batch: &BadBatch) -> Result<()> {
+        let feeds = self.topics.values().map(|served| &*served.feed);
+        if corruption::locate(self.inspector, feeds, batch)? {
+            return Ok(());
+        }
+        let text = format!(
+            "a record batch was corrupt, but intact when read again: {}; check the network",
+            batch.reason
+        );
+        Err(Error::new(ErrorKind::Other, "receive").with_message(text))
+    }
+
     fn note(&self, cause: KafkaError) -> Result<()> {
         let request = Request::read("receive", &self.shared.main);
         if let Some((code, _)) = self.consumer.client().fatal_error() {
@@ -340,6 +356,7 @@ impl Served {
         for (id, partition) in &mut assignment.partitions {
             // An earlier assignment of the partition must stop first.
             if partition.flow == Flow::Stopped
+                && partition.corruption.is_none()
                 && !partition.ownership.is_revoked()
                 && self.assigned.iter().all(|ownership| ownership.partition != *id)
             {

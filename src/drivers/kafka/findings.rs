@@ -1,7 +1,12 @@
 //! Words the warnings about an open source. Does no I/O.
 
+use std::sync::Arc;
+
+use super::corruption::Corruption;
 use super::feed::{Feed, Partition};
 use super::inputs::Inputs;
+use super::names::Topic;
+use super::reading::Reading;
 use super::threads::lock;
 use crate::engine::Findings;
 
@@ -28,6 +33,7 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
     let blockages = [
         ("new topic", refusal.map(|error| format!("a topic matches the pattern, but is not read: {error}"))),
         ("topic", fault.map(|error| format!("one of the topics is not read: {error}"))),
+        ("corrupt", about_corruption(&readings, describe_corruption)),
         ("gaps", about_partitions(GAPS, |feed| feed.partitions_that(Partition::has_too_many_gaps))),
         ("withheld", about_partitions(WITHHELD, |feed| lock(&feed.withheld).clone())),
     ];
@@ -39,6 +45,9 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
         }
     }
 
+    if let Some(text) = about_corruption(&readings, advise_skipping) {
+        findings.warn("skip", text);
+    }
     if all.is_empty() {
         findings.warn("pattern", "no topic that this user may describe matches the pattern");
     }
@@ -53,4 +62,38 @@ pub(super) fn find(inputs: &Inputs, is_quiet: bool) -> Findings {
     // These findings need no request, so the next look can come in a few seconds.
     findings.is_provisional = true;
     findings
+}
+
+/// Joins the texts for all partitions that have stopped at a corrupt batch.
+fn about_corruption(
+    readings: &[Arc<Reading>],
+    word: fn(&Topic, i32, &Corruption) -> Option<String>,
+) -> Option<String> {
+    let mut texts = Vec::new();
+    for feed in readings.iter().map(|reading| &reading.feed) {
+        let assignment = feed.assignment();
+        let partitions = assignment.partitions.iter();
+        texts.extend(partitions.filter_map(|(id, each)| word(&feed.topic, *id, each.corruption.as_ref()?)));
+    }
+    (!texts.is_empty()).then(|| texts.join("; also, "))
+}
+
+fn describe_corruption(
+    topic: &Topic,
+    partition: i32,
+    Corruption { batch, .. }: &Corruption,
+) -> Option<String> {
+    Some(format!(
+        "partition {partition} of {:?} has stopped at offset {}, because a record batch cannot be decoded: {}; make an \
+         intact replica the leader, or reset the offset of the group past the batch",
+        topic.name, batch.offset, batch.reason
+    ))
+}
+
+fn advise_skipping(topic: &Topic, partition: i32, corruption: &Corruption) -> Option<String> {
+    Some(format!(
+        "to skip the corrupt batch and lose its records, let the earlier ones finish, stop the consumers, and run \
+         `kafka-consumer-groups.sh --reset-offsets --execute --group {:?} --topic {}:{partition} --to-offset {}`",
+        topic.group, topic.name, corruption.end?
+    ))
 }

@@ -90,7 +90,9 @@ const PRODUCER: [(&str, &str); 4] = [
 ];
 
 /// Small buffers that are refilled soon. A record needs about 600 bytes besides its content.
-const CONSUMER: [(&str, &str); 5] = [
+const CONSUMER: [(&str, &str); 6] = [
+    // A broker sends the bytes from its disk without checking them.
+    ("check.crcs", "true"),
     ("fetch.max.bytes", "1048576"),
     ("fetch.queue.backoff.ms", "10"),
     ("queued.max.messages.kbytes", "8192"),

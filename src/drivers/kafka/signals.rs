@@ -7,6 +7,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use rdkafka::error::RDKafkaErrorCode as Code;
+
 use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
 
@@ -28,12 +30,20 @@ pub(super) enum Rewrite {
     Truncated { partition: i32, end: i64 },
 }
 
+/// A record batch that the client cannot decode.
+#[derive(Clone, PartialEq)]
+pub(super) struct BadBatch {
+    pub(super) offset: i64,
+    pub(super) reason: String,
+}
+
 #[derive(Default)]
 pub(super) struct Signals {
     waits_to_leave: AtomicBool,
     last_join: Mutex<Option<Instant>>,
     lacks_session: AtomicBool,
     rewrites: Mutex<Vec<(String, Rewrite)>>,
+    bad_batch: Mutex<Option<BadBatch>>,
 }
 
 impl Signals {
@@ -51,6 +61,17 @@ impl Signals {
             "CONSUMER" => lock(&self.rewrites).extend(read_seek(text)),
             _ => {}
         }
+    }
+
+    /// Keeps the text of an error, because the poll returns only its code.
+    pub(super) fn note_error(&self, code: Code, reason: &str) {
+        let is_undecodable = matches!(code, Code::BadMessage | Code::BadCompression | Code::NotImplemented);
+        *lock(&self.bad_batch) = read_bad_batch(reason).filter(|_| is_undecodable);
+    }
+
+    /// Returns the batch that has caused the error of the last poll.
+    pub(super) fn take_bad_batch(&self) -> Option<BadBatch> {
+        lock(&self.bad_batch).take()
     }
 
     /// Returns true while the consumer has unsubscribed, and must finish a rebalance before it can leave its group.
@@ -89,6 +110,12 @@ pub(super) fn warning_for(version: &str) -> Option<String> {
 fn read_new_id(text: &str) -> Option<(String, Rewrite)> {
     let (topic, ids) = text.split_once("Topic ")?.1.split_once(" changed id from ")?;
     (!ids.contains(&"A".repeat(22))).then(|| (topic.into(), Rewrite::Recreated))
+}
+
+/// Reads `MessageSet at offset 10 (159 bytes) failed CRC32C check`, or `Decompression (codec 0x4) of message at 10 of`.
+fn read_bad_batch(reason: &str) -> Option<BadBatch> {
+    let offset = reason.split_once(" at ")?.1.split(' ').find_map(|word| word.parse().ok())?;
+    Some(BadBatch { offset, reason: reason.into() })
 }
 
 /// Reads a line such as `Seek orders [0] to offset 4990 (leader epoch 1)`.

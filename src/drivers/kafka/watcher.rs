@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::LOG;
 use super::clients::Clients;
 use super::feed::Feed;
 use super::inspector::Inspector;
 use super::retries::{Retries, Survey};
 use super::stalls::Stalls;
 use super::threads::{Thread, lock};
+use super::{LOG, corruption};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
@@ -75,6 +75,9 @@ fn run(clients: &Clients, subjects: &Subjects, stop: &CancellationToken) {
         };
         let mut result = feeds.iter().try_for_each(|feed| check(inspector, feed));
         result = result.and(stalls.search(inspector, &feeds));
+        for feed in &feeds {
+            result = result.and(corruption::review(inspector, feed));
+        }
         if subjects.expects_retries.swap(false, SeqCst) || survey_at <= SystemClock.now() {
             surveys.extend(lock(&subjects.new_retries).drain(..).map(|retries| (retries, Survey::default())));
             result = result.and(survey(inspector, &mut surveys));

@@ -10,6 +10,7 @@ mod conformance;
 mod connections;
 mod coordinators;
 mod copies;
+mod corruption;
 mod dead_letters;
 mod faults;
 mod foreign;

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use super::Feed;
 use super::token::{Entry, Ownership, Token};
 use crate::drivers::kafka::checkpoint::Checkpoint;
+use crate::drivers::kafka::corruption::Corruption;
 use crate::drivers::kafka::message::{Incoming, Stored};
 use crate::drivers::kafka::names::Role;
 
@@ -74,6 +75,8 @@ pub(in crate::drivers::kafka) struct Partition {
     /// The offset of the last commit that this member has sent or found.
     pub(in crate::drivers::kafka) last_sent_offset: i64,
     pub(in crate::drivers::kafka) flow: Flow,
+    /// While this is set, the partition is not fetched.
+    pub(in crate::drivers::kafka) corruption: Option<Corruption>,
     /// True if the partition has had a backlog since its topic last ran out of records.
     pub(super) is_busy: bool,
     /// True if the partition had used up its [share](super::shares) at the last fetch.
@@ -102,6 +105,7 @@ impl Partition {
             committed: None,
             needs_renewal: false,
             flow: Flow::Stopped,
+            corruption: None,
             is_busy: false,
             is_throttled: false,
             ready: VecDeque::new(),
