@@ -51,7 +51,7 @@ impl Admin {
     pub(super) async fn open(cluster: &Arc<Cluster>) -> Result<Self> {
         let shared = Arc::clone(cluster);
         let started = cluster.threads.start(move |stop, reply| {
-            let client = shared.client(shared.options.admin(), ()).map(Arc::new);
+            let client = shared.client(shared.options.admin(), ());
             reply.send(client.clone());
             if let Ok(client) = client {
                 if shared.options.sasl == Sasl::Token {

@@ -30,7 +30,7 @@ impl<C: Send + Sync + 'static> Cached<C> {
     pub(super) fn get(
         &self,
         threads: &Threads,
-        create: impl FnOnce() -> Result<C>,
+        create: impl FnOnce() -> Result<Arc<C>>,
         serve: fn(&C),
     ) -> Result<Arc<C>> {
         let mut slot = lock(&self.0);
@@ -40,7 +40,8 @@ impl<C: Send + Sync + 'static> Cached<C> {
             *lock(used_at) = SystemClock.now();
             return Ok(client);
         }
-        let (client, used_at) = (Arc::new(create()?), Arc::new(Mutex::new(SystemClock.now())));
+        let client = create()?;
+        let used_at = Arc::new(Mutex::new(SystemClock.now()));
         let (owned, last_use) = (Arc::clone(&client), Arc::clone(&used_at));
         let thread = threads.spawn(move |stop| {
             let is_needed = || SystemClock.now() < after(*lock(&last_use), LINGER);

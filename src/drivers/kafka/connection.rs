@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use rdkafka::admin::AdminClient;
@@ -20,7 +20,7 @@ use super::errors::{
     Request, disconnected, is_over_quota, may_be_over_quota, note_polled_login, of_connection,
 };
 use super::login::{EXTENSIONS, Login};
-use super::native::{Logs, TokenSlot, set_token};
+use super::native::{Logs, set_token};
 use super::options::{Options, PORT, REQUEST_LIMIT, Sasl};
 use super::signals::Signals;
 use super::threads::{TICK, Threads, lock};
@@ -148,13 +148,13 @@ impl Cluster {
 
     /// Creates a client. This blocks, and so does dropping it.
     pub(super) fn client<
-        C: FromClientConfigAndContext<Context<T>> + HasClient<Context<T>>,
+        C: FromClientConfigAndContext<Context<T>> + HasClient<Context<T>> + 'static,
         T: Send + Sync,
     >(
         self: &Arc<Self>,
         mut config: ClientConfig,
         inner: T,
-    ) -> Result<C> {
+    ) -> Result<Arc<C>> {
         let token = (self.options.sasl == Sasl::Token).then(|| self.login.token()).transpose()?;
         if self.options.sasl == Sasl::Password {
             let (user, password) = self.login.user_and_password()?;
@@ -169,7 +169,7 @@ impl Cluster {
             outage,
             connection: Mutex::default(),
             certificate_versions: self.certificate_versions(),
-            token_slot: TokenSlot::default(),
+            client: OnceLock::new(),
         };
         let created: C = config.create_with_context(context).map_err(|error| match error {
             KafkaError::ClientCreation(text) => {
@@ -179,9 +179,10 @@ impl Cluster {
             // The other errors quote a value.
             _ => invalid("a setting or the login has a null character; remove it"),
         })?;
+        let created = Arc::new(created);
         if let Some(token) = token {
             let client = created.base();
-            client.context().token_slot.bind(client);
+            client.context().client.get_or_init(|| Arc::<C>::downgrade(&created));
             set_token(client, &token)?;
         }
         Ok(created)
@@ -189,7 +190,7 @@ impl Cluster {
 }
 
 /// A producer, a consumer or an admin client.
-pub(super) trait HasClient<C: ClientContext> {
+pub(super) trait HasClient<C: ClientContext>: Send + Sync {
     fn base(&self) -> &Client<C>;
 }
 
@@ -212,7 +213,7 @@ impl<C: ClientContext> HasClient<C> for AdminClient<C> {
 }
 
 /// The callbacks of a client. They run while it is polled.
-pub(super) struct Context<T> {
+pub(super) struct Context<T: Send + Sync> {
     pub(super) inner: T,
     pub(super) cluster: Arc<Cluster>,
     pub(super) signals: Signals,
@@ -221,7 +222,8 @@ pub(super) struct Context<T> {
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
     certificate_versions: Vec<Option<SystemTime>>,
-    token_slot: TokenSlot,
+    /// The client of this context, because rdkafka does not pass it when it asks for a token.
+    client: OnceLock<Weak<dyn HasClient<Self>>>,
 }
 
 #[derive(Default)]
@@ -329,7 +331,10 @@ impl<T: Send + Sync> ClientContext for Context<T> {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.token_slot.set_in_callback(&self.cluster.login.token()?)?;
+        // A client that is being dropped keeps its last token.
+        if let Some(client) = self.client.get().and_then(Weak::upgrade) {
+            set_token(client.base(), &self.cluster.login.token()?)?;
+        }
         // After `Ok`, rdkafka would set the token again, without extensions. librdkafka ignores an error without a text.
         Err("".into())
     }

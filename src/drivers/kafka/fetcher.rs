@@ -115,15 +115,17 @@ fn run(clients: &Arc<Clients>, shared: &Shared, stop: &CancellationToken) {
     let (cluster, inspector) = (&clients.cluster, Inspector::new(clients, "receive", stop));
     while !stop.is_cancelled() {
         let fetched =
-            cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(|consumer: Plain| {
-                let (topics, review_at) = (HashMap::new(), SystemClock.now());
-                let _diversion = consumer
-                    .context()
-                    .logs
-                    .divert(consumer.client())
-                    .map_err(|error| Request::read("receive", &shared.main).failed(error))?;
-                Session { consumer: &consumer, inspector, shared, topics, review_at, is_drained: true }
-                    .run(stop)
+            cluster.client(cluster.options.fetcher(&shared.main), ()).and_then(|consumer: Arc<Plain>| {
+                let session = Session {
+                    consumer: &consumer,
+                    inspector,
+                    shared,
+                    topics: HashMap::new(),
+                    review_at: SystemClock.now(),
+                    is_drained: true,
+                };
+                let diverted = consumer.context().logs.divert(consumer.client(), || session.run(stop));
+                diverted.map_err(|error| Request::read("receive", &shared.main).failed(error))?
             });
         for feed in lock(&shared.feeds).iter() {
             feed.assignment().partitions.values_mut().for_each(|partition| partition.flow = Flow::Stopped);

@@ -4,6 +4,7 @@
 
 #![allow(unsafe_code)]
 
+mod codes;
 pub(super) mod commits;
 mod headers;
 mod logs;
@@ -14,5 +15,5 @@ mod topic_ids;
 pub(super) use headers::raw_headers;
 pub(super) use logs::Logs;
 pub(super) use requests::Patience;
-pub(super) use token::{TokenSlot, set_token};
+pub(super) use token::set_token;
 pub(super) use topic_ids::topic_ids;

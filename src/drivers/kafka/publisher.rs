@@ -266,7 +266,7 @@ fn connect(
     purpose: &'static str,
     stop: &CancellationToken,
 ) -> Result<Arc<Client>> {
-    let client: Client = cluster.client(config, ())?;
+    let client: Arc<Client> = cluster.client(config, ())?;
     // Any other outage than a quota ends this attempt, and the caller decides about the next one.
     let outage = persist(stop, |_| {
         catch_up(&client);
@@ -276,7 +276,7 @@ fn connect(
             outage => Err(outage.unwrap_or_else(|| Error::new(ErrorKind::Timeout, "connect"))),
         }
     })?;
-    outage.map_or(Ok(Arc::new(client)), |error| Err(of_start(error)))
+    outage.map_or(Ok(client), |error| Err(of_start(error)))
 }
 
 /// Handles the events of a client that has no records, for at most a second.

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rdkafka::consumer::{CommitMode, Consumer as _};
+use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::oneshot;
@@ -20,6 +20,7 @@ use crate::drivers::kafka::checkpoint::{Checkpoint, LONGEST_TEXT};
 use crate::drivers::kafka::errors::Request;
 use crate::drivers::kafka::feed::{Feed, Ownership};
 use crate::drivers::kafka::inspector::Inspector;
+use crate::drivers::kafka::native::commits::write_as_member;
 use crate::drivers::kafka::options::RENEWAL_INTERVAL;
 use crate::drivers::kafka::threads::{lock, panicked};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -215,7 +216,7 @@ fn send(consumer: &Consumer, changes: &[Change<'_>], metadata: &[String]) -> Kaf
     if consumer.assignment_lost() {
         return Err(KafkaError::ConsumerCommit(Code::AssignmentLost));
     }
-    consumer.commit(&list, CommitMode::Sync)?;
+    write_as_member(consumer.client(), &list)?;
     for Change { feed, ownership, checkpoint } in changes {
         let mut assignment = feed.assignment();
         let partition = assignment.partitions.get_mut(&ownership.partition);

@@ -83,7 +83,7 @@ fn consume(
     stop: &CancellationToken,
 ) -> Result<(), End> {
     let config = clients.cluster.options.member(&shared.first, strategy);
-    let consumer: Consumer = clients.cluster.client(config, Group::new(clients, shared, stop))?;
+    let consumer: Arc<Consumer> = clients.cluster.client(config, Group::new(clients, shared, stop))?;
     let (group, ended) = (&consumer.context().inner, CancellationToken::new());
     let result = std::thread::scope(|scope| {
         let commit = with_logs(|| committer::run(&consumer, || ended.is_cancelled()));

@@ -1,12 +1,13 @@
 //! Reads and writes the commits of any group. With rdkafka alone, each group would need its own client. Each call blocks.
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, c_int};
 
 use rdkafka::client::Client;
-use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{ClientContext, Offset, TopicPartitionList, bindings as rd};
 
-use super::requests::{Owned, Patience, check, failed, prepare, wait};
+use super::codes;
+use super::requests::{Owned, Patience, check, failed, prepare, present, wait};
 
 /// The longest time limit that librdkafka accepts for a request to the coordinator of any group.
 ///
@@ -47,14 +48,14 @@ pub(in crate::drivers::kafka) fn read<C: ClientContext>(
         // An open transaction of another member may be about to change its commit.
         let refusal = rd::rd_kafka_AdminOptions_set_require_stable_offsets(options.0, 1);
         if let Ok(error) = Owned::new(refusal, rd::rd_kafka_error_destroy) {
-            check(rd::rd_kafka_error_code(error.0))?;
+            check(codes::rd_kafka_error_code(error.0))?;
         }
         let request = rd::rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), list.ptr());
         let mut request = Owned::new(request, rd::rd_kafka_ListConsumerGroupOffsets_destroy)?;
         rd::rd_kafka_ListConsumerGroupOffsets(client.native_ptr(), &raw mut request.0, 1, options.0, queue.0);
         let (event, mut count) = (wait(&queue, Some(patience))?, 0);
-        check(rd::rd_kafka_event_error(event.0))?;
-        let result = rd::rd_kafka_event_ListConsumerGroupOffsets_result(event.0);
+        check(codes::rd_kafka_event_error(event.0))?;
+        let result = present(rd::rd_kafka_event_ListConsumerGroupOffsets_result(event.0))?;
         let groups = rd::rd_kafka_ListConsumerGroupOffsets_result_groups(result, &raw mut count);
         read_group(groups, count)
     }
@@ -81,11 +82,21 @@ pub(in crate::drivers::kafka) fn write<C: ClientContext>(
             queue.0,
         );
         let (event, mut count) = (wait(&queue, Some(patience))?, 0);
-        check(rd::rd_kafka_event_error(event.0))?;
-        let result = rd::rd_kafka_event_AlterConsumerGroupOffsets_result(event.0);
+        check(codes::rd_kafka_event_error(event.0))?;
+        let result = present(rd::rd_kafka_event_AlterConsumerGroupOffsets_result(event.0))?;
         let groups = rd::rd_kafka_AlterConsumerGroupOffsets_result_groups(result, &raw mut count);
         read_group(groups, count)
     }
+}
+
+/// Commits for the group of a member. Unlike `Consumer::commit`, accepts any error code.
+pub(in crate::drivers::kafka) fn write_as_member<C: ClientContext>(
+    client: &Client<C>,
+    offsets: &TopicPartitionList,
+) -> KafkaResult<()> {
+    // SAFETY: Both are alive during the call, which copies the list. A client without a group gets an error.
+    let code = unsafe { codes::rd_kafka_commit(client.native_ptr(), offsets.ptr(), 0) };
+    codes::to_result(code).map_err(KafkaError::ConsumerCommit)
 }
 
 /// # Safety
@@ -97,36 +108,46 @@ unsafe fn read_group(groups: *mut *const rd::rd_kafka_group_result_t, count: usi
     }
     // SAFETY: There is a first result, and it owns its error and its list.
     unsafe {
-        let error = rd::rd_kafka_group_result_error(*groups);
+        let group = present(*groups)?;
+        let error = rd::rd_kafka_group_result_error(group);
         if !error.is_null() {
-            check(rd::rd_kafka_error_code(error))?;
+            check(codes::rd_kafka_error_code(error))?;
         }
-        Ok(read_list(rd::rd_kafka_group_result_partitions(*groups)))
+        read_list(rd::rd_kafka_group_result_partitions(group))
     }
 }
 
 /// # Safety
 ///
 /// `list` is null, or a list that is alive.
-unsafe fn read_list(list: *const rd::rd_kafka_topic_partition_list_t) -> Replies {
-    // SAFETY: A list has `cnt` elements. Each has a topic, and either no metadata or `metadata_size` bytes of it.
+unsafe fn read_list(list: *const rd::rd_kafka_topic_partition_list_t) -> KafkaResult<Replies> {
+    // SAFETY: A list has `cnt` elements.
     unsafe {
-        let Some(list) = list.as_ref() else { return Vec::new() };
-        let read = |index| {
-            let element = &*list.elems.add(index);
-            let metadata = match element.metadata.is_null() {
-                true => &[][..],
-                false => std::slice::from_raw_parts(element.metadata.cast(), element.metadata_size),
-            };
-            let commit = Commit {
-                topic: CStr::from_ptr(element.topic).to_string_lossy().into(),
-                partition: element.partition,
-                offset: element.offset,
-                metadata: String::from_utf8_lossy(metadata).into(),
-            };
-            (commit, check(element.err))
+        let Some(list) = list.as_ref() else { return Ok(Vec::new()) };
+        (0..usize::try_from(list.cnt).unwrap_or(0)).map(|index| read_element(list.elems.add(index))).collect()
+    }
+}
+
+/// # Safety
+///
+/// `element` is in a list that is alive.
+unsafe fn read_element(
+    element: *const rd::rd_kafka_topic_partition_t,
+) -> KafkaResult<(Commit, KafkaResult<()>)> {
+    // SAFETY: An element has either no metadata or `metadata_size` bytes of it. Its `err` can be any integer, so no
+    // reference to the element is created.
+    unsafe {
+        let metadata = match (*element).metadata.is_null() {
+            true => &[][..],
+            false => std::slice::from_raw_parts((*element).metadata.cast(), (*element).metadata_size),
         };
-        (0..usize::try_from(list.cnt).unwrap_or(0)).map(read).collect()
+        let commit = Commit {
+            topic: CStr::from_ptr(present((*element).topic)?).to_string_lossy().into(),
+            partition: (*element).partition,
+            offset: (*element).offset,
+            metadata: String::from_utf8_lossy(metadata).into(),
+        };
+        Ok((commit, check((&raw const (*element).err).cast::<c_int>().read())))
     }
 }
 

@@ -28,15 +28,16 @@ struct LogQueue(Queue);
 unsafe impl Send for LogQueue {}
 
 /// Ends the queue before its client. The client then discards its log lines.
-pub(in crate::drivers::kafka) struct Diversion<'a>(&'a Logs);
+struct Diversion<'a>(&'a Logs);
 
 impl Logs {
-    /// The caller must drop the result.
-    pub(in crate::drivers::kafka) fn divert<'a, C: ClientContext>(
-        &'a self,
-        client: &'a Client<C>,
-    ) -> KafkaResult<Diversion<'a>> {
-        // SAFETY: The result borrows the client, so the queue ends first. The client keeps its own reference to the queue.
+    /// Diverts the lines of a client while `task` runs.
+    pub(in crate::drivers::kafka) fn divert<C: ClientContext, T>(
+        &self,
+        client: &Client<C>,
+        task: impl FnOnce() -> T,
+    ) -> KafkaResult<T> {
+        // SAFETY: The queue ends within this call, also after a panic. The client keeps its own reference to the queue.
         let (queue, result) = unsafe {
             let queue = Owned::new(rd::rd_kafka_queue_new(client.native_ptr()), rd::rd_kafka_queue_destroy)?;
             let result = rd::rd_kafka_set_log_queue(client.native_ptr(), queue.0);
@@ -46,7 +47,8 @@ impl Logs {
             return Err(KafkaError::Global(result.into()));
         }
         *lock(&self.0) = Some(LogQueue(queue));
-        Ok(Diversion(self))
+        let _diversion = Diversion(self);
+        Ok(task())
     }
 
     /// Passes all waiting lines to the context.

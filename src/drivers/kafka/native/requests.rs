@@ -1,5 +1,6 @@
 //! Prepares requests, and waits for their replies.
 
+use std::ffi::c_int;
 use std::time::Instant;
 
 use rdkafka::client::Client;
@@ -7,6 +8,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{ClientContext, bindings as rd};
 use tokio_util::sync::CancellationToken;
 
+use super::codes::to_result;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::kafka::threads::TICK;
 
@@ -58,7 +60,7 @@ pub(super) unsafe fn prepare<C: ClientContext>(
             limit_in_ms,
             text.as_mut_ptr(),
             text.len(),
-        ))?;
+        ) as c_int)?;
         Ok((queue, options))
     }
 }
@@ -86,11 +88,13 @@ pub(super) unsafe fn wait(
     }
 }
 
-pub(super) fn check(code: rd::rd_kafka_resp_err_t) -> KafkaResult<()> {
-    match Code::from(code) {
-        Code::NoError => Ok(()),
-        code => Err(failed(code)),
-    }
+pub(super) fn check(code: c_int) -> KafkaResult<()> {
+    to_result(code).map_err(failed)
+}
+
+/// Returns an error if a reply lacks a part.
+pub(super) fn present<T>(part: *const T) -> KafkaResult<*const T> {
+    if part.is_null() { Err(failed(Code::BadMessage)) } else { Ok(part) }
 }
 
 pub(super) fn failed(code: Code) -> KafkaError {
