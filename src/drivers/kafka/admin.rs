@@ -31,7 +31,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 type Client = AdminClient<Context<()>>;
 
-/// The settings of a topic. Empty if the user may not read them.
+/// The settings of a topic or a group. Empty if the user may not read them.
 #[derive(Default)]
 pub(super) struct Settings(pub(super) HashMap<String, String>);
 
@@ -101,10 +101,20 @@ impl Admin {
     }
 
     pub(super) async fn settings(&self, topic: &str) -> Settings {
+        self.describe(ResourceSpecifier::Topic(topic), topic).await
+    }
+
+    /// Returns the session timeout of a group with the new protocol, if the user may read it.
+    pub(super) async fn session_timeout(&self, group: &str) -> Option<Duration> {
+        let settings = self.describe(ResourceSpecifier::Group(group), group).await;
+        settings.number("consumer.session.timeout.ms")?.try_into().ok().map(Duration::from_millis)
+    }
+
+    async fn describe(&self, resource: ResourceSpecifier<'_>, name: &str) -> Settings {
         let described = async {
-            let all = self.client()?.describe_configs([&ResourceSpecifier::Topic(topic)], &limits()).await;
+            let all = self.client()?.describe_configs([&resource], &limits()).await;
             all.and_then(|all| all.into_iter().next().transpose().map_err(KafkaError::AdminOp)).map_err(
-                |error| Request::new("read settings", "DescribeConfigs", topic, Role::Main).failed(error),
+                |error| Request::new("read settings", "DescribeConfigs", name, Role::Main).failed(error),
             )
         };
         match described.await {
@@ -113,7 +123,7 @@ impl Admin {
                 Settings(entries.filter_map(|entry| Some((entry.name, entry.value?))).collect())
             }
             Err(error) => {
-                tracing::debug!(target: LOG, topic, error = %Escaped(Chain(&error)), "cannot read the settings of a topic");
+                tracing::debug!(target: LOG, name = %Escaped(name), error = %Escaped(Chain(&error)), "cannot read settings");
                 Settings::default()
             }
         }

@@ -112,11 +112,12 @@ impl Reader<'_> {
     /// Returns the next batch from `offset` on, if it cannot be decoded.
     pub(super) fn bad_batch_at(&self, partition: i32, offset: i64) -> Result<Option<BadBatch>> {
         let mut found = None;
-        self.with_consumer(&[(partition, Offset::Offset(offset))], |consumer| {
+        let read = self.with_consumer(&[(partition, Offset::Offset(offset))], |consumer| {
             found = self.poll(consumer, PROBE_LIMIT, |id| id == partition)?.err();
-            Ok(())
-        })?;
-        Ok(found)
+            // An error discards the client, which now reads on from a random offset.
+            found.as_ref().map_or(Ok(()), |batch| Err(self.request().undecodable(batch)))
+        });
+        if found.is_some() { Ok(found) } else { read.map(|()| None) }
     }
 
     /// Returns true if the first record is a retry or a dead letter, and `None` if there is no record.

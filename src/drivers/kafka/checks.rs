@@ -87,6 +87,7 @@ pub(super) async fn inspect(
     let Some(first) = needed.iter().find(|error| !is_missing(error)).or(needed.first()) else {
         warn_of_settings(clients, destinations, rights.as_ref()).await?;
         warn_of_stranded_retries(clients, topics).await;
+        find_session_timeouts(clients, topics).await?;
         return Ok(rights);
     };
     if !is_missing(first) {
@@ -186,6 +187,22 @@ fn send_nothing(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
             prober.discard(&client);
         }
     })
+}
+
+/// Asks for the session timeouts of the new protocol, which a heartbeat does not report. Without a reply, the default applies.
+async fn find_session_timeouts(clients: &Clients, topics: &Topics) -> Result<()> {
+    if clients.cluster.options.has_classic_protocol() {
+        return Ok(());
+    }
+    let admin = clients.admin().await?;
+    for Topic { group, .. } in topics.consumed() {
+        if let Some(timeout) =
+            within(&SystemClock, SETTINGS_LIMIT, admin.session_timeout(group)).await.flatten()
+        {
+            clients.members.set_session_timeout(group, timeout);
+        }
+    }
+    Ok(())
 }
 
 /// Warns if retries wait in the topic that the queue had without `topic_prefix`.

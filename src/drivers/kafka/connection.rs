@@ -41,6 +41,9 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(45);
 /// The time for which a client may wait for a quota before its calls report that. Such quotas are for one second.
 const QUOTA_PATIENCE: Duration = Duration::from_secs(10);
 
+/// The time in which a client must replace its last connection. Brokers close idle connections, which is no outage.
+const RECONNECT_LIMIT: Duration = Duration::from_secs(3);
+
 /// The least time between two warnings about a quota for logins.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -233,6 +236,8 @@ struct Connection {
     is_login_refused: bool,
     failed_probes: u32,
     outage_since: Option<Instant>,
+    /// The time at which the last connection has ended, until that turns out to be harmless or an outage.
+    closed_at: Option<Instant>,
     watch: Option<Watch>,
 }
 
@@ -275,16 +280,50 @@ impl<T: Send + Sync> Context<T> {
     }
 
     fn begin_outage(&self, error: Error) {
+        lock(&self.connection).closed_at = None;
         lock(&self.connection).outage_since.get_or_insert(SystemClock.now());
         self.outage.send_replace(Some(error.clone()));
         let watch = lock(&self.connection).watch.take();
         watch.inspect(|watch| watch.lose(error));
     }
 
+    fn begin_outage_of_all_brokers(&self) {
+        let failure = lock(&self.connection).failure.clone();
+        self.begin_outage(failure.unwrap_or_else(|| disconnected("all brokers are down")));
+    }
+
+    /// Notes that the client has no connection left. For a connected client, the next probe decides if that is an outage.
+    fn note_last_close(&self) {
+        let mut connection = lock(&self.connection);
+        if connection.watch.is_some() && connection.closed_at.is_none() {
+            connection.closed_at = Some(SystemClock.now());
+        } else {
+            drop(connection);
+            self.begin_outage_of_all_brokers();
+        }
+    }
+
+    /// Returns true if the client has replaced its last connection.
+    fn reconnect(&self, client: &Client<Self>, topic: Option<&str>, closed_at: Instant) -> bool {
+        // The list of all topics could have megabytes. A refusal is a reply, too.
+        let topic = topic.unwrap_or("__consumer_offsets");
+        let is_connected = client.fetch_metadata(Some(topic), RECONNECT_LIMIT / 3).is_ok();
+        if is_connected {
+            lock(&self.connection).closed_at = None;
+        } else if after(closed_at, RECONNECT_LIMIT) <= SystemClock.now() {
+            self.begin_outage_of_all_brokers();
+        }
+        is_connected
+    }
+
     /// Returns true if the client is connected. If that is not known, asks a broker for a topic, or for all of them.
     pub(super) fn probe(&self, client: &Client<Self>, purpose: &'static str, topic: Option<&str>) -> bool {
         let tries = {
             let mut connection = lock(&self.connection);
+            if let Some(closed_at) = connection.closed_at {
+                drop(connection);
+                return self.reconnect(client, topic, closed_at);
+            }
             if connection.watch.is_some() {
                 return true;
             }
@@ -358,14 +397,17 @@ impl<T: Send + Sync> ClientContext for Context<T> {
             "REQTMOUT" if text.contains("GroupCoordinator") => {
                 tracing::debug!(target: LOG, facility, "{}", Escaped(&text))
             }
+            // A new producer asks again for its id if it has left the bootstrap broker, or if the broker has just started.
+            "GETPID" if text.contains("handle destroyed") || text.contains("load in progress") => {
+                tracing::debug!(target: LOG, facility, "{}", Escaped(&text))
+            }
             // A refused login has interrupted the search for the end of a partition. No record is lost.
             "OFFSET" if text.contains("Local: Authentication failure") => {
                 tracing::debug!(target: LOG, facility, "{}", Escaped(&text))
             }
+            // It matters only in a fetcher, which warns itself.
             "OFFSET" if is_warning && text.contains("offset reset") => {
-                let warning = "Kafka has deleted records before the group read them, unless the commit is beyond the end; \
-                     raise `retention.ms` of the topic";
-                tracing::warn!(target: LOG, detail = text, "{}", Escaped(&warning));
+                self.signals.note_reset(text);
             }
             // The calls return these errors. The idle producer of a user who may only read has a fatal one.
             _ if is_warning && !matches!(facility, "COMMITFAIL" | "FATAL") => {
@@ -399,10 +441,7 @@ impl<T: Send + Sync> ClientContext for Context<T> {
                     self.begin_outage(error);
                 }
             }
-            None if code == Code::AllBrokersDown => {
-                let failure = lock(&self.connection).failure.clone();
-                self.begin_outage(failure.unwrap_or_else(|| disconnected(reason)));
-            }
+            None if code == Code::AllBrokersDown => self.note_last_close(),
             // The poll or the send returns these errors, too.
             None => {
                 tracing::debug!(target: LOG, error = %Escaped(&error), "{}", Escaped(&reason))

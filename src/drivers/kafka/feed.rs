@@ -130,6 +130,23 @@ impl Feed {
         });
     }
 
+    /// Ends all deliveries, and starts no others. The progress stays, because the member may turn out to have its session.
+    pub(super) fn suspend(&self) {
+        self.assignment().close();
+    }
+
+    /// Delivers the unfinished records of suspended partitions again. Must not run during a revocation.
+    pub(super) fn resume(&self) {
+        let mut assignment = self.assignment();
+        if !self.is_closed() {
+            assignment
+                .partitions
+                .values_mut()
+                .filter(|each| each.ownership.is_revoked())
+                .for_each(Partition::restart);
+        }
+    }
+
     /// Returns true if the coordinator has all progress so far.
     pub(super) fn is_committed(&self) -> bool {
         self.assignment().is_committed() && !self.has_missed_last_commit.load(SeqCst)

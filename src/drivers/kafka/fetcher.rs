@@ -256,6 +256,13 @@ impl Session<'_> {
     fn distribute(&mut self) -> Result<()> {
         let context = self.consumer.context();
         context.logs.serve(&**context);
+        for detail in context.signals.take_resets() {
+            tracing::warn!(
+                target: LOG, detail,
+                "Kafka has deleted records before the group read them, unless the commit is beyond the end or a batch is \
+                 corrupt; raise `retention.ms` of the topic"
+            );
+        }
         for (topic, rewrite) in context.signals.take_rewrites() {
             let Some(Served { feed, .. }) = self.topics.get(&topic) else { continue };
             match rewrite {

@@ -1,7 +1,7 @@
 //! A member of a consumer group. It gets the partitions of one or more feeds, and commits them. It fetches no records.
 //!
 //! One thread polls (`session`, `rebalance`), and another one commits (`committer`), because each can block for a whole
-//! rebalance.
+//! rebalance. A third one watches the session timeout (`lease`).
 //!
 //! Handlers finish in any order. Every 200 ms (`commit_interval_ms`), a source commits the lowest unfinished offset of each
 //! partition, with a list of the finished offsets above it. `ack` returns before that commit. So a crash repeats the records
@@ -18,10 +18,12 @@
 //! The commits also count crashes, so a record that kills the process is dead-lettered after about 20 of them.
 
 mod committer;
+mod lease;
 mod orphans;
 mod rebalance;
 mod session;
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -49,6 +51,8 @@ pub(super) struct Members {
     all: Mutex<Vec<Weak<Member>>>,
     /// The number of sources that are about to join. A member waits for them, so that all cause one rebalance.
     opening: AtomicUsize,
+    /// The session timeouts that the cluster has reported, by group.
+    session_timeouts: Mutex<HashMap<String, Duration>>,
 }
 
 /// Counts a source as about to join, until this is dropped.
@@ -72,6 +76,9 @@ struct Shared {
     /// The time since which the session has waited for a commit, to give up partitions. It reports nothing in that time.
     revoking_since: Mutex<Option<Instant>>,
     resigns: AtomicBool,
+    session_timeout: Duration,
+    /// True while the group may have given the partitions to other members.
+    is_expired: AtomicBool,
 }
 
 /// The feeds of a member. Their topics differ. A closed feed stays until the group has taken its partitions.
@@ -94,6 +101,10 @@ impl Members {
     pub(super) fn opening(&self) -> Opening<'_> {
         self.opening.fetch_add(1, SeqCst);
         Opening(self)
+    }
+
+    pub(super) fn set_session_timeout(&self, group: &str, timeout: Duration) {
+        lock(&self.session_timeouts).insert(group.into(), timeout);
     }
 
     /// Returns the member that serves `feed` until that is closed.
@@ -126,6 +137,11 @@ impl Members {
             commits: Requests::default(),
             revoking_since: Mutex::default(),
             resigns: false.into(),
+            session_timeout: lock(&self.session_timeouts)
+                .get(&topic.group)
+                .copied()
+                .unwrap_or(options.session_timeout()),
+            is_expired: false.into(),
         });
         let parts = (Arc::clone(clients), Arc::clone(&shared));
         let thread = clients.cluster.threads.spawn(move |stop| session::run(&parts.0, &parts.1, stop))?;

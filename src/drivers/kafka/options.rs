@@ -46,6 +46,15 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The time after which a client gives up a silent broker, and asks for the new leaders. The cluster needs 9 s to elect them.
 const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 
+/// The first request timeout of a member with the classic protocol.
+///
+/// A commit and a leave share their connection with a join, which can wait 45 s for a crashed member. After this time and
+/// up to a second more, the client sends them on a new connection. That must fit into the time for closing a source.
+const COMMIT_LIMIT: Duration = Duration::from_millis(3_500);
+
+/// The default session timeout of both protocols.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+
 const SOCKET_LIMIT: &str = "socket.timeout.ms";
 const MAX_POLL: &str = "max.poll.interval.ms";
 const REFRESH: &str = "topic.metadata.refresh.interval.ms";
@@ -308,20 +317,37 @@ impl Options {
         config
     }
 
+    /// Returns the session timeout, unless the broker sets another one for the new protocol.
+    pub(super) fn session_timeout(&self) -> Duration {
+        millis(&self.client, "session.timeout.ms").unwrap_or(SESSION_TIMEOUT)
+    }
+
+    /// Returns the request timeout with which a member starts.
+    pub(super) fn first_request_timeout(&self) -> Duration {
+        let default = if self.has_classic_protocol() { COMMIT_LIMIT } else { SILENCE_LIMIT };
+        millis(&self.client, SOCKET_LIMIT).unwrap_or(default)
+    }
+
+    /// Returns the request timeout of a member whose coordinator has turned out to be slow.
+    pub(super) fn longest_request_timeout(&self) -> Duration {
+        millis(&self.client, SOCKET_LIMIT).unwrap_or(SILENCE_LIMIT)
+    }
+
     /// Returns the settings of a member of a group. It proposes `strategy`, unless the user has chosen one.
-    pub(super) fn member(&self, topic: &Topic, strategy: &str) -> ClientConfig {
+    pub(super) fn member(&self, topic: &Topic, strategy: &str, request_timeout: Duration) -> ClientConfig {
         let mut config = self.consumer();
         if let Some(instance) = self.instance(topic) {
             // Each topic has its own static member, whose id does not depend on the other sources of the process.
             config.set("group.instance.id", format!("{instance}.{}", topic.name));
         }
-        config.set("group.id", &topic.group).set("debug", self.debug(signals::MEMBER_CONTEXTS));
+        config.set("group.id", &topic.group).set(SOCKET_LIMIT, request_timeout.as_millis().to_string());
+        let contexts =
+            if self.has_classic_protocol() { signals::MEMBER_CONTEXTS } else { signals::NEW_MEMBER_CONTEXTS };
+        config.set("debug", self.debug(contexts));
         add_defaults(&mut config, [(REFRESH, &REFRESH_INTERVAL.as_millis().to_string())]);
         if self.has_classic_protocol() {
-            // A commit and a leave share their connection with a join, which can wait 45 s for a crashed member. After
-            // this time, the client sends them on a new connection. They come before the next join if connecting takes
-            // longer than their pause, which cannot be shorter than 1 ms.
-            config.set(SOCKET_LIMIT, self.client.get(SOCKET_LIMIT).unwrap_or("2000"));
+            // A repeated commit comes before the next join if connecting takes longer than its pause, which cannot be
+            // shorter than 1 ms.
             add_defaults(&mut config, [("retry.backoff.ms", "1")]);
             // A member learns of a rebalance from its heartbeat.
             add_defaults(&mut config, [(STRATEGY, strategy), ("heartbeat.interval.ms", "1000")]);

@@ -15,9 +15,14 @@ use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
-/// The time limits for the commit before a delivery, and for that of a flush.
+/// The time limit for the commit before a delivery.
 const COUNT_LIMIT: Duration = Duration::from_secs(1);
-const FLUSH_LIMIT: Duration = Duration::from_secs(5);
+
+/// The time limit for a flush. It can need two commits: the one in flight, and its own.
+const FLUSH_LIMIT: Duration = Duration::from_secs(9);
+
+/// The time for which the last source of a member waits for its commit before it ends the member.
+const LAST_FLUSH_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time limit for the last commit and the leave of a member. The engine gives up after 7 s.
 const LEAVE_LIMIT: Duration = Duration::from_millis(6_500);
@@ -73,7 +78,11 @@ impl Reading {
 
     /// Waits until the progress so far is committed.
     pub(super) async fn flush(&self) -> Result<()> {
-        let committed = within(&SystemClock, FLUSH_LIMIT, async {
+        self.flush_within(FLUSH_LIMIT).await
+    }
+
+    async fn flush_within(&self, limit: Duration) -> Result<()> {
+        let committed = within(&SystemClock, limit, async {
             // The first commit is also needed if it only renews the offsets of a closed feed.
             let mut is_wanted = self.feed.assignment().partitions.values().any(Partition::needs_commit);
             while is_wanted {
@@ -92,7 +101,7 @@ impl Reading {
     /// Commits, and gives up the partitions. The last feed of a member waits until that has left its group.
     pub(super) async fn close(&self) -> Result<()> {
         self.feed.close();
-        let closed = if self.detach() { self.leave().await } else { self.flush().await };
+        let closed = if self.detach() { self.leave().await } else { self.flush_within(LEAVE_LIMIT).await };
         if self.feed.is_committed() {
             return closed;
         }
@@ -106,7 +115,8 @@ impl Reading {
     async fn leave(&self) -> Result<()> {
         let left = within(&SystemClock, LEAVE_LIMIT, async {
             // A member that ends in a rebalance never learns the new generation, which its commit would need.
-            let flushed = if self.feed.is_committed() { Ok(()) } else { self.flush().await };
+            let flushed =
+                if self.feed.is_committed() { Ok(()) } else { self.flush_within(LAST_FLUSH_LIMIT).await };
             self.member.stop().await;
             if self.feed.is_committed() { Ok(()) } else { flushed }
         });

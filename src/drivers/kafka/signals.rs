@@ -4,7 +4,7 @@
 
 use std::mem::take;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -12,8 +12,9 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use super::threads::lock;
 use crate::clock::{Clock, SystemClock};
 
-/// The values of the setting `debug` that turn on these lines, for a member and for a fetcher.
+/// The values of the setting `debug` that turn on these lines, for a member of each protocol and for a fetcher.
 pub(super) const MEMBER_CONTEXTS: &str = "consumer";
+pub(super) const NEW_MEMBER_CONTEXTS: &str = "consumer,cgrp";
 pub(super) const FETCHER_CONTEXTS: &str = "consumer,metadata,topic";
 
 /// The versions of librdkafka with which those tests have run. The build of a user can choose another one.
@@ -41,8 +42,12 @@ pub(super) struct BadBatch {
 pub(super) struct Signals {
     waits_to_leave: AtomicBool,
     last_join: Mutex<Option<Instant>>,
+    is_joining: AtomicBool,
+    last_heartbeat: Mutex<Option<Instant>>,
+    heartbeats: AtomicU64,
     lacks_session: AtomicBool,
     rewrites: Mutex<Vec<(String, Rewrite)>>,
+    resets: Mutex<Vec<String>>,
     bad_batch: Mutex<Option<BadBatch>>,
 }
 
@@ -52,7 +57,13 @@ impl Signals {
             "METADATA" => lock(&self.rewrites).extend(read_new_id(text)),
             "SUBSCRIBE" if text.contains("postponing") => self.waits_to_leave.store(true, Ordering::Relaxed),
             "SESSTMOUT" => self.lacks_session.store(true, Ordering::Relaxed),
+            "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat response received") => {
+                *lock(&self.last_heartbeat) = Some(SystemClock.now());
+                self.heartbeats.fetch_add(1, Ordering::Relaxed);
+            }
+            "REJOIN" => self.is_joining.store(true, Ordering::Relaxed),
             "JOIN" if text.contains("Joining group") => {
+                self.is_joining.store(true, Ordering::Relaxed);
                 *lock(&self.last_join) = Some(SystemClock.now());
                 self.lacks_session.store(false, Ordering::Relaxed);
             }
@@ -61,6 +72,16 @@ impl Signals {
             "CONSUMER" => lock(&self.rewrites).extend(read_seek(text)),
             _ => {}
         }
+    }
+
+    pub(super) fn note_reset(&self, text: &str) {
+        lock(&self.resets).push(text.into());
+    }
+
+    /// Returns the lines about offsets that were out of range. After a bad batch, the client asks for random offsets.
+    pub(super) fn take_resets(&self) -> Vec<String> {
+        let resets = take(&mut *lock(&self.resets));
+        if lock(&self.bad_batch).is_some() { Vec::new() } else { resets }
     }
 
     /// Keeps the text of an error, because the poll returns only its code.
@@ -82,6 +103,24 @@ impl Signals {
     /// Returns the time since the consumer has sent a join of the classic protocol.
     pub(super) fn time_since_join(&self) -> Duration {
         lock(&self.last_join).map_or(Duration::MAX, |at| SystemClock.now() - at)
+    }
+
+    /// Returns true from the decision to join with the classic protocol until [the assignment](Self::note_assignment).
+    pub(super) fn is_joining(&self) -> bool {
+        self.is_joining.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_assignment(&self) {
+        self.is_joining.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns the number of heartbeats of the new protocol that the coordinator has accepted.
+    pub(super) fn heartbeats(&self) -> u64 {
+        self.heartbeats.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn time_since_heartbeat(&self) -> Option<Duration> {
+        lock(&self.last_heartbeat).map(|at| SystemClock.now() - at)
     }
 
     /// Returns true from the end of a session until the next join. The consumer has no member id in that time.

@@ -1,14 +1,19 @@
-//! A proxy that sees the logins of a listener, and limits them as a hosted cluster does.
+//! A proxy that sees the logins of a listener, and limits them as a hosted cluster does. It can also disturb groups.
 
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use windlass::clock::{Clock, SystemClock};
+use windlass::clock::{Clock, SystemClock, within};
 
+use crate::support::until;
+
+const OFFSET_COMMIT: i16 = 8;
+/// The requests of a member: commit, join, heartbeat, leave, sync, and the heartbeat of the new protocol.
+const MEMBER_REQUESTS: [i16; 6] = [OFFSET_COMMIT, 11, 12, 13, 14, 68];
 const SASL_HANDSHAKE: i16 = 17;
 const SASL_AUTHENTICATE: i16 = 36;
 const ILLEGAL_SASL_STATE: i16 = 34;
@@ -41,6 +46,11 @@ struct State {
     admitted: Vec<Instant>,
     logins: Vec<Login>,
     refuses_handshakes_until: Option<Instant>,
+    blocks_groups: bool,
+    commit_delay: Duration,
+    commit_error: Option<i16>,
+    idle_limit: Option<Duration>,
+    closed_as_idle: usize,
 }
 
 #[derive(Clone)]
@@ -75,6 +85,48 @@ impl Gate {
         self.state.lock().unwrap().refuses_handshakes_until = Some(end);
     }
 
+    /// Silences the connections of members, as if only their coordinator were unreachable. Afterwards, they are reset.
+    pub(crate) fn block_groups(&self, on: bool) {
+        self.state.lock().unwrap().blocks_groups = on;
+    }
+
+    /// Delays the response to each commit. As on a broker, later responses wait behind it.
+    pub(crate) fn delay_commits(&self, delay: Duration) {
+        self.state.lock().unwrap().commit_delay = delay;
+    }
+
+    /// Sets the error code for the last partition of each commit.
+    pub(crate) fn fail_commits(&self, code: Option<i16>) {
+        self.state.lock().unwrap().commit_error = code;
+    }
+
+    /// Acts like the `connections.max.idle.ms` of a broker.
+    pub(crate) fn close_idle_after(&self, limit: Duration) {
+        self.state.lock().unwrap().idle_limit = Some(limit);
+    }
+
+    pub(crate) fn closed_as_idle(&self) -> usize {
+        self.state.lock().unwrap().closed_as_idle
+    }
+
+    async fn next_request(&self, requests: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+        let Some(limit) = self.state.lock().unwrap().idle_limit else { return read_frame(requests).await };
+        within(&SystemClock, limit, read_frame(requests)).await.unwrap_or_else(|| {
+            self.state.lock().unwrap().closed_as_idle += 1;
+            Err(io::ErrorKind::TimedOut.into())
+        })
+    }
+
+    async fn disturb_commit(&self, response: &mut [u8]) {
+        let State { commit_delay, commit_error, .. } = *self.state.lock().unwrap();
+        SystemClock.sleep(commit_delay).await;
+        if let Some(code) = commit_error {
+            // Three empty lists of tags follow the code.
+            let end = response.len() - 3;
+            response[end - 2..end].copy_from_slice(&code.to_be_bytes());
+        }
+    }
+
     fn refuses_handshake(&self) -> bool {
         self.state.lock().unwrap().refuses_handshakes_until.is_some_and(|end| SystemClock.now() < end)
     }
@@ -98,12 +150,19 @@ impl Gate {
         client.set_nodelay(true).and(broker.set_nodelay(true))?;
         let ((mut requests, mut to_client), (mut responses, mut to_broker)) =
             (client.split(), broker.split());
+        let commit_ids = Mutex::new(Vec::new());
         let until_refusal = async {
             let mut is_renewal = false;
             loop {
-                let mut request = vec![0; requests.read_u32().await? as usize];
-                requests.read_exact(&mut request).await?;
+                let request = self.next_request(&mut requests).await?;
                 let key = (&request[..]).get_i16();
+                if MEMBER_REQUESTS.contains(&key) && self.state.lock().unwrap().blocks_groups {
+                    until("the block ends", async || !self.state.lock().unwrap().blocks_groups).await;
+                    return Err(io::ErrorKind::ConnectionReset.into());
+                }
+                if key == OFFSET_COMMIT {
+                    commit_ids.lock().unwrap().push((&request[4..]).get_i32());
+                }
                 if key == SASL_HANDSHAKE && self.refuses_handshake() {
                     // The correlation id, the error, and no mechanisms.
                     return Ok(framed(
@@ -121,12 +180,27 @@ impl Gate {
                 to_broker.write_all(&framed(&request)).await?;
             }
         };
+        let respond = async {
+            loop {
+                let mut response = read_frame(&mut responses).await?;
+                if commit_ids.lock().unwrap().contains(&(&response[..]).get_i32()) {
+                    self.disturb_commit(&mut response).await;
+                }
+                to_client.write_all(&framed(&response)).await?;
+            }
+        };
         let last = tokio::select! {
             last = until_refusal => last?,
-            copied = tokio::io::copy(&mut responses, &mut to_client) => return copied.map(drop),
+            failed = respond => return failed,
         };
         to_client.write_all(&last).await
     }
+}
+
+async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut frame).await?;
+    Ok(frame)
 }
 
 fn framed(bytes: &[u8]) -> Vec<u8> {

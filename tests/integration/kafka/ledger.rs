@@ -129,7 +129,9 @@ impl Traffic {
     }
 
     async fn kill_consumer(&self) {
-        let url = format!("{}&session.timeout.ms=6000", self.url);
+        // With the new protocol, the broker sets the session timeout.
+        let session = if self.url.contains(NEW_PROTOCOL.1) { "" } else { "&session.timeout.ms=6000" };
+        let url = format!("{}{session}", self.url);
         self.ledger.kill_consumer("ledger::child_that_consumes", &url, &self.queue, 300).await;
     }
 
@@ -162,7 +164,17 @@ async fn child_that_consumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_consumer_loses_no_record() {
-    let traffic = Traffic::start(&[Kafka::shared().await], "ledger", DEFAULT, Order::Any).await;
+    replace_killed_consumer("ledger", DEFAULT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
+async fn a_killed_consumer_loses_no_record_with_the_new_protocol() {
+    replace_killed_consumer("ledger-new", NEW_PROTOCOL.1).await;
+}
+
+async fn replace_killed_consumer(queue: &str, parameters: &str) {
+    let traffic = Traffic::start(&[Kafka::shared().await], queue, parameters, Order::Any).await;
     let first = traffic.join().await;
     traffic.kill_consumer().await;
     let second = traffic.join().await;

@@ -34,6 +34,7 @@ mod retries;
 mod scaling;
 mod secured;
 mod security;
+mod sessions;
 mod settings;
 mod shares;
 mod sharing;

@@ -25,6 +25,13 @@ pub(crate) async fn fill_partition(
     partition: i32,
     numbers: std::ops::Range<u64>,
 ) {
+    // The controller confirms an added partition before the broker knows of it.
+    let admin = kafka.admin();
+    until("the partition exists", async || {
+        let cluster = admin.inner().fetch_metadata(Some(topic), LIMIT).unwrap();
+        cluster.topics()[0].partitions().len() > partition as usize
+    })
+    .await;
     let producer: FutureProducer = kafka.config().set("max.in.flight", "1").create().unwrap();
     let send = |number: u64| {
         let value = number.to_string();

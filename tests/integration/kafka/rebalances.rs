@@ -14,11 +14,25 @@ use crate::{ack_numbers, number};
 const NO_WAIT: u64 = 0;
 const LONG_WAIT: u64 = 250_000;
 
+#[derive(Debug, Clone, Copy)]
+enum Protocol {
+    Classic,
+    Consumer,
+}
+
 /// Opens a source. The strategy `range` gives a single partition to the first name in the alphabet.
-async fn member(queue: &str, name: &str, revoke_timeout_ms: u64) -> Arc<dyn MessageSource> {
-    let settings = "partition.assignment.strategy=range&heartbeat.interval.ms=100&fetch.wait.max.ms=50";
+async fn member(
+    protocol: Protocol,
+    queue: &str,
+    name: &str,
+    revoke_timeout_ms: u64,
+) -> Arc<dyn MessageSource> {
+    let settings = match protocol {
+        Protocol::Classic => "partition.assignment.strategy=range&heartbeat.interval.ms=100&client.id",
+        Protocol::Consumer => "group.protocol=consumer&group.remote.assignor=range&group.instance.id",
+    };
     let url = Kafka::shared().await.url(queue);
-    let url = format!("{url}&{settings}&client.id={name}&revoke_timeout_ms={revoke_timeout_ms}");
+    let url = format!("{url}&{settings}={name}&fetch.wait.max.ms=50&revoke_timeout_ms={revoke_timeout_ms}");
     windlass::open(&url).await.unwrap().source(queue).await.unwrap()
 }
 
@@ -29,22 +43,44 @@ async fn filled(queue: &'static str, count: u64, keys: u64) -> &'static str {
     queue
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_next_owner_handles_the_records_that_were_fetched_and_not_started() {
+macro_rules! with_both_protocols {
+    ($($case:ident,)+) => {$(
+        mod $case {
+            #[tokio::test(flavor = "multi_thread")]
+            async fn classic() {
+                super::$case(super::Protocol::Classic).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "slow; see `tests/run long`"]
+            async fn new_protocol() {
+                super::$case(super::Protocol::Consumer).await;
+            }
+        }
+    )+};
+}
+
+with_both_protocols! {
+    the_next_owner_handles_the_records_that_were_fetched_and_not_started,
+    a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record,
+    a_rebalance_does_not_wait_for_a_retry_in_place,
+    a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing,
+}
+
+async fn the_next_owner_handles_the_records_that_were_fetched_and_not_started(protocol: Protocol) {
     // The backlog also fills the buffer of the client, behind which the rebalance must not wait.
-    let queue = filled("prefetched", 40_000, 1).await;
-    let old = member(queue, "b", LONG_WAIT).await;
+    let queue = filled(format!("prefetched-{protocol:?}").leak(), 40_000, 1).await;
+    let old = member(protocol, queue, "b", LONG_WAIT).await;
     ack_numbers(&old, 0..500).await;
-    let new = member(queue, "a", LONG_WAIT).await;
+    let new = member(protocol, queue, "a", LONG_WAIT).await;
     let first = receive(&new).await.message;
     assert_eq!((number(&first), first.unsettled_deliveries()), (500, 0));
     ack_numbers(&new, 501..2_000).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record() {
-    let queue = filled("running", 50, 1).await;
-    let (old, proceed) = (member(queue, "b", LONG_WAIT).await, Arc::new(Semaphore::new(0)));
+async fn a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record(protocol: Protocol) {
+    let queue = filled(format!("running-{protocol:?}").leak(), 50, 1).await;
+    let (old, proceed) = (member(protocol, queue, "b", LONG_WAIT).await, Arc::new(Semaphore::new(0)));
     let (witness, permits) = (receive(&old).await.receipt, Arc::clone(&proceed));
     let handle = move |_: u64, _: Context| {
         let permits = Arc::clone(&permits);
@@ -54,7 +90,7 @@ async fn a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record() 
     let consumer = consumer.ordered_by(kafka::record_key).start().unwrap();
     until("all records wait for their key", async || consumer.in_flight() == 49).await;
 
-    let joining = tokio::spawn(member(queue, "a", LONG_WAIT));
+    let joining = tokio::spawn(member(protocol, queue, "a", LONG_WAIT));
     until("the partition is moving", async || !old.set_in_use(&witness, false)).await;
     proceed.add_permits(1);
     ack_numbers(&joining.await.unwrap(), [0].into_iter().chain(2..50)).await;
@@ -63,22 +99,22 @@ async fn a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record() 
     assert_eq!((stats.acked, stats.requeued, stats.not_settled), (1, 48, 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_rebalance_does_not_wait_for_a_retry_in_place() {
-    let queue = filled("resting", 5, 1).await;
-    let consumer = QueueConsumer::new(member(queue, "b", LONG_WAIT).await, |_: u64, _: Context| async {
-        Ok::<_, HandlerError>(())
-    });
+async fn a_rebalance_does_not_wait_for_a_retry_in_place(protocol: Protocol) {
+    let queue = filled(format!("resting-{protocol:?}").leak(), 5, 1).await;
+    let consumer =
+        QueueConsumer::new(member(protocol, queue, "b", LONG_WAIT).await, |_: u64, _: Context| async {
+            Ok::<_, HandlerError>(())
+        });
     let consumer = consumer.on_result(|_, _| Nack::retry_after(Duration::from_secs(3_600), "test").into());
     let consumer = consumer.ordered_by(kafka::record_key).retry_in_place().start().unwrap();
     until("the first record waits", async || consumer.stats().retried == 1).await;
-    ack_numbers(&member(queue, "a", LONG_WAIT).await, 0..5).await;
+    ack_numbers(&member(protocol, queue, "a", LONG_WAIT).await, 0..5).await;
     assert!(consumer.stop().await.error.is_none());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing() {
-    let (queue, (started, mut starts)) = (filled("overdue", 5, 1).await, mpsc::unbounded_channel());
+async fn a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing(protocol: Protocol) {
+    let (queue, (started, mut starts)) =
+        (filled(format!("overdue-{protocol:?}").leak(), 5, 1).await, mpsc::unbounded_channel());
     let handle = move |number: u64, context: Context| {
         started.send(number).unwrap();
         async move {
@@ -86,9 +122,9 @@ async fn a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing(
             Ok::<_, HandlerError>(())
         }
     };
-    let consumer = QueueConsumer::new(member(queue, "b", NO_WAIT).await, handle).start().unwrap();
+    let consumer = QueueConsumer::new(member(protocol, queue, "b", NO_WAIT).await, handle).start().unwrap();
     assert_eq!(bounded("a handler starts", starts.recv()).await, Some(0));
-    let new = member(queue, "a", NO_WAIT).await;
+    let new = member(protocol, queue, "a", NO_WAIT).await;
     ack_numbers(&new, 0..5).await;
     new.release().await.unwrap();
     until("the ack is stale", async || consumer.stats().not_settled == 1).await;
@@ -107,10 +143,10 @@ async fn a_paused_partition_delivers_each_time_that_it_returns() {
     for id in 0..26 {
         broker.publish(queue, Message::new(vec![0; 2_200_000]).with_id(id.to_string())).await.unwrap();
     }
-    let source = member(queue, "b", NO_WAIT).await;
+    let source = member(Protocol::Classic, queue, "b", NO_WAIT).await;
     for round in 0..20 {
         let held = receive(&source).await;
-        let visitor = member(queue, "a", NO_WAIT).await;
+        let visitor = member(Protocol::Classic, queue, "a", NO_WAIT).await;
         let again = receive(&visitor).await;
         assert_eq!([held.message.id(), again.message.id()], [&round.to_string(); 2]);
         visitor.ack(again.receipt).await.unwrap();
@@ -173,5 +209,5 @@ async fn a_source_with_a_full_buffer_gives_up_its_partition_despite_many_logs() 
     let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
     let old = broker.source(queue).await.unwrap();
     ack_numbers(&old, 0..1).await;
-    ack_numbers(&member(queue, "a", LONG_WAIT).await, 1..5).await;
+    ack_numbers(&member(Protocol::Classic, queue, "a", LONG_WAIT).await, 1..5).await;
 }

@@ -167,3 +167,23 @@ async fn each_replica_gets_its_share_of_each_topic_of_a_list() {
     service.start(0).await;
     service.start(1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queues_with_one_partition_go_to_different_replicas_with_both_protocols() {
+    let classic = Service::new("scale-single", CLASSIC, 1).await;
+    let new = Service::new("scale-single-new", NEW_PROTOCOL, 1).await;
+    tokio::join!(classic.scale(0), new.scale(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
+async fn a_rolling_deploy_pauses_no_partition_for_long_with_both_protocols() {
+    for protocol in ["classic", "consumer"] {
+        for partitions in [2, 6] {
+            let group = format!("deploy-{protocol}-{partitions}");
+            let service = Service::new(&group, &format!("group.protocol={protocol}"), partitions).await;
+            let pause = service.scale(3).await;
+            assert!(pause <= Duration::from_secs(5), "{group}: {pause:?}");
+        }
+    }
+}

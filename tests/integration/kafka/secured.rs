@@ -37,7 +37,29 @@ const LISTENERS: [(&str, &str); 15] = [
 ];
 
 /// Further listeners with logins, which have a [`Gate`] behind their proxy.
-const GATED: [&str; 6] = ["extensions", "outlast", "soon", "quota", "quotacloses", "blame"];
+const GATED: [&str; 16] = [
+    "extensions",
+    "outlast",
+    "soon",
+    "quota",
+    "quotacloses",
+    "blame",
+    "cutnew",
+    "cutone",
+    "cutmany",
+    "cutmanynew",
+    "cutjoin",
+    "lagging",
+    "laggingnew",
+    "crawling",
+    "idle",
+    "newer",
+];
+
+/// Short sessions for the new protocol. A heartbeat times out after its interval, so that is near the default of 5 s.
+const SESSIONS: &str = "group.consumer.min.session.timeout.ms=10000
+    group.consumer.session.timeout.ms=10000
+    group.consumer.heartbeat.interval.ms=4000";
 
 fn all_listeners() -> impl Iterator<Item = (&'static str, &'static str)> {
     LISTENERS.into_iter().chain(GATED.map(|name| (name, "SASL_PLAINTEXT")))
@@ -76,7 +98,7 @@ impl Secured {
             let proxy = Proxy::start(gates.get(name).map_or(ports.plain, |gate| gate.port));
             (name, (ports, proxy))
         }));
-        let settings = [addresses(&ports, &listeners), security(&folder), logins()];
+        let settings = [addresses(&ports, &listeners), security(&folder), logins(), SESSIONS.into()];
         let kafka =
             Kafka::start(ports, &settings.iter().flat_map(|text| text.lines()).collect::<Vec<_>>()).await;
         let mut operator = Command::new(std::env::var("KAFKA_SERVER").unwrap());

@@ -194,6 +194,13 @@ impl Partition {
         *self = Self::new(Weak::clone(feed), role, partition, self.checkpoint.before(end), i64::MAX);
     }
 
+    /// Ends all deliveries. Fetching starts again at the first unfinished record.
+    pub(super) fn restart(&mut self) {
+        self.close();
+        let Ownership { ref feed, role, partition, .. } = *self.ownership;
+        *self = Self::new(Weak::clone(feed), role, partition, self.checkpoint.clone(), self.first_end);
+    }
+
     fn append(&mut self, offset: i64, incoming: Incoming, now: SystemTime) {
         let (Incoming::Message(stored), Some(crashes)) = (incoming, self.checkpoint.crashes(offset)) else {
             return self.skip_to(offset + 1);

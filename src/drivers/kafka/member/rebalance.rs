@@ -29,6 +29,9 @@ use crate::error::{Chain, Error, Escaped, Result};
 /// The time limit for finding the ends at which a new group starts.
 const START_LIMIT: Duration = Duration::from_secs(8);
 
+/// The number of accepted heartbeats after which a member without partitions has joined. The first often brings none.
+const SPARE_HEARTBEATS: u64 = 2;
+
 pub(super) type Consumer = BaseConsumer<Context<Group>>;
 
 /// The numbers of some partitions, by topic.
@@ -39,6 +42,7 @@ pub(super) struct Group {
     pub(super) clients: Arc<Clients>,
     pub(super) shared: Arc<Shared>,
     pub(super) stop: CancellationToken,
+    pub(super) request_timeout: Duration,
     pub(super) committer: Mutex<Committer>,
     /// The partitions that the group has assigned to this member. No topic has an empty set.
     pub(super) owned: Mutex<ByTopic>,
@@ -46,6 +50,8 @@ pub(super) struct Group {
     pub(super) is_assigned: AtomicBool,
     /// The time at which the group has dropped this member, until it has joined again.
     pub(super) lost_at: Mutex<Option<Instant>>,
+    /// The count of heartbeats from which the member is a spare one. `None` once it has an assignment.
+    spare_from: Mutex<Option<u64>>,
     /// The reason why the consumer must be replaced.
     pub(super) failure: Mutex<Option<Error>>,
     /// Set before the consumer is closed or dropped.
@@ -76,6 +82,7 @@ impl ConsumerContext for Context<Group> {
             group.is_released.store(true, SeqCst);
         }
         let answered = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS && !is_last {
+            self.signals.note_assignment();
             group.assign(moved);
             if is_cooperative { consumer.incremental_assign(&none) } else { consumer.assign(&none) }
         } else {
@@ -89,15 +96,22 @@ impl ConsumerContext for Context<Group> {
 }
 
 impl Group {
-    pub(super) fn new(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &CancellationToken) -> Self {
+    pub(super) fn new(
+        clients: &Arc<Clients>,
+        shared: &Arc<Shared>,
+        request_timeout: Duration,
+        stop: &CancellationToken,
+    ) -> Self {
         Self {
             clients: Arc::clone(clients),
             shared: Arc::clone(shared),
             stop: stop.clone(),
+            request_timeout,
             committer: Mutex::new(Committer::new()),
             owned: Mutex::default(),
             is_assigned: false.into(),
             lost_at: Mutex::default(),
+            spare_from: Mutex::new(Some(SPARE_HEARTBEATS)),
             failure: Mutex::default(),
             is_closing: false.into(),
             is_released: false.into(),
@@ -108,6 +122,13 @@ impl Group {
         lock(&self.owned).get(&feed.topic.name).into_iter().flatten().copied().collect()
     }
 
+    /// Ends the join of a member that gets no partitions. With the new protocol, librdkafka reports no empty assignment.
+    pub(super) fn note_heartbeats(&self, count: u64) {
+        if lock(&self.spare_from).is_some_and(|needed| count >= needed) {
+            self.assign(ByTopic::new());
+        }
+    }
+
     /// Only notes the partitions. The session [loads](load) them, so that a failure affects only one topic.
     fn assign(&self, added: ByTopic) {
         for (topic, partitions) in added {
@@ -115,6 +136,7 @@ impl Group {
             lock(&self.owned).entry(topic).or_default().extend(partitions);
         }
         *lock(&self.lost_at) = None;
+        *lock(&self.spare_from) = None;
         self.is_assigned.store(true, SeqCst);
     }
 
@@ -159,6 +181,8 @@ impl Group {
             feed.remove(|id| moved[&feed.topic.name].contains(&id));
         }
         *lock(&self.lost_at) = consumer.assignment_lost().then(|| SystemClock.now());
+        *lock(&self.spare_from) =
+            consumer.assignment_lost().then(|| consumer.context().signals.heartbeats() + SPARE_HEARTBEATS);
         let mut owned = lock(&self.owned);
         for (topic, partitions) in moved {
             tracing::debug!(target: LOG, topic, ?partitions, "partitions are revoked");

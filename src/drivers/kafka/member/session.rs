@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::thread::{Scope, Thread};
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::Consumer as _;
@@ -11,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::orphans::Orphans;
 use super::rebalance::{Consumer, Group, load};
-use super::{SILENCE_LIMIT, Shared, Status, committer};
+use super::{SILENCE_LIMIT, Shared, Status, committer, lease};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::kafka::LOG;
 use crate::drivers::kafka::clients::Clients;
@@ -39,6 +40,11 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(5);
 /// The time after which partitions whose progress cannot be read get a warning, and the time between warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The time for which commits must time out before a member gets a longer timeout, which costs a rebalance.
+///
+/// A replica that hangs holds up commits for up to 30 s (`replica.lag.time.max.ms`), and that passes by itself.
+const SLOW_COMMITS: Duration = Duration::from_secs(30);
+
 /// The reason why a consumer cannot go on.
 enum End {
     Failed(Error),
@@ -47,6 +53,8 @@ enum End {
     Replaced(Error),
     /// The group needs a rebalance, or the member a new session.
     Rejoin,
+    /// Commits need a longer timeout, which only a new client can have.
+    SlowCommits,
 }
 
 impl From<Error> for End {
@@ -58,12 +66,21 @@ impl From<Error> for End {
 /// Keeps a consumer in the group until `stop`.
 pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &CancellationToken) {
     let (mut refusals, mut orphans) = (0, Orphans::default());
+    let mut request_timeout = clients.cluster.options.first_request_timeout();
     while !stop.is_cancelled() {
-        let ended = consume(clients, shared, STRATEGIES[refusals % STRATEGIES.len()], &mut orphans, stop);
+        let strategy = STRATEGIES[refusals % STRATEGIES.len()];
+        let ended = consume(clients, shared, strategy, request_timeout, &mut orphans, stop);
         shared.feeds().iter().for_each(|feed| feed.remove(|_| true));
         refusals += usize::from(matches!(ended, Err(End::WrongStrategy(_))));
         match ended {
             Ok(()) | Err(End::Rejoin) => {}
+            Err(End::SlowCommits) => {
+                request_timeout = clients.cluster.options.longest_request_timeout();
+                tracing::warn!(
+                    target: LOG, group = %Escaped(&shared.first.group), ?request_timeout,
+                    "commits time out; joining the group again with a longer timeout; to start with it, set `socket.timeout.ms`"
+                );
+            }
             Err(End::WrongStrategy(_)) if refusals < STRATEGIES.len() => {}
             Err(End::Replaced(error)) => return shared.fail(error),
             Err(End::Failed(error) | End::WrongStrategy(error)) => {
@@ -79,21 +96,45 @@ fn consume(
     clients: &Arc<Clients>,
     shared: &Arc<Shared>,
     strategy: &str,
+    request_timeout: Duration,
     orphans: &mut Orphans,
     stop: &CancellationToken,
 ) -> Result<(), End> {
-    let config = clients.cluster.options.member(&shared.first, strategy);
-    let consumer: Arc<Consumer> = clients.cluster.client(config, Group::new(clients, shared, stop))?;
-    let (group, ended) = (&consumer.context().inner, CancellationToken::new());
-    let result = std::thread::scope(|scope| {
-        let commit = with_logs(|| committer::run(&consumer, || ended.is_cancelled()));
-        std::thread::Builder::new()
-            .name("windlass-commit".into())
-            .spawn_scoped(scope, commit)
-            .map_err(cannot_spawn)?;
+    let config = clients.cluster.options.member(&shared.first, strategy, request_timeout);
+    let consumer: Arc<Consumer> =
+        clients.cluster.client(config, Group::new(clients, shared, request_timeout, stop))?;
+    let context = consumer.context();
+    let result = if clients.cluster.options.has_classic_protocol() {
+        run_threads(&consumer, orphans)
+    } else {
+        // The lease needs the lines about heartbeats also while a rebalance holds up the poll.
+        let diverted = context.logs.divert(consumer.client(), || run_threads(&consumer, orphans));
+        diverted.map_err(|error| Request::read("receive", &shared.first).failed(error))?
+    };
+    leave(&consumer, matches!(result, Err(End::Rejoin | End::SlowCommits)) || shared.resigns.load(SeqCst));
+    context.inner.is_closing.store(true, SeqCst);
+    result
+}
+
+fn spawn<'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    name: &str,
+    work: impl FnOnce() + Send + 'scope,
+) -> Result<Thread> {
+    let spawned = std::thread::Builder::new().name(name.into()).spawn_scoped(scope, with_logs(work));
+    Ok(spawned.map_err(cannot_spawn)?.thread().clone())
+}
+
+/// Polls a consumer, while other threads commit and watch its session.
+fn run_threads(consumer: &Consumer, orphans: &mut Orphans) -> Result<(), End> {
+    let group @ Group { clients, shared, stop, .. } = &consumer.context().inner;
+    let ended = CancellationToken::new();
+    std::thread::scope(|scope| {
         let polling = ended.clone().drop_guard();
+        let lease = spawn(scope, "windlass-lease", || lease::run(consumer, &ended))?;
+        spawn(scope, "windlass-commit", || committer::run(consumer, || ended.is_cancelled()))?;
         let session = Session {
-            consumer: &consumer,
+            consumer,
             group,
             shared,
             inspector: Inspector::new(clients, "receive", stop),
@@ -101,9 +142,11 @@ fn consume(
             outdated_since: None,
             review_at: SystemClock.now(),
             warn_at: None,
+            slow_since: None,
         };
         let result = session.run(orphans);
         drop(polling);
+        lease.unpark();
         drop(shared.commits.commit()); // wakes the committer
         // From here on, the consumer repeats no join, which would hold up its last commit and its leave.
         if stop.is_cancelled() && !shared.resigns.load(SeqCst) && !lock(&group.owned).is_empty() {
@@ -111,10 +154,7 @@ fn consume(
             consumer.close_queue().map_err(|error| Request::read("close", &shared.first).failed(error))?;
         }
         result
-    });
-    leave(&consumer, matches!(result, Err(End::Rejoin)) || shared.resigns.load(SeqCst));
-    group.is_closing.store(true, SeqCst);
-    result
+    })
 }
 
 /// Leaves the group if dropping the consumer would not. The next rebalance would then wait for the end of its session.
@@ -151,6 +191,7 @@ struct Session<'a> {
     outdated_since: Option<Instant>,
     review_at: Instant,
     warn_at: Option<Instant>,
+    slow_since: Option<Instant>,
 }
 
 impl Session<'_> {
@@ -170,6 +211,7 @@ impl Session<'_> {
             if let Some(error) = lock(&self.group.failure).take() {
                 return Err(error.into());
             }
+            self.group.note_heartbeats(context.signals.heartbeats());
             if self.group.is_assigned.swap(false, SeqCst) {
                 self.load_partitions();
                 self.shared.status.send_replace(Status::Joined);
@@ -177,6 +219,11 @@ impl Session<'_> {
             if self.review_at <= SystemClock.now() {
                 context.check_certificates()?;
                 if self.review_connection() {
+                    if self.has_slow_commits() {
+                        // A last commit would only time out, too.
+                        self.shared.feeds().iter().for_each(|feed| feed.remove(|_| true));
+                        return Err(End::SlowCommits);
+                    }
                     self.review_repairs();
                     self.load_partitions();
                     let has_joined = matches!(*self.shared.status.borrow(), Status::Joined);
@@ -189,6 +236,19 @@ impl Session<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if commits keep timing out, although the coordinator replies and no join holds them up.
+    fn has_slow_commits(&mut self) -> bool {
+        let context = self.consumer.context();
+        let is_suspect = self.group.request_timeout < context.cluster.options.longest_request_timeout()
+            && !context.signals.is_joining()
+            && self.shared.commits.age() > self.group.request_timeout
+            // The review of the connection reports a coordinator that is away.
+            && self.inspector.once().commits(&self.shared.first, &[0]).is_ok();
+        let now = SystemClock.now();
+        self.slow_since = is_suspect.then(|| self.slow_since.unwrap_or(now));
+        self.slow_since.is_some_and(|since| after(since, SLOW_COMMITS) <= now)
     }
 
     /// Returns true if the last source is closing, and a join could hold up the commit for which it waits.
@@ -243,8 +303,12 @@ impl Session<'_> {
 
     /// Adds the partitions of this member that their feeds do not have yet. The next review repeats a failure.
     fn load_partitions(&mut self) {
+        if self.shared.is_expired.load(SeqCst) {
+            return;
+        }
         let (mut failure, mut has_loaded) = (None, false);
         for feed in self.shared.feeds().iter().filter(|feed| !feed.is_closed() && feed.fault().is_none()) {
+            feed.resume();
             let owned = self.group.owned(feed);
             let missing = without(&owned, &feed.assignment().partitions);
             if missing.is_empty() || self.group.stop.is_cancelled() {
@@ -336,7 +400,7 @@ impl Session<'_> {
             context.outage().into_iter().for_each(|error| self.shared.fail(error));
         } else if failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Refused) {
             // Only an assignment shows that a refusal has ended.
-        } else if is_dropped || silence >= SILENCE_LIMIT {
+        } else if is_dropped || self.shared.is_expired.load(SeqCst) || silence >= SILENCE_LIMIT {
             self.shared.fail(self.shared.lost_coordinator());
         } else if failure.is_some() {
             self.shared.status.send_replace(Status::Joined);
