@@ -3,6 +3,7 @@
 mod acks;
 mod backend;
 mod browse;
+mod ceiling;
 mod channel;
 mod checks;
 mod client;

@@ -222,9 +222,7 @@ impl Keeper {
 
     fn set_in_use(&self, id: DeliveryId, in_use: bool) -> bool {
         // Each source can refuse a delivery that it knows to be lost, which `extend` would ask the broker about.
-        let Some(entry) = self.get(id).filter(|_| in_use || self.capabilities.partitioned) else {
-            return true;
-        };
+        let Some(entry) = self.get(id) else { return true };
         catch("set in use", || self.source.set_in_use(&entry.receipt, in_use)).unwrap_or_else(|panic| {
             self.warn(&panic, "could not report the wait of a message to its source");
             true

@@ -76,6 +76,8 @@ pub(super) struct Acks {
     acked: usize,
     /// The unsettled tags whose retry or dead letter waits in this process.
     held: BTreeSet<u64>,
+    /// The unsettled tags on which the program works.
+    in_use: BTreeSet<u64>,
     /// Acked tags whose frame is not sent, with the time of the ack. Oldest first.
     unsent: Vec<(u64, Instant)>,
     /// True while no frames may be sent, because the broker would push further messages.
@@ -96,6 +98,19 @@ impl Acks {
     pub(super) fn forget(&mut self, tag: u64) {
         self.unsettled.remove(&tag);
         self.held.remove(&tag);
+        self.in_use.remove(&tag);
+    }
+
+    pub(super) fn set_in_use(&mut self, tag: u64, in_use: bool) {
+        if in_use {
+            self.in_use.insert(tag);
+        } else {
+            self.in_use.remove(&tag);
+        }
+    }
+
+    pub(super) fn in_use(&self) -> usize {
+        self.in_use.len()
     }
 
     pub(super) fn hold(&mut self, tag: u64) {

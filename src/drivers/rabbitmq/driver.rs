@@ -25,9 +25,10 @@ use self::copies::Copies;
 use self::crashes::CrashCounter;
 pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
 use self::look::Setup;
+use super::ceiling::Ceiling;
 use super::client::Client;
 use super::profile::{Profile, Tenure};
-use super::subscription::{Ceiling, Subscription, Token};
+use super::subscription::{Subscription, Token};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::rabbitmq_rules::unanswered;
@@ -222,6 +223,10 @@ impl BuiltinDriver for RabbitDriver {
 
     fn is_lost(&self, token: &Token) -> bool {
         self.with(token, |_| ()).is_err()
+    }
+
+    fn set_in_use(&self, token: &Token, in_use: bool) -> bool {
+        self.with(token, |open| open.acks.set_in_use(token.tag, in_use)).is_ok()
     }
 
     async fn prefetch(&self, Credit { count, limits }: Credit) -> Result<()> {

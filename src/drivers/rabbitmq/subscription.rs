@@ -1,6 +1,6 @@
 //! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::LOG;
 use super::acks::{Acks, Burst, Turnover};
+use super::ceiling::{Ceiling, Timeout};
 use super::channel::Channel;
 use super::errors::classify;
 use super::message::received;
@@ -60,23 +61,6 @@ pub(super) struct Reading {
     pub(super) has_dead_letters: bool,
     /// True if the queue may report an exceeded `consumer_timeout` by ending the consumer, without a reason.
     pub(super) cancels_late_consumers: bool,
-}
-
-/// The number of messages that a source may hold after it has exceeded `consumer_timeout`. 0 stands for no limit.
-///
-/// It outlives the channel, and ends with the last message that the broker has taken back. Without it, the same messages
-/// would time out again and again, until their delivery limit deletes them.
-#[derive(Clone, Default)]
-pub(super) struct Ceiling(Arc<AtomicUsize>);
-
-impl Ceiling {
-    pub(super) fn get(&self) -> Option<usize> {
-        Some(self.0.load(Ordering::Relaxed)).filter(|messages| *messages > 0)
-    }
-
-    fn set(&self, messages: Option<usize>) {
-        self.0.store(messages.map_or(0, |messages| messages.max(1)), Ordering::Relaxed);
-    }
 }
 
 struct Deliveries {
@@ -434,6 +418,7 @@ impl Subscription {
 
     /// Lets this source fetch a message again. It stays unsettled for the broker.
     pub(super) fn restore(&mut self, message: &Message, token: &Token) {
+        self.acks.set_in_use(token.tag, false);
         self.pushed.restore(message.clone(), token.clone(), |other| other.tag < token.tag);
         self.signals.fetching.wake();
     }
@@ -462,7 +447,8 @@ impl Drop for Subscription {
             if self.is_cancelled && self.reading.cancels_late_consumers
                 || error.to_string().contains(" timed out")
             {
-                self.ceiling.set(self.acks.acks_since_oldest().map(|acks| acks / 2));
+                let in_use = self.acks.in_use();
+                self.ceiling.set(self.acks.acks_since_oldest().map(|acks| Timeout { acks, in_use }));
             }
             tracing::warn!(target: LOG, messages, error = %Escaped(error), "the broker has taken back unsettled messages");
         }

@@ -1,5 +1,7 @@
 //! Handlers that are slow, compared with the `consumer_timeout` of the broker.
 
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::foreign::{ALL, Foreign, NO_CONFIGURE};
 use crate::support::rabbit::{Node, Options, Series};
-use crate::support::{receive, until};
+use crate::support::{Logs, log_to, receive, until};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -76,6 +78,75 @@ async fn messages_time_out_only_once_if_a_single_active_consumer_becomes_slow() 
     let calls = consume(&queue, ALL, 1_000, 1_040).await;
     assert!(calls.iter().all(|(_, failures)| *failures <= 1), "{:?}", &calls[1_000..]);
     assert!(calls.len() <= 1_045, "{:?}", &calls[1_000..]);
+}
+
+/// Free workers keep asking for messages, but these could only wait for their key.
+#[tokio::test]
+#[ignore = "slow"]
+async fn messages_that_wait_for_their_key_time_out_only_once() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let node = impatient_node().await;
+    let queue = single(&node, "one-key", "quorum").await;
+    queue.fill(0..200, 10).await;
+    let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let consumer = QueueConsumer::with_codec(source, RawCodec, async |_: Bytes, _: Context| {
+        SystemClock.sleep(TIMEOUT / 16).await;
+        Ok::<_, HandlerError>(())
+    });
+    let consumer = consumer.max_concurrent(32).ordered_by(|_| Some("key")).start().unwrap();
+    until("three timeouts could have passed", async || consumer.stats().acked >= 60).await;
+    assert_eq!(logs.count("has taken back unsettled messages"), 1, "{}", logs.text());
+    consumer.stop().await;
+}
+
+/// Lets two handlers hang beyond the timeout, and only then publishes healthy messages.
+async fn publish_behind_hung_handlers(queue: Foreign<'_>, is_ordered: bool) {
+    const HUNG: usize = 2;
+    let timeouts = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&timeouts);
+    let source = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let mut consumer = QueueConsumer::with_codec(source, RawCodec, move |_: Bytes, context: Context| {
+        let timeouts = Arc::clone(&counted);
+        async move {
+            if context.message().id().parse::<usize>().unwrap() >= HUNG {
+                return Ok(());
+            }
+            context.cancellation().cancelled().await;
+            timeouts.fetch_add(1, Relaxed);
+            Err(HandlerError::failed("cancelled"))
+        }
+    });
+    if is_ordered {
+        consumer = consumer.ordered_by(|message| Some(message.id().to_owned()));
+    }
+    let consumer = consumer.max_concurrent(4).drain_timeout(Duration::ZERO).start().unwrap();
+    queue.fill(0..HUNG, 10).await;
+    until("the handlers time out", async || timeouts.load(Relaxed) >= HUNG).await;
+    queue.fill(HUNG..HUNG + 50, 10).await;
+    until("the healthy messages are handled", async || {
+        assert!(timeouts.load(Relaxed) < 4 * HUNG, "{}: healthy messages wait for the hung ones", queue.name);
+        consumer.stats().acked >= 50
+    })
+    .await;
+    consumer.stop().await;
+}
+
+#[tokio::test]
+async fn handlers_that_hang_beyond_the_timeout_do_not_hold_up_later_messages() {
+    let node = impatient_node().await;
+    let mut cases = Vec::new();
+    // From 4.3 on, classic queues have no timeout.
+    for kind in
+        ["quorum", "classic"].into_iter().filter(|kind| *kind == "quorum" || node.series() < Series(4, 3))
+    {
+        for (is_single, is_ordered) in [(false, false), (false, true), (true, false), (true, true)] {
+            let name = format!("hung-{kind}-single-{is_single}-ordered-{is_ordered}");
+            let arguments = json!({"x-queue-type": kind, "x-single-active-consumer": is_single});
+            cases.push(publish_behind_hung_handlers(Foreign::on(&node, &name, arguments).await, is_ordered));
+        }
+    }
+    join_all(cases).await;
 }
 
 #[tokio::test]

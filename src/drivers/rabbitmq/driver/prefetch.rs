@@ -2,9 +2,6 @@
 //!
 //! Over `amqp://`, a consumer can hold up to twice the sum of `max_prefetch` and `max_concurrent` while the prefetch grows.
 //! Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in memory until its copy is published.
-//!
-//! After a `consumer_timeout`, the source holds only half as many messages as it had acked in that time, until all have been
-//! handled.
 
 use std::time::Duration;
 
@@ -30,10 +27,16 @@ pub(super) const QUIET: Duration = Duration::from_millis(250);
 impl RabbitDriver {
     pub(super) async fn adapt(&self, mut wanted: usize, mut limits: Prefetch) -> Result<()> {
         let held = self.lock().as_ref().map_or(0, |open| open.acks.held());
-        if let Some(ceiling) = self.ceiling.get().into_iter().chain(self.returnable(limits)).min() {
-            wanted = wanted.min(ceiling + held);
-            limits.messages = limits.messages.min(ceiling).max(wanted);
+        if let Some(timeout) = self.ceiling.get() {
+            let in_use = self.lock().as_ref().map_or(0, |open| open.acks.in_use());
+            wanted = wanted.min(timeout.most_on_demand(in_use) + held);
+            limits.messages = limits.messages.min(timeout.safe_prefetch());
         }
+        if let Some(returnable) = self.returnable(limits) {
+            wanted = wanted.min(returnable + held);
+            limits.messages = limits.messages.min(returnable);
+        }
+        limits.messages = limits.messages.max(wanted);
         if wanted > 0 && self.lock().is_none() {
             self.inspect_if_outdated().await?;
             let tenure = self.setup().profile.tenure(limits.ordered);
