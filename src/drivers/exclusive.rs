@@ -19,6 +19,8 @@
 
 mod driver;
 mod heartbeat;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(crate) mod revival;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -84,10 +86,11 @@ pub(crate) trait Registry: Send + Sync + 'static {
     /// queue already, renews the lease, and returns true.
     fn acquire(&self, ownership: &Ownership) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Starts the lease again. Returns false, and changes nothing, if the queue is missing, expired, or not this owner's.
+    /// Starts the lease again. Returns false, and changes nothing, if the queue is missing or not this owner's.
+    /// Revives an expired queue, unless the broker has deleted it by itself.
     fn renew(&self, ownership: &Ownership) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Returns the same as [`renew`](Self::renew), and need not write. It follows each fetch that has found messages.
+    /// Returns true if this owner has the live queue, and need not write. It follows each fetch that has found messages.
     fn is_owner(&self, ownership: &Ownership) -> impl Future<Output = Result<bool>> + Send {
         self.renew(ownership)
     }
@@ -95,7 +98,7 @@ pub(crate) trait Registry: Send + Sync + 'static {
     /// Deletes the queue with its messages if it is this owner's, expired or not. Otherwise, succeeds without a change.
     fn release(&self, ownership: &Ownership) -> impl Future<Output = Result<()>> + Send;
 
-    /// Deletes all expired queues, of any topic, with their messages.
+    /// Deletes all expired queues, of any topic, with their messages. Revives those of its own open sources instead.
     fn remove_expired(&self) -> impl Future<Output = Result<()>> + Send;
 }
 

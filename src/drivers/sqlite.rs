@@ -15,8 +15,10 @@ mod errors;
 mod exclusive;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+mod in_flight;
 mod jobs;
 mod leases;
+mod lock_waits;
 mod message;
 mod options;
 mod polls;

@@ -1,5 +1,5 @@
 use std::future::Future;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::looks::Lookout;
 use crate::error::{Error, Result};
@@ -197,6 +197,12 @@ pub trait Driver: Send + Sync + 'static {
     #[doc(hidden)]
     fn lost_connections(&self) -> u64 {
         0
+    }
+
+    /// Returns true if a lease that was to last until `end` still holds, because no process could have taken its message.
+    #[doc(hidden)]
+    fn prolongs_lease(&self, _end: Instant) -> bool {
+        false
     }
 
     #[doc(hidden)]

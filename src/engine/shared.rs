@@ -166,7 +166,10 @@ impl<D: Driver> Shared<D> {
         move |claim| {
             !claim.is_stale
                 && !self.driver.is_lost(&claim.token)
-                && lease.is_none_or(|(length, now)| now < after(claim.leased_at, length))
+                && lease.is_none_or(|(length, now)| {
+                    let end = after(claim.leased_at, length);
+                    now < end || self.driver.prolongs_lease(end)
+                })
         }
     }
 

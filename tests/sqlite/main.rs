@@ -15,6 +15,7 @@ mod inbox;
 mod locks;
 mod mixed;
 mod once;
+mod owners;
 mod processes;
 mod space;
 mod stored;

@@ -4,7 +4,7 @@
 mod tests;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 
@@ -117,6 +117,10 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
         false
     }
 
+    fn prolongs_lease(&self, _end: Instant) -> bool {
+        false
+    }
+
     fn is_lost(&self, _: &Self::Token) -> bool {
         false
     }
@@ -211,6 +215,10 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn has_single_consumer(&self) -> bool {
         self.0.has_single_consumer()
+    }
+
+    fn prolongs_lease(&self, end: Instant) -> bool {
+        self.0.prolongs_lease(end)
     }
 
     fn is_worth_repeating(&self, error: &Error) -> bool {

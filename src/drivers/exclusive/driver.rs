@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 use super::heartbeat::{CALL_LIMIT, Term};
 use super::{LOG, Owner, Registry};
@@ -74,8 +75,11 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
         self.fetched_in.store(term.number, Relaxed);
         let fetched = match self.inner.fetch(request).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let is_new = heartbeat.refresh().await?.number != term.number;
-                return if is_new { Ok(Vec::new()) } else { Err(error) };
+                if heartbeat.refresh().await?.number != term.number {
+                    return Ok(Vec::new());
+                }
+                // The renewal may have revived an expired queue.
+                Box::pin(self.inner.fetch(request)).await?
             }
             fetched => fetched?,
         };
@@ -140,6 +144,10 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
 
     fn has_single_consumer(&self) -> bool {
         self.inner.has_single_consumer()
+    }
+
+    fn prolongs_lease(&self, end: Instant) -> bool {
+        self.inner.prolongs_lease(end)
     }
 
     fn is_lost(&self, (token, term): &Self::Token) -> bool {

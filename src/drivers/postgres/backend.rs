@@ -74,7 +74,7 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         waiters: Arc::clone(&server.waiters),
     };
     Ok(PostgresBackend {
-        owners: Owners::new(PostgresRegistry(Arc::clone(&connection)), Arc::new(SystemClock), lease),
+        owners: Owners::new(PostgresRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease),
         connection,
         counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
         broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),

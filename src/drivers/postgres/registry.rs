@@ -13,6 +13,7 @@ use super::connection::Connection;
 use super::pool::SETTLING;
 use super::queues::is_missing;
 use super::schema;
+use crate::drivers::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::drivers::exclusive::{Ownership, Registry};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -44,18 +45,33 @@ const RENEW: &str = concat!(
     " RETURNING true"
 );
 
+/// Renews an expired lease. If a sweep has begun to delete a long queue, the owner keeps the rest.
+const REVIVE: &str = "
+UPDATE windlass.queues SET expires_at = clock_timestamp() + make_interval(secs => $3)
+WHERE name = $1 AND owner = $2 RETURNING true";
+
+const EXPIRED_OWNERS: &str =
+    "SELECT owner FROM windlass.queues WHERE owner IS NOT NULL AND expires_at <= now()";
+
 const IS_OWNER: &str = concat!("SELECT FROM windlass.queues WHERE ", is_owned!());
 
 /// Ends the lease. Unlike deleting the queue, this waits for no publisher, and takes the same time for any number of messages.
-const EXPIRE: &str =
-    "UPDATE windlass.queues SET expires_at = least(expires_at, now()) WHERE name = $1 AND owner = $2";
+/// It also clears the owner, so that a late renewal cannot revive the queue.
+const EXPIRE: &str = "UPDATE windlass.queues SET owner = '', expires_at = least(expires_at, now()) WHERE name = $1 AND owner = $2";
 
 const REMOVE_EXPIRED: &str = "SELECT windlass.remove_expired($1)";
 
 /// Uses the connection of the broker, so an exclusive queue needs no separate one.
-pub(super) struct PostgresRegistry(pub(super) Arc<Connection>);
+pub(super) struct PostgresRegistry {
+    connection: Arc<Connection>,
+    live: LiveOwners,
+}
 
 impl PostgresRegistry {
+    pub(super) fn new(connection: Arc<Connection>) -> Self {
+        Self { connection, live: LiveOwners::default() }
+    }
+
     /// Runs a statement with the queue, the owner, the lease and the topic. Returns true if it has returned a row.
     ///
     /// A failover can undo it, which the next renewal notices like any other loss.
@@ -67,20 +83,47 @@ impl PostgresRegistry {
             (&lease as _, Type::FLOAT8),
             (topic as _, Type::TEXT),
         ];
-        Ok(!self.0.query_with(operation, &SETTLING, statement, &values).await?.is_empty())
+        Ok(!self.connection.query_with(operation, &SETTLING, statement, &values).await?.is_empty())
     }
 
     async fn remove(&self, operation: &'static str, only: Option<&str>) -> Result<()> {
         let values = [(&only as _, Type::TEXT)];
-        let remove = || self.0.query_with(operation, &SETTLING, REMOVE_EXPIRED, &values);
+        let remove = || self.connection.query_with(operation, &SETTLING, REMOVE_EXPIRED, &values);
         while remove().await?.first().is_some_and(|row| row.get(0)) {}
+        Ok(())
+    }
+
+    async fn renew_or_revive(&self, ownership: &Ownership) -> Result<bool> {
+        if self.run("renew", RENEW, ownership).await? {
+            return Ok(true);
+        }
+        let is_revived = self.run("renew", REVIVE, ownership).await?;
+        if is_revived {
+            warn_of_revival(ownership);
+        }
+        Ok(is_revived)
+    }
+
+    /// Revives the expired queues of this connection, whose heartbeats may not have noticed yet.
+    async fn revive_own(&self) -> Result<()> {
+        // A publisher may lack the grant to read the queues.
+        if self.live.is_empty() {
+            return Ok(());
+        }
+        for row in self.connection.query_with("renew", &SETTLING, EXPIRED_OWNERS, &[]).await? {
+            if let Some(ownership) = self.live.get(row.get(0)) {
+                self.renew_or_revive(&ownership).await?;
+            }
+        }
         Ok(())
     }
 
     async fn try_acquire(&self, ownership: &Ownership) -> Result<bool> {
         // The trigger would delete all messages of an expired queue in one statement.
         self.remove(ownership.operation(), Some(&ownership.queue)).await?;
-        self.run(ownership.operation(), ACQUIRE, ownership).await
+        self.run(ownership.operation(), ACQUIRE, ownership)
+            .await
+            .inspect(|is_owner| self.live.set(ownership, *is_owner))
     }
 }
 
@@ -94,8 +137,8 @@ impl Registry for PostgresRegistry {
         match self.try_acquire(ownership).await {
             // A missing column is `Invalid`.
             Err(error) if is_missing(&error) || error.kind() == ErrorKind::Invalid => {
-                if !schema::has_exclusive_queues(&self.0, ownership.operation()).await? {
-                    schema::create(&self.0, ownership.operation()).await?;
+                if !schema::has_exclusive_queues(&self.connection, ownership.operation()).await? {
+                    schema::create(&self.connection, ownership.operation()).await?;
                 }
                 self.try_acquire(ownership).await
             }
@@ -104,7 +147,9 @@ impl Registry for PostgresRegistry {
     }
 
     async fn renew(&self, ownership: &Ownership) -> Result<bool> {
-        self.run("renew", RENEW, ownership).await.or_else(or_default)
+        let is_owner = self.renew_or_revive(ownership).await.or_else(or_default)?;
+        self.live.set(ownership, is_owner);
+        Ok(is_owner)
     }
 
     async fn is_owner(&self, ownership: &Ownership) -> Result<bool> {
@@ -113,11 +158,13 @@ impl Registry for PostgresRegistry {
 
     /// If a publisher or a handler still uses the queue, its row stays as expired until the next sweep.
     async fn release(&self, ownership: &Ownership) -> Result<()> {
+        self.live.set(ownership, false);
         self.run("close", EXPIRE, ownership).await.or_else(or_default)?;
         self.remove("close", Some(&ownership.queue)).await.or_else(or_default)
     }
 
     async fn remove_expired(&self) -> Result<()> {
+        self.revive_own().await.or_else(or_default)?;
         self.remove("remove expired queues", None).await.or_else(or_default)
     }
 }

@@ -56,7 +56,7 @@ impl SqliteBackend {
     }
 
     async fn open_exclusive(&self, owner: Owner<SqliteRegistry>) -> Result<Arc<dyn MessageSource>> {
-        let source = Source::exclusive(owner.ownership());
+        let source = Source::exclusive(&self.database, owner.ownership());
         owner.open(SqliteDriver::new(&self.database, source, self.options.retention)).await
     }
 }
@@ -65,9 +65,13 @@ impl BuiltinBackend for SqliteBackend {
     const FACTS: BrokerFacts = BrokerFacts::SQLITE;
 
     async fn source(&self, view: View<'_>) -> Result<Arc<dyn MessageSource>> {
-        SqliteDriver::new(&self.database, Source::new(view, self.options.lease), self.options.retention)
-            .open()
-            .await
+        SqliteDriver::new(
+            &self.database,
+            Source::new(&self.database, view, self.options.lease),
+            self.options.retention,
+        )
+        .open()
+        .await
     }
 
     async fn publish(&self, request: Publish<'_>) -> Result<()> {

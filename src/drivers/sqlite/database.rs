@@ -9,9 +9,11 @@ use tokio::sync::oneshot;
 use super::errors::{Failure, Outcome};
 use super::jobs::{Access, Jobs, Ticket, Work};
 use super::options::{LOCK_LIMIT, Options};
+use super::queues;
 use super::thread::WorkerThread;
 use super::transaction::Transaction;
 use crate::clock::{Clock, SystemClock, after, within};
+use crate::drivers::exclusive::revival::LiveOwners;
 use crate::error::{Error, Result};
 
 /// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
@@ -38,7 +40,8 @@ impl Call {
 
 /// The owner of the worker, which ends when this is closed or dropped.
 pub(super) struct Database {
-    jobs: Arc<Jobs>,
+    pub(super) jobs: Arc<Jobs>,
+    pub(super) owners: Arc<LiveOwners>,
     path: PathBuf,
     worker: Arc<WorkerThread>,
 }
@@ -47,7 +50,7 @@ impl Database {
     pub(super) fn start(options: &Options) -> Result<Self> {
         let jobs = Arc::<Jobs>::default();
         let worker = WorkerThread::start(options, Arc::clone(&jobs))?;
-        Ok(Self { jobs, path: options.path.clone(), worker })
+        Ok(Self { jobs, owners: Arc::default(), path: options.path.clone(), worker })
     }
 
     /// Runs `work` in a transaction, which other work may share. The first poll decides its place in the order. Dropping
@@ -79,8 +82,17 @@ impl Database {
     pub(super) async fn try_run<T: Send + 'static>(
         &self,
         Call { access, limit, .. }: Call,
-        work: impl FnMut(&mut Transaction<'_>) -> Outcome<T> + Send + 'static,
+        mut work: impl FnMut(&mut Transaction<'_>) -> Outcome<T> + Send + 'static,
     ) -> Outcome<T> {
+        let may_revive = matches!(access, Access::Write | Access::Durable) && !self.owners.is_empty();
+        let owners = may_revive.then(|| Arc::clone(&self.owners));
+        let work = move |transaction: &mut Transaction<'_>| {
+            // No publish, fetch, renewal or sweep may take a queue of this broker's own sources for expired.
+            if let Some(owners) = &owners {
+                queues::revive(transaction, owners)?;
+            }
+            work(transaction)
+        };
         let (reply, mut result) = oneshot::channel();
         let work = Box::new(Replying { work, output: None, reply });
         let ticket = self.jobs.push(access, work).ok_or(Failure::Closed)?;

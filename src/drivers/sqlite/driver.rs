@@ -1,6 +1,7 @@
 //! Fetches and settles the messages of one source.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use uuid::Uuid;
 
@@ -11,7 +12,7 @@ use super::leases::{Change, Source};
 use super::message::{Stored, Token};
 use super::transaction::Transaction;
 use super::{checks, retention};
-use crate::clock::LONGEST_WAIT;
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::retention::Retention;
 use crate::drivers::retention::trimmer::Trimmer;
@@ -102,6 +103,10 @@ impl BuiltinDriver for SqliteDriver {
             self.trimmer.wake();
         }
         Ok(results)
+    }
+
+    fn prolongs_lease(&self, end: Instant) -> bool {
+        SystemClock.now() < self.database.jobs.lock_waits().prolong(end, self.source.lease)
     }
 
     fn note_drop(&self, token: &Token, marked: &Message) {

@@ -17,6 +17,8 @@ const RENEW: &str =
     "UPDATE windlass_queues SET expires_at = ?4 WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
 const IS_OWNER: &str = "SELECT 1 FROM windlass_queues WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
 const EXPIRE: &str = "UPDATE windlass_queues SET expires_at = 0 WHERE name = ?1 AND owner = ?2";
+/// Keeps the owner from reviving a queue that has lost a part of its messages.
+const BEGIN_DELETION: &str = "UPDATE windlass_queues SET expires_at = 0 WHERE name = ?1";
 const EXPIRED: &str = "SELECT name FROM windlass_queues WHERE expires_at <= ?1 LIMIT 1";
 
 pub(super) struct SqliteRegistry(pub(super) Arc<Database>);
@@ -27,22 +29,26 @@ fn renew(transaction: &Transaction<'_>, Ownership { queue, owner, lease, .. }: &
 
 impl Registry for SqliteRegistry {
     async fn acquire(&self, ownership: &Ownership) -> Result<bool> {
-        let (call, ownership) = (Call::of_source(ownership.operation(), Access::Create), ownership.clone());
+        let call = Call::of_source(ownership.operation(), Access::Create);
+        let wanted = ownership.clone();
         let acquired = self.0.run(call, move |transaction| {
-            let Ownership { queue, topic, owner, lease } = &ownership;
+            let Ownership { queue, topic, owner, lease } = &wanted;
             schema::create(transaction.connection)?;
             clock::follow_for_owners(transaction)?;
             queues::delete_if_expired(transaction, queue)?;
             transaction.execute(ACQUIRE, (queue, owner, millis(*lease), transaction.now, topic))?;
-            renew(transaction, &ownership)
+            renew(transaction, &wanted)
         });
-        acquired.await
+        acquired.await.inspect(|is_owner| self.0.owners.set(ownership, *is_owner))
     }
 
     async fn renew(&self, ownership: &Ownership) -> Result<bool> {
-        let (call, ownership) = (Call::of_source("renew", Access::Write), ownership.clone());
-        Ok(self.0.run_if_created(call, move |transaction| renew(transaction, &ownership)).await?
-            == Some(true))
+        let call = Call::of_source("renew", Access::Write);
+        let held = ownership.clone();
+        let renewed = self.0.run_if_created(call, move |transaction| renew(transaction, &held)).await?;
+        let is_owner = renewed == Some(true);
+        self.0.owners.set(ownership, is_owner);
+        Ok(is_owner)
     }
 
     async fn is_owner(&self, Ownership { queue, owner, .. }: &Ownership) -> Result<bool> {
@@ -55,8 +61,10 @@ impl Registry for SqliteRegistry {
     }
 
     /// The queue expires first, so that its name is free while its messages are deleted.
-    async fn release(&self, Ownership { queue, owner, .. }: &Ownership) -> Result<()> {
-        let (call, queue, owner) = (Call::of_source("close", Access::Write), queue.clone(), owner.clone());
+    async fn release(&self, ownership: &Ownership) -> Result<()> {
+        self.0.owners.set(ownership, false);
+        let call = Call::of_source("close", Access::Write);
+        let Ownership { queue, owner, .. } = ownership.clone();
         let released = self.0.run_if_created(call, move |transaction| {
             let is_owner = transaction.execute(EXPIRE, (&queue, &owner))? > 0;
             Ok(is_owner && !queues::delete_step(transaction, &queue)?)
@@ -69,7 +77,9 @@ impl Registry for SqliteRegistry {
             clock::follow_for_owners(transaction)?;
             let expired =
                 transaction.prepare(EXPIRED)?.query_row([transaction.now], |row| row.get::<_, String>(0));
-            expired.optional()?.map(|queue| queues::delete_step(transaction, &queue)).transpose()
+            let Some(queue) = expired.optional()? else { return Ok(None) };
+            transaction.execute(BEGIN_DELETION, [&queue])?;
+            queues::delete_step(transaction, &queue).map(Some)
         };
         let call = Call::new("remove expired queues", Access::Write);
         while self.0.run_if_created(call, step).await?.flatten().is_some() {}

@@ -5,6 +5,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::errors::Outcome;
+use super::lock_waits::LockWaits;
 use super::transaction::Transaction;
 
 /// The transaction that a job needs. A job can share the transaction of a greater kind, unless it only reads.
@@ -43,6 +44,7 @@ pub(super) struct Job {
 pub(super) struct Jobs {
     state: Mutex<State>,
     arrived: Condvar,
+    lock_waits: Mutex<LockWaits>,
 }
 
 #[derive(Default)]
@@ -70,6 +72,10 @@ impl State {
 impl Jobs {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn lock_waits(&self) -> MutexGuard<'_, LockWaits> {
+        self.lock_waits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the ticket of the new job, or `None` after [`close`](Self::close).

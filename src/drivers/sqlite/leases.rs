@@ -1,15 +1,18 @@
 //! Leases and settles the messages of one source. Runs on the thread of the worker.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::database::Database;
 use super::errors::{Failure, Outcome};
+use super::in_flight::{InFlight, Lease};
 use super::message::{Stored, Token, select_ready};
 use super::queues;
 use super::transaction::{Transaction, millis};
 use crate::backoff::Backoff;
+use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::Fetch;
 use crate::drivers::exclusive::Ownership;
@@ -28,9 +31,9 @@ const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND deliv
 const MARK: &str = "UPDATE windlass_messages SET properties = ?2 WHERE number = ?1";
 const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
 
-/// A requeue within the lease does not count as an unsettled delivery.
+/// A requeue within the lease does not count as an unsettled delivery. `?4` is the stored end of a lease that still holds.
 const REQUEUE: &str = "
-UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3)
+UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3 OR ends_at IS ?4)
 WHERE number = ?1 AND delivery = ?2";
 
 const MOVE: &str = "
@@ -47,6 +50,7 @@ pub(super) struct Source {
     is_owner: bool,
     pub(super) lease: Duration,
     pub(super) woken: Arc<Notify>,
+    in_flight: Mutex<InFlight>,
 }
 
 /// An action in the form in which the worker carries it out.
@@ -86,7 +90,7 @@ impl Change {
 }
 
 impl Source {
-    pub(super) fn new(View { queue, options }: View<'_>, lease: Duration) -> Self {
+    pub(super) fn new(database: &Database, View { queue, options }: View<'_>, lease: Duration) -> Self {
         Self {
             queue: queue.to_owned(),
             dead_letters: options.dead_letters_of(queue),
@@ -94,13 +98,46 @@ impl Source {
             is_owner: false,
             lease,
             woken: Arc::default(),
+            in_flight: Mutex::new(InFlight::new(Arc::clone(&database.jobs), lease)),
         }
     }
 
-    pub(super) fn exclusive(ownership: &Ownership) -> Self {
-        let source =
-            Self::new(View { queue: &ownership.queue, options: &Default::default() }, ownership.lease);
+    pub(super) fn exclusive(database: &Database, ownership: &Ownership) -> Self {
+        let source = Self::new(
+            database,
+            View { queue: &ownership.queue, options: &Default::default() },
+            ownership.lease,
+        );
         Self { dead_letters: ownership.dead_letter_queue(), is_owner: true, ..source }
+    }
+
+    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn new_lease(&self, transaction: &Transaction<'_>, delivery: i64) -> Lease {
+        Lease {
+            delivery,
+            stored_end: transaction.now + millis(self.lease),
+            end: after(SystemClock.now(), self.lease),
+        }
+    }
+
+    /// Stores the new end of a lease. Returns the number of changed rows.
+    fn extend(&self, transaction: &Transaction<'_>, number: i64, lease: Lease) -> Outcome<usize> {
+        let rows = transaction.execute(EXTEND, (number, lease.delivery, lease.stored_end))?;
+        if rows > 0 {
+            self.in_flight().insert(number, lease);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the corrected lease of a message that looks ready, although this source still holds it.
+    fn running_lease(&self, transaction: &Transaction<'_>, stored: &Stored) -> Option<Lease> {
+        let ends_at = stored.ends_at?;
+        let now = SystemClock.now();
+        let lease = self.in_flight().get(stored.number, now).filter(|lease| lease.stored_end == ends_at)?;
+        Some(Lease { stored_end: transaction.now + millis(lease.end - now), ..lease })
     }
 
     /// Fails if the queue is missing, or belongs to another source.
@@ -127,6 +164,8 @@ impl Source {
         self.check_queue(transaction, "receive")?;
         transaction.follow_clock(queue)?;
         let (mut found, mut bytes) = (Vec::new(), 0);
+        self.in_flight().clean_up(SystemClock.now());
+        let mut running = Vec::new();
         let mut select = transaction.prepare(READY)?;
         let mut rows = select.query((queue, now))?;
         while found.len() < request.max
@@ -134,13 +173,27 @@ impl Source {
             && let Some(row) = rows.next()?
         {
             let stored = Stored::read(row)?;
-            bytes += stored.size();
-            found.push(stored);
+            if let Some(lease) = self.running_lease(transaction, &stored) {
+                running.push((stored.number, lease));
+            } else {
+                bytes += stored.size();
+                found.push(stored);
+            }
         }
         drop(rows);
-        let (mut lease, ends_at) = (transaction.prepare(LEASE)?, now + millis(self.lease));
+        for (number, lease) in running {
+            self.extend(transaction, number, lease)?;
+        }
+        let mut insert = transaction.prepare(LEASE)?;
+        let lease = self.new_lease(transaction, delivery);
         for stored in &found {
-            lease.execute((stored.number, delivery, ends_at, stored.unsettled.saturating_add(1)))?;
+            insert.execute((
+                stored.number,
+                delivery,
+                lease.stored_end,
+                stored.unsettled.saturating_add(1),
+            ))?;
+            self.in_flight().insert(stored.number, lease);
         }
         if found.is_empty() {
             transaction.waiters.add(transaction.connection, queue, &self.woken, now)?;
@@ -162,8 +215,11 @@ impl Source {
             queues::insert(transaction, &self.dead_letters)?;
         }
         let leases = match change {
-            Change::Extend => transaction.execute(EXTEND, (number, delivery, now + millis(self.lease)))?,
-            Change::Requeue { .. } => transaction.execute(REQUEUE, (number, delivery, now))?,
+            Change::Extend => self.extend(transaction, number, self.new_lease(transaction, delivery))?,
+            Change::Requeue { .. } => {
+                let own_end = self.in_flight().get(number, SystemClock.now()).map(|lease| lease.stored_end);
+                transaction.execute(REQUEUE, (number, delivery, now, own_end))?
+            }
             _ => transaction.execute(END_LEASE, (number, delivery))?,
         };
         let stale = || Error::new(ErrorKind::Stale, "settle");
@@ -171,6 +227,9 @@ impl Source {
             let exists = "SELECT 1 FROM windlass_messages WHERE number = ?1";
             let has_handler_acked = token.is_claimed() && !transaction.prepare(exists)?.exists([number])?;
             return Ok(if has_handler_acked { Ok(()) } else { Err(stale()) });
+        }
+        if !matches!(change, Change::Extend) {
+            self.in_flight().remove(number);
         }
         let mut move_to = |queue: &str, delay, attempt: u32, properties: Option<&Option<String>>| {
             let (delay, keeps_properties) = (millis(delay), properties.is_none());

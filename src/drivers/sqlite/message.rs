@@ -18,7 +18,7 @@ use crate::message::Message;
 macro_rules! select_ready {
     ($condition:literal) => {
         concat!(
-            "SELECT number, due_at, attempt, unsettled, id, properties, body
+            "SELECT number, due_at, attempt, unsettled, id, properties, body, ends_at
             FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
             WHERE queue = ?1 AND coalesce(ends_at, 0) <= ?2 AND ",
             $condition,
@@ -77,6 +77,8 @@ pub(super) struct Stored {
     pub(super) due_at: i64,
     attempt: u32,
     pub(super) unsettled: u32,
+    /// The end of its last lease.
+    pub(super) ends_at: Option<i64>,
     id: String,
     properties: Option<String>,
     body: Bytes,
@@ -92,6 +94,7 @@ impl Stored {
             due_at: row.get(1)?,
             attempt: count(2).max(1),
             unsettled: count(3),
+            ends_at: row.get(7).unwrap_or_default(),
             id: text(4)?.unwrap_or_default(),
             properties: text(5)?,
             body: bytes(row.get_ref(6)?).unwrap_or_default().into(),

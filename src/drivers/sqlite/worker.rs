@@ -102,7 +102,10 @@ impl Worker {
     fn write(&mut self, access: Access, started: Instant) -> Result<(), Blocked> {
         let file = match Self::begin(&mut self.file, &self.options, access) {
             Ok(file) => file,
-            Err(Failure::Busy) => return Err(Blocked),
+            Err(Failure::Busy) => {
+                self.jobs.lock_waits().note_blocked(started, self.options.lease);
+                return Err(Blocked);
+            }
             Err(failure) => {
                 // The caller may have withdrawn the job meanwhile.
                 if let Some(job) = self.jobs.take_write_if(|job| job.access == access) {
@@ -111,6 +114,7 @@ impl Worker {
                 return Ok(());
             }
         };
+        self.jobs.lock_waits().note_acquired();
         let mut taken = Vec::new();
         let mut transaction = Transaction::new(&file.connection, &mut self.waiters, &self.options);
         let end = after(started, LONGEST_TRANSACTION);

@@ -99,11 +99,36 @@ async fn an_idle_subscriber_keeps_its_queue_and_warns_when_it_has_lost_it() {
     broker.broadcast("news", message("a")).await.unwrap();
     let lost = receive(&subscriber).await;
 
-    client.batch_execute(EXPIRE).await.unwrap();
+    client.batch_execute(&format!("{EXPIRE}; SELECT windlass.remove_expired()")).await.unwrap();
     until("the subscriber is back", async || subscribers(&broker, "news").await.unwrap().len() == 1).await;
     assert_eq!(logs.count("has missed messages"), 1, "{}", logs.text());
     assert_eq!(subscriber.ack(lost.receipt).await.unwrap_err().kind(), ErrorKind::Stale);
     broker.broadcast("news", message("b")).await.unwrap();
+    assert_eq!(receive_id(&*subscriber).await, "b");
+}
+
+/// The leases end as after a jump of the server's clock.
+#[tokio::test]
+async fn an_owner_keeps_the_expired_queues_that_no_other_process_has_taken() {
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let (_, url) = new_database("overslept").await;
+    let client = migrate(&url).await;
+    let broker = windlass::open(&format!("{url}?lease_ms=3000")).await.unwrap();
+    let owner = broker.claim("shard").await.unwrap();
+    let subscriber = broker.subscribe("news").await.unwrap();
+    broker.publish("shard", message("a")).await.unwrap();
+    broker.broadcast("news", message("b")).await.unwrap();
+
+    client.batch_execute(EXPIRE).await.unwrap();
+    until("both are live", async || count(&client, "windlass.queues WHERE expires_at > now()").await == 2)
+        .await;
+    assert_eq!(count(&client, "windlass.messages").await, 2, "{}", logs.text());
+    until("both warn", async || logs.count("may have missed messages") >= 2).await;
+
+    // This time, a fetch notices it before a heartbeat does.
+    client.batch_execute(EXPIRE).await.unwrap();
+    assert_eq!(receive_id(&*owner).await, "a");
     assert_eq!(receive_id(&*subscriber).await, "b");
 }
 

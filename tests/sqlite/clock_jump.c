@@ -1,0 +1,15 @@
+// Sets the wall clock of a process forward by an hour while the file in CLOCK_JUMP exists. Load it with LD_PRELOAD.
+
+#define _GNU_SOURCE
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    if (result == 0 && clock == CLOCK_REALTIME && access(getenv("CLOCK_JUMP"), F_OK) == 0) {
+        time->tv_sec += 3600;
+    }
+    return result;
+}
