@@ -41,9 +41,18 @@ impl Child {
         None
     }
 
+    pub fn id(&self) -> u32 {
+        self.process.id().unwrap()
+    }
+
+    /// Ends the [`stop_signal`] of the process.
+    pub fn begin_stop(&mut self) {
+        self.process.stdin = None;
+    }
+
     /// Ends the [`stop_signal`] of the process, and waits until the process has ended.
     pub async fn stop(&mut self) -> ExitStatus {
-        drop(self.process.stdin.take());
+        self.begin_stop();
         bounded("the child ends", self.process.wait()).await.unwrap()
     }
 

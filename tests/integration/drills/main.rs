@@ -11,6 +11,7 @@ mod nats;
 mod postgres;
 mod rabbitmq;
 mod redis;
+mod replicas;
 mod server;
 mod sqlite;
 mod sqs;

@@ -28,7 +28,8 @@ const TABLES: &str = include_str!("README.md");
 /// Returns the text for each event and broker that has one, from all tables.
 pub(crate) fn cells() -> BTreeMap<(&'static str, &'static str), &'static str> {
     let (mut brokers, mut cells) = (Vec::new(), BTreeMap::new());
-    for line in TABLES.lines().filter(|line| line.starts_with("| ")) {
+    let (of_brokers, _) = TABLES.split_once("## Replicas").unwrap();
+    for line in of_brokers.lines().filter(|line| line.starts_with("| ")) {
         let row: Vec<_> = line.trim_matches('|').split('|').map(str::trim).collect();
         if row[0] == "event" {
             brokers = row;

@@ -31,8 +31,19 @@ pub fn processes_of_group(group: u32) -> Vec<Process> {
     processes.filter(|process| process.group == group).collect()
 }
 
-/// Sends SIGTERM. The shell does that, because a minimal system has no program `kill`.
+/// Returns true if SIGSTOP has reached all threads of a process.
+pub fn is_frozen(pid: u32) -> bool {
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists").flatten();
+    threads
+        .all(|thread| fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") T ")))
+}
+
 pub fn terminate(pid: u32) {
-    let status = Command::new("sh").args(["-c", &format!("kill {pid}")]).status();
+    signal(pid, "TERM");
+}
+
+/// Sends a signal, such as `STOP`. The shell does that, because a minimal system has no program `kill`.
+pub fn signal(pid: u32, name: &str) {
+    let status = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status();
     assert!(status.expect("sh can be started").success(), "process {pid} has ended before");
 }

@@ -71,7 +71,7 @@ impl Node {
     }
 
     /// Returns a view of one virtual host on a node that has another owner.
-    pub(super) fn attach(locator: &str, vhost: String) -> Self {
+    pub fn attach(locator: &str, vhost: String) -> Self {
         let (name, folder, commands, port, major, minor) = serde_json::from_str(locator).unwrap();
         let at = Place { name, folder, commands, ports: Ports::of_server(port), options: Options::new() };
         Self { run: None, at, series: Series(major, minor), vhost }
