@@ -21,7 +21,7 @@ impl Scheduler {
     /// Returns true if the messages that wait for a turn leave no room for others. `None` if there are none.
     pub(in crate::consumer) fn is_filled_by_routes(&self) -> Option<bool> {
         let has_retries = !self.routes.suspected().is_empty() && self.backlog.next_due().is_some();
-        (self.backlog.holds_any() || has_retries).then(|| self.room() == 0)
+        (self.backlog.holds_any() || has_retries).then(|| self.cannot_grow())
     }
 
     /// Holds the next messages while their routes fail, and gives one of the held messages its turn.
@@ -88,8 +88,11 @@ impl Scheduler {
     /// Returns true if ordered messages fill the backlog, and calls would make room: later messages of a key may overtake one
     /// that has failed, but none that has had no call.
     fn needs_room(&self) -> bool {
-        let is_full = self.backlog.len() >= self.rules.max_waiting
-            || self.backlog.bytes() > self.rules.max_waiting_bytes;
+        let (messages, bytes) = match self.rules.partition_limits() {
+            Some(limits) => (self.rules.max_waiting - limits.reserved_messages, limits.pooled_bytes),
+            None => (self.rules.max_waiting, self.rules.max_waiting_bytes),
+        };
+        let is_full = self.backlog.len() >= messages || self.backlog.bytes() >= bytes;
         is_full && self.rules.order == Order::ByKey && self.rules.per_key == 1
     }
 }

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::future::try_join_all;
 use windlass::source::Nack;
-use windlass::{Broker, Message, kafka};
+use windlass::{Broker, Context, HandlerError, Message, QueueConsumer, Router, kafka};
 
 use crate::support::crashes::{self, FIRST, SPREAD};
 use crate::support::handler_cases::handler_tests;
 use crate::support::kafka::Kafka;
 use crate::support::mixed_cases::mixed_tests;
-use crate::support::receive;
+use crate::support::{receive, until};
 
 async fn connect() -> Broker {
     static GROUPS: AtomicU32 = AtomicU32::new(0);
@@ -116,4 +116,27 @@ async fn a_loop_that_ends_at_a_record_keeps_the_order_of_its_partition() {
     let server = Kafka::shared().await;
     server.create_topic("exits", 1, &[]).await;
     crate::support::exits::check_keeps_order(&server.url("exits"), "exits").await;
+}
+
+/// A partition fills only its part of the prefetch. The failing messages alone would take 200 s at 50 calls a second.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
+async fn the_ordered_keys_of_a_failing_route_do_not_hold_up_their_partition() {
+    let server = Kafka::shared().await;
+    server.create_topic("routes", 2, &[]).await;
+    let broker = server.open("routes").await;
+    broker.create_queue("routes").await.unwrap();
+    for _ in 0..10 {
+        let messages = ["down", "up"].repeat(1_000).into_iter().map(|kind| Message::new("1").with_kind(kind));
+        let messages = messages.map(|message| message.with_header(kafka::KEY, "one partition"));
+        try_join_all(messages.map(|message| broker.publish("routes", message))).await.unwrap();
+    }
+    let router = Router::new()
+        .route("down", async |_: u8, _: Context| Err::<(), _>(HandlerError::failed("down")))
+        .route("up", async |_: u8, _: Context| Ok::<_, HandlerError>(()));
+    let consumer = QueueConsumer::new(broker.source("routes").await.unwrap(), router);
+    let consumer =
+        consumer.max_concurrent(16).ordered_by(|message| Some(message.id().to_owned())).start().unwrap();
+    until("the healthy messages are handled", async || consumer.stats().acked == 10_000).await;
+    consumer.stop().await;
 }
