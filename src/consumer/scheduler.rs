@@ -27,16 +27,17 @@ pub(super) use rules::{Order, Rules};
 
 use self::backlog::Backlog;
 use self::gate::{Admission, Gate};
-use self::isolation::Isolation;
+use self::isolation::Isolator;
 use self::rate::Rate;
 use self::routes::RouteOutages;
 use self::sharing::{LONG_WAIT, Offer, Sharing};
+use self::turns::Turns;
 use super::in_flight::{InFlight, Turn};
 use super::outage::Outage;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::clock::{after, earliest};
-use crate::source::crashes::IsolationBudget;
+use crate::source::crashes::Suspicion;
 
 /// The time between two checks whether waiting messages must return to the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -99,9 +100,7 @@ pub(super) struct Scheduler {
     rate: Option<Rate>,
     backlog: Backlog,
     release: Release,
-    isolation: Option<Isolation>,
-    isolation_budget: IsolationBudget,
-    standing: Standing,
+    isolator: Isolator,
     review: Option<Review>,
     sharing: Sharing,
     /// True from a pause until its release.
@@ -121,7 +120,7 @@ impl Scheduler {
     /// Returns the messages that may start now. All decisions to start or to receive follow from this.
     fn admission(&self, now: Instant) -> Admission {
         let is_free = self.release == Release::Idle && self.running < self.rules.concurrency;
-        if is_free && self.isolation_allows_start() { self.gate.admission(now) } else { Admission::None }
+        if is_free && self.isolator.allows_start() { self.gate.admission(now) } else { Admission::None }
     }
 
     pub(super) fn may_start(&self, now: Instant) -> bool {
@@ -151,7 +150,7 @@ impl Scheduler {
         match (self.admission(now), self.backlog.small_batch()) {
             (Admission::None, _) => 0,
             (Admission::One, _) => 1,
-            _ if self.is_isolating() => 1,
+            _ if self.isolator.is_isolating() => 1,
             (Admission::All, Some(small)) => small,
             _ if ready >= size => size,
             _ if is_settled() && (self.cannot_grow() || self.batch_due(now).is_none()) => ready,
@@ -183,7 +182,7 @@ impl Scheduler {
         let (calls, size) = match self.admission(now) {
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
-            _ if self.is_isolating() => return 0,
+            _ if self.isolator.is_isolating() => return 0,
             // Later messages may get their keys, if they are received when this one has its payload.
             _ if self.backlog.has_any_key() => return 0,
             _ if !self.sharing.may_receive() || self.settling >= MAX_SETTLING + self.rules.batch_size => {
@@ -276,6 +275,28 @@ impl Scheduler {
         self.routes.changes()
     }
 
+    /// Returns the next turn of a suspected route that has a message for it.
+    fn next_turn(&self) -> Option<(Instant, usize)> {
+        self.routes.next_turn(self.rules.concurrency, |route| self.backlog.held(route) > 0)
+    }
+
+    /// Returns true if the next message gets no call now, because its route is suspected.
+    fn postpones_next(&self) -> bool {
+        let next = self.backlog.peek().map(|next| &next.place);
+        next.is_some_and(|next| next.turn == Turn::None && self.routes.suspected().contains(&next.route))
+    }
+
+    /// Returns true if the messages that wait for a turn leave no room for others. `None` if there are none.
+    pub(super) fn is_filled_by_routes(&self) -> Option<bool> {
+        let has_retries = !self.routes.suspected().is_empty() && self.backlog.next_due().is_some();
+        (self.backlog.holds_any() || has_retries).then(|| self.cannot_grow())
+    }
+
+    /// Returns true if the messages of some route take turns.
+    fn has_failing_route(&self) -> bool {
+        !self.routes.suspected().is_empty() || self.rate.is_some() && !self.routes.failing().is_empty()
+    }
+
     /// Returns false if the consumer only waits for the next message.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         self.in_flight() > 0 || self.is_releasing() || self.next_start(now).is_some()
@@ -287,7 +308,7 @@ impl Scheduler {
         let obstacles = [
             (self.free() == 0).then_some(StallReason::WorkersBusy),
             (self.settling > 0).then_some(StallReason::Source),
-            self.is_isolating().then_some(StallReason::SuspectMessage),
+            self.isolator.is_isolating().then_some(StallReason::SuspectMessage),
             self.gate.trial_reason(),
             self.next_start(now).map(|_| StallReason::RateLimit),
             self.backlog.holds_any().then_some(StallReason::SuspectedOutage),
@@ -297,6 +318,28 @@ impl Scheduler {
             matches!(self.release, Release::Running { .. }).then_some(StallReason::Source),
         ];
         obstacles.into_iter().flatten().next()
+    }
+
+    /// Returns false if the suspicion is too weak for a further isolation.
+    pub(super) fn would_isolate(&self, suspicion: Suspicion) -> bool {
+        // During an outage, postponements explain any number of deliveries.
+        let is_explained = suspicion == Suspicion::Uncounted && !self.routes.suspected().is_empty();
+        self.isolator.allows(suspicion) && !is_explained
+    }
+
+    /// Returns the suspicion for which the other consumers must wait. They do not wait for a pause or a rate limit.
+    pub(super) fn prime_suspect(&self, now: Instant) -> Option<Suspicion> {
+        let suspicion = self.isolator.prime_suspect()?;
+        let is_due = self.gate.admission(now) != Admission::None && self.next_start(now).is_none();
+        (is_due || self.isolator.runs_alone()).then_some(suspicion)
+    }
+
+    /// Returns true if the consumer is excluded, and has returned all its messages.
+    pub(super) fn stands_by(&self) -> bool {
+        self.isolator.standing == Standing::Excluded
+            && self.in_flight() == 0
+            && !self.is_pausing
+            && !self.is_releasing()
     }
 
     pub(super) fn is_releasing(&self) -> bool {
@@ -309,7 +352,9 @@ impl Scheduler {
 
     pub(super) fn status(&self, now: Instant) -> Status {
         match self.gate.status(now) {
-            Status::Running if self.is_isolating() => Status::Throttled(ThrottleReason::SuspectMessage),
+            Status::Running if self.isolator.is_isolating() => {
+                Status::Throttled(ThrottleReason::SuspectMessage)
+            }
             Status::Running if !self.routes.suspected().is_empty() => {
                 Status::Throttled(ThrottleReason::SuspectedOutage)
             }
@@ -319,7 +364,7 @@ impl Scheduler {
 
     /// Returns the next time at which an answer can change by itself.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let isolation = self.isolation.and_then(Isolation::deadline);
+        let isolation = self.isolator.deadline();
         let review = self.review.map(|review| review.at);
         let start = self.next_start(now);
         let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
@@ -357,9 +402,7 @@ impl Scheduler {
             rate: None,
             backlog: Backlog::new(rules.per_key),
             release: Release::Idle,
-            isolation: None,
-            isolation_budget: IsolationBudget::default(),
-            standing: Standing::Shared,
+            isolator: Isolator::default(),
             review: None,
             sharing: Sharing::default(),
             is_pausing: false,
@@ -374,6 +417,11 @@ impl Scheduler {
     pub(super) fn set_mode(&mut self, mode: Mode) {
         self.gate.set_mode(mode);
         self.is_pausing = self.gate.mode() == Mode::Paused;
+    }
+
+    pub(super) fn set_standing(&mut self, standing: Standing) {
+        self.isolator.standing = standing;
+        self.is_pausing |= standing == Standing::Excluded;
     }
 
     pub(super) fn set_concurrency(&mut self, concurrency: usize) {
@@ -400,7 +448,7 @@ impl Scheduler {
         batch.extend((0..self.startable(now)).map_while(|_| self.backlog.pop()));
         if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
             let number = first.number;
-            first.suspicion = self.isolation.as_mut().map(|isolation| isolation.start(number, now));
+            first.suspicion = self.isolator.start(number, now);
             if is_postponed {
                 first.turn = Turn::Refused(self.routes.postpone(first.route, now));
             } else {
@@ -435,8 +483,10 @@ impl Scheduler {
         if in_flight.notes.was_offered {
             self.sharing.note_return(in_flight.place.arrived_at);
         }
-        if let Some(suspicion) = in_flight.place.suspicion {
-            self.note_suspect(suspicion, in_flight.place.arrived_at);
+        if let Some(suspicion) = in_flight.place.suspicion
+            && self.isolator.begin_drain(suspicion, in_flight.place.arrived_at)
+        {
+            self.release_unpinned();
         }
         self.backlog.push(in_flight);
     }
@@ -485,7 +535,9 @@ impl Scheduler {
         self.started -= 1;
         self.started_bytes -= place.size;
         self.settling -= 1;
-        self.end_isolation_of(place.number);
+        if self.isolator.end(place.number) {
+            self.release_bystanders();
+        }
     }
 
     /// Takes the steps that follow from the time, and from the last change.
@@ -501,6 +553,24 @@ impl Scheduler {
             self.release_all();
         }
     }
+
+    fn take_turns(&mut self, now: Instant) {
+        if !self.has_failing_route() && !self.backlog.holds_any() {
+            return;
+        }
+        let Self { rules, routes, backlog, rate, isolator, .. } = self;
+        let mut turns = Turns { rules, routes, backlog, rate: rate.as_ref() };
+        turns.hold(now);
+        if !isolator.is_isolating() {
+            turns.grant(now);
+        }
+    }
+
+    fn isolate(&mut self, now: Instant) {
+        if self.isolator.advance(&mut self.backlog, &self.rules, self.started == 0, now) {
+            self.release_bystanders();
+        }
+    }
 }
 
 /// Returns messages to the queue.
@@ -511,6 +581,13 @@ impl Scheduler {
 
     pub(super) fn release_unpinned(&mut self) {
         self.want_release(Scope::Unpinned);
+    }
+
+    /// Returns the messages beside a suspect, unless that would use up their attempts.
+    fn release_bystanders(&mut self) {
+        if self.rules.has_exact_attempts {
+            self.release_unpinned();
+        }
     }
 
     fn want_release(&mut self, scope: Scope) {

@@ -2,54 +2,42 @@
 
 use std::time::Instant;
 
-use super::routes::MAX_HELD;
-use super::{Order, Scheduler};
+use super::backlog::Backlog;
+use super::rate::Rate;
+use super::routes::{MAX_HELD, RouteOutages};
+use super::rules::{Order, Rules};
 use crate::consumer::in_flight::{InFlight, Turn};
 
-impl Scheduler {
-    /// Returns the next turn of a suspected route that has a message for it.
-    pub(super) fn next_turn(&self) -> Option<(Instant, usize)> {
-        self.routes.next_turn(self.rules.concurrency, |route| self.backlog.held(route) > 0)
-    }
+/// The parts of the scheduler that decide on a turn.
+pub(super) struct Turns<'a> {
+    pub(super) rules: &'a Rules,
+    pub(super) routes: &'a mut RouteOutages,
+    pub(super) backlog: &'a mut Backlog,
+    pub(super) rate: Option<&'a Rate>,
+}
 
-    /// Returns true if the next message gets no call now, because its route is suspected.
-    pub(super) fn postpones_next(&self) -> bool {
-        let next = self.backlog.peek().map(|next| &next.place);
-        next.is_some_and(|next| next.turn == Turn::None && self.routes.suspected().contains(&next.route))
-    }
-
-    /// Returns true if the messages that wait for a turn leave no room for others. `None` if there are none.
-    pub(in crate::consumer) fn is_filled_by_routes(&self) -> Option<bool> {
-        let has_retries = !self.routes.suspected().is_empty() && self.backlog.next_due().is_some();
-        (self.backlog.holds_any() || has_retries).then(|| self.cannot_grow())
-    }
-
-    /// Holds the next messages while their routes fail, and gives one of the held messages its turn.
+impl Turns<'_> {
+    /// Holds the next messages while their routes fail.
     ///
-    /// If its route holds enough, a message stays ready, and [`next`](Self::next) postpones it. But later messages of its
+    /// If its route holds enough, a message stays ready, and its start postpones it. But later messages of its
     /// key would then overtake it, so a message that must keep its order is always held.
-    pub(super) fn take_turns(&mut self, now: Instant) {
-        if !self.has_failing_route() && !self.backlog.holds_any() {
-            return;
-        }
+    pub(super) fn hold(&mut self, now: Instant) {
         self.routes.end_quiet(now);
         let has_rate_limit = self.rate.is_some();
         self.backlog.hold_only(|route| self.routes.takes_turns(route, has_rate_limit));
         while self.next_needs_turn() && self.backlog.peek().is_some_and(|next| self.may_hold(next)) {
             self.backlog.hold_next();
         }
-        if !self.is_isolating()
-            && self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
+    }
+
+    /// Gives one of the held messages its turn, if one is due.
+    pub(super) fn grant(&mut self, now: Instant) {
+        if self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
             && self.has_spare_rate(now)
             && let Some(route) = self.choose_route(now)
         {
             self.backlog.grant_turn(route);
         }
-    }
-
-    /// Returns true if the messages of some route take turns.
-    pub(super) fn has_failing_route(&self) -> bool {
-        !self.routes.suspected().is_empty() || self.rate.is_some() && !self.routes.failing().is_empty()
     }
 
     fn next_needs_turn(&self) -> bool {
@@ -62,7 +50,8 @@ impl Scheduler {
     /// Returns the route that gets a turn now. One that is not suspected yet goes first, because it soon is, or recovers.
     fn choose_route(&mut self, now: Instant) -> Option<usize> {
         self.routes.next_unsuspected(|route| self.backlog.held(route) > 0).or_else(|| {
-            let (at, route) = self.next_turn()?;
+            let (at, route) =
+                self.routes.next_turn(self.rules.concurrency, |route| self.backlog.held(route) > 0)?;
             (at <= now || self.needs_room() && self.routes.take_extra_turn()).then_some(route)
         })
     }
@@ -82,7 +71,7 @@ impl Scheduler {
     /// Returns true if the rate limit allows a call now that no healthy message needs more.
     fn has_spare_rate(&self, now: Instant) -> bool {
         let is_needed = self.backlog.ready() > 0 && !self.next_needs_turn() && !self.routes.is_turn_overdue();
-        self.rate.is_none() || self.next_start(now).is_none() && !is_needed
+        self.rate.is_none_or(|rate| rate.next_start(now).is_none() && !is_needed)
     }
 
     /// Returns true if ordered messages fill the backlog, and calls would make room: later messages of a key may overtake one
