@@ -314,10 +314,14 @@ impl Subscription {
             self.ceiling.set(None);
         }
         self.may_have_returns = delivery.redelivered;
-        let is_returned_by_other = delivery.redelivered && self.own_returns == 0;
-        self.own_returns = self.own_returns.saturating_sub(delivery.redelivered.into());
+        let is_redelivered = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
+        // Other replicas take most requeued messages, so `own_returns` can be too high. A suspect is never among them.
+        let is_own_return =
+            is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);
+        self.own_returns -= usize::from(is_own_return);
+        let is_returned_by_other = is_redelivered && !is_own_return;
         self.last_failures = Some(message.unsettled_deliveries());
         // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
         if tenure == Tenure::Fixed && tag > 1 && message.unsettled_deliveries() > SHARED_BLAME {
