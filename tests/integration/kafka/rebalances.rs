@@ -44,9 +44,10 @@ async fn filled(queue: &'static str, count: u64, keys: u64) -> &'static str {
 }
 
 macro_rules! with_both_protocols {
-    ($($case:ident,)+) => {$(
+    ($($(#[$speed:meta])? $case:ident,)+) => {$(
         mod $case {
             #[tokio::test(flavor = "multi_thread")]
+            $(#[$speed])?
             async fn classic() {
                 super::$case(super::Protocol::Classic).await;
             }
@@ -65,6 +66,11 @@ with_both_protocols! {
     a_rebalance_waits_for_a_running_handler_and_starts_no_waiting_record,
     a_rebalance_does_not_wait_for_a_retry_in_place,
     a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing,
+    a_source_with_a_full_buffer_gives_up_its_partition_despite_many_logs,
+    #[ignore = "slow; see `tests/run long`"]
+    a_paused_partition_delivers_each_time_that_it_returns,
+    #[ignore = "slow; see `tests/run long`"]
+    a_source_that_receives_nothing_stays_in_its_group,
 }
 
 async fn the_next_owner_handles_the_records_that_were_fetched_and_not_started(protocol: Protocol) {
@@ -132,10 +138,9 @@ async fn a_handler_that_outlasts_the_rebalance_is_cancelled_and_commits_nothing(
     assert_eq!(Kafka::shared().await.committed(queue, queue, 0).await, Some((5, String::new())));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; see `tests/run long`"]
-async fn a_paused_partition_delivers_each_time_that_it_returns() {
-    let (kafka, queue) = (Kafka::shared().await, "paused");
+async fn a_paused_partition_delivers_each_time_that_it_returns(protocol: Protocol) {
+    let kafka = Kafka::shared().await;
+    let queue = &format!("paused-{protocol:?}");
     kafka.create_topic(queue, 1, &[("max.message.bytes", "3000000")]).await;
     let broker = windlass::open(&format!("{}&compression.type=lz4", kafka.url(queue))).await.unwrap();
     broker.create_queue(queue).await.unwrap();
@@ -143,10 +148,10 @@ async fn a_paused_partition_delivers_each_time_that_it_returns() {
     for id in 0..26 {
         broker.publish(queue, Message::new(vec![0; 2_200_000]).with_id(id.to_string())).await.unwrap();
     }
-    let source = member(Protocol::Classic, queue, "b", NO_WAIT).await;
+    let source = member(protocol, queue, "b", NO_WAIT).await;
     for round in 0..20 {
         let held = receive(&source).await;
-        let visitor = member(Protocol::Classic, queue, "a", NO_WAIT).await;
+        let visitor = member(protocol, queue, "a", NO_WAIT).await;
         let again = receive(&visitor).await;
         assert_eq!([held.message.id(), again.message.id()], [&round.to_string(); 2]);
         visitor.ack(again.receipt).await.unwrap();
@@ -155,11 +160,14 @@ async fn a_paused_partition_delivers_each_time_that_it_returns() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; see `tests/run long`"]
-async fn a_source_that_receives_nothing_stays_in_its_group() {
-    let (kafka, queue) = (Kafka::shared().await, filled("idle-member", 30_000, 1).await);
-    let url = format!("{}&session.timeout.ms=6000&max.poll.interval.ms=6000", kafka.url(queue));
+async fn a_source_that_receives_nothing_stays_in_its_group(protocol: Protocol) {
+    let kafka = Kafka::shared().await;
+    let queue = filled(format!("idle-member-{protocol:?}").leak(), 30_000, 1).await;
+    let settings = match protocol {
+        Protocol::Classic => "session.timeout.ms=6000",
+        Protocol::Consumer => "group.protocol=consumer",
+    };
+    let url = format!("{}&{settings}&max.poll.interval.ms=6000", kafka.url(queue));
     let source = windlass::open(&url).await.unwrap().source(queue).await.unwrap();
     let slow = receive(&source).await;
     // The time is the input of this test.
@@ -202,12 +210,19 @@ async fn a_member_without_partitions_leaves_its_group_when_it_closes() {
 }
 
 /// The client serves its log lines before a rebalance. A topic with many partitions causes many, and so does `debug`.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_source_with_a_full_buffer_gives_up_its_partition_despite_many_logs() {
-    let (kafka, queue) = (Kafka::shared().await, filled("talkative", 30_000, 1).await);
-    let settings = "partition.assignment.strategy=range&heartbeat.interval.ms=5&client.id=b&debug=all";
+async fn a_source_with_a_full_buffer_gives_up_its_partition_despite_many_logs(protocol: Protocol) {
+    let kafka = Kafka::shared().await;
+    let queue = filled(format!("talkative-{protocol:?}").leak(), 30_000, 1).await;
+    let settings = match protocol {
+        Protocol::Classic => {
+            "partition.assignment.strategy=range&heartbeat.interval.ms=5&client.id=b&debug=all"
+        }
+        Protocol::Consumer => {
+            "group.protocol=consumer&group.remote.assignor=range&group.instance.id=b&debug=all"
+        }
+    };
     let broker = windlass::open(&format!("{}&{settings}", kafka.url(queue))).await.unwrap();
     let old = broker.source(queue).await.unwrap();
     ack_numbers(&old, 0..1).await;
-    ack_numbers(&member(Protocol::Classic, queue, "a", LONG_WAIT).await, 1..5).await;
+    ack_numbers(&member(protocol, queue, "a", LONG_WAIT).await, 1..5).await;
 }
