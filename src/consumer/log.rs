@@ -1,6 +1,6 @@
 //! The lines of the log about the results of messages. Consumers and streams share them.
 
-use crate::error::{Chain, Escaped, Result, catch};
+use crate::error::{Chain, ErrorKind, Escaped, Result, catch};
 use crate::message::Message;
 use crate::source::{MessageSource, Nack, Receipt, Settlement};
 
@@ -17,6 +17,10 @@ pub(crate) fn settled(
 ) {
     let (id, attempt) = (message.id(), message.attempt());
     match (result, settlement) {
+        // The message is back in its queue, as intended. A lost connection does this to thousands, and has its own line.
+        (Err(error), Settlement::Nack(Nack::RequeueNow { .. })) if error.kind() == ErrorKind::Stale => {
+            tracing::debug!(target: LOG, queue, id, attempt, "the broker has already taken a message back");
+        }
         (Err(error), _) => tracing::warn!(
             target: LOG, queue, id, settlement = %Escaped(settlement), error = %Escaped(Chain(error)),
             "a settlement failed"

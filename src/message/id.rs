@@ -66,9 +66,13 @@ impl Message {
         self.id_origin == IdOrigin::Position && self.content.first_hash.is_none()
     }
 
-    /// Returns an id that each delivery of the message has. Without a stored one, equal bodies share it.
+    /// Returns an id that each delivery and each copy of the message has. If its publisher has set none, equal bodies share it.
     pub(crate) fn stable_id(&self) -> Cow<'_, str> {
-        if self.has_stored_id() { self.id().into() } else { format!("{UNNAMED}{}", hash(self.body())).into() }
+        if self.identity() != Identity::None {
+            self.id().into()
+        } else {
+            format!("{UNNAMED}{}", hash(self.body())).into()
+        }
     }
 
     pub(crate) fn is_unnamed(&self) -> bool {

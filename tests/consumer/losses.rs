@@ -120,3 +120,15 @@ async fn a_deploy_after_many_lost_connections_dead_letters_nothing() {
     bench.clock.advance(secs(120)).await;
     assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (4, 0));
 }
+
+#[tokio::test]
+async fn a_lost_connection_causes_no_warning_for_each_waiting_message() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let bench = bench(100);
+    let _consumer = bench.consumer(slow_job).max_concurrent(4).ordered_by(|_| Some("key")).start().unwrap();
+    bench.clock.advance(secs(1)).await;
+    bench.queue.cut_connections();
+    bench.clock.advance(secs(5)).await;
+    assert!((1..5).contains(&logs.count("WARN")), "{}", logs.text());
+}

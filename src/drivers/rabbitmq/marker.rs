@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use lapin::Consumer;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::LOG;
 use super::channel::Channel;
-use super::client::{Client, count};
+use super::client::Client;
 use super::message::{short, table, text};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
@@ -19,7 +20,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 /// The time after which the broker deletes an abandoned marker. It outlasts the pause before a restart.
 const EXPIRY_MILLIS: i64 = 3_600_000;
 
-/// The time in which another source becomes the consumer of a marker that it has just created.
+/// The time in which another source consumes a marker that it has just created, or deletes one that it has left.
 const HEAD_START: Duration = Duration::from_millis(200);
 
 /// The time limit for taking or leaving the marker. Messages wait meanwhile.
@@ -44,28 +45,12 @@ impl Marker {
     pub(super) async fn take(client: &Client, queue: &str) -> Result<Self> {
         let name = short("the name of the queue", &Self::name(queue))?;
         limited(async {
-            let existed = client.may_exist(OPERATION, name.as_str()).await?;
-            let channel = client.consuming.channel().await?;
-            let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-            let arguments = table([
-                ("x-queue-type", text("classic")),
-                ("x-expires", AMQPValue::LongLongInt(EXPIRY_MILLIS)),
-            ]);
-            let found =
-                channel.answer(OPERATION, channel.queue_declare(name.clone(), options, arguments)).await?;
-            let mut was_abandoned = existed && found.consumer_count() == 0;
-            if was_abandoned {
-                SystemClock.sleep(HEAD_START).await;
-                was_abandoned =
-                    channel.answer(OPERATION, count(&channel, name.as_str())).await?.consumer_count() == 0;
-            }
-            let consume = channel.basic_consume(
-                name.clone(),
-                "".into(),
-                BasicConsumeOptions::default(),
-                FieldTable::default(),
-            );
-            let consumer = channel.answer(OPERATION, consume).await?;
+            let was_abandoned = is_abandoned(client, name.as_str()).await?;
+            let (channel, consumer) = match consume(client, &name).await {
+                // Its last consumer has deleted it just now.
+                Err(error) if error.kind() == ErrorKind::NotFound => consume(client, &name).await?,
+                consumed => consumed?,
+            };
             Ok(Self { name, channel, consumer, was_abandoned })
         })
         .await
@@ -84,6 +69,41 @@ impl Marker {
             tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "the marker stays for other sources, or expires");
         }
     }
+}
+
+impl Drop for Marker {
+    fn drop(&mut self) {
+        // As for a subscription: lapin must not cancel the consumer after the channel has closed.
+        let _ = self.channel.close(200, "".into()).now_or_never();
+    }
+}
+
+async fn is_abandoned(client: &Client, marker: &str) -> Result<bool> {
+    if !lacks_consumer(client, marker).await? {
+        return Ok(false);
+    }
+    SystemClock.sleep(HEAD_START).await;
+    lacks_consumer(client, marker).await
+}
+
+async fn lacks_consumer(client: &Client, marker: &str) -> Result<bool> {
+    match client.look_up(OPERATION, marker).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        found => Ok(found?.consumer_count() == 0),
+    }
+}
+
+/// Creates the marker if it is missing, and becomes its consumer.
+async fn consume(client: &Client, name: &ShortString) -> Result<(Channel, Consumer)> {
+    let channel = client.consuming.channel().await?;
+    let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+    let arguments =
+        table([("x-queue-type", text("classic")), ("x-expires", AMQPValue::LongLongInt(EXPIRY_MILLIS))]);
+    channel.answer(OPERATION, channel.queue_declare(name.clone(), options, arguments)).await?;
+    let consume =
+        channel.basic_consume(name.clone(), "".into(), BasicConsumeOptions::default(), FieldTable::default());
+    let consumer = channel.answer(OPERATION, consume).await?;
+    Ok((channel, consumer))
 }
 
 async fn limited<T>(commands: impl Future<Output = Result<T>>) -> Result<T> {

@@ -124,6 +124,25 @@ async fn a_single_active_consumer_stays_active_and_in_order() {
 }
 
 #[tokio::test]
+async fn a_single_active_consumer_warns_at_the_first_stop_that_can_change_the_order() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let queue =
+        Foreign::new("single-warned", json!({"x-queue-type": "quorum", "x-single-active-consumer": true}))
+            .await;
+    queue.fill(0..1, 10).await;
+    let broker = queue.connect(ALL).await;
+    for stops in 1..=6 {
+        let source = broker.source(&queue.name).await.unwrap();
+        let _held = receive(&source).await;
+        source.close().await.unwrap();
+        queue.until_counts(1, 0).await;
+        assert_eq!(logs.count("can overtake"), usize::from(stops == 6), "{}", logs.text());
+    }
+    assert_eq!(logs.count("`consumer_timeout`"), 0, "{}", logs.text());
+}
+
+#[tokio::test]
 async fn stops_of_a_single_active_consumer_never_reach_a_delivery_limit() {
     let arguments =
         json!({"x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": 2});

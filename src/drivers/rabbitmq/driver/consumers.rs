@@ -13,6 +13,7 @@ use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::rabbitmq::LOG;
 use crate::rabbitmq::acks::SETTLING_TIME;
 use crate::rabbitmq::channel::Channel;
 use crate::rabbitmq::client::count_until;
@@ -200,6 +201,10 @@ impl RabbitDriver {
         }
         let Some(mut subscription) = self.lock().take() else { return Ok(()) };
         subscription.resume_acks();
+        if !subscription.has_ended() {
+            // Closing the channel ends the consumers, which is no timeout.
+            subscription.cancel(None);
+        }
         let channel = &subscription.channel;
         if exclusive {
             let (queue, arguments) = (self.queue(), FieldTable::default());
@@ -234,7 +239,17 @@ impl RabbitDriver {
             || failures.is_none_or(|failures| failures >= setup.profile.spare_deliveries())
         {
             self.cancel_except(None, 0).await?;
-            self.on_open(|open| open.reading.tenure = Tenure::Free)?;
+            let messages = self.on_open(|open| {
+                open.reading.tenure = Tenure::Free;
+                open.pushed.len()
+            })?;
+            if tenure == Tenure::Fixed && setup.profile.may_be_single() && messages > 0 {
+                tracing::warn!(
+                    target: LOG, queue = self.queue, messages,
+                    "a waiting consumer can overtake the prefetched messages, because returning them in order would count \
+                     as another failed delivery; lower `max_prefetch`, so that they finish between two restarts"
+                );
+            }
             self.requeue_pushed(0).await?;
         }
         let limit = self.on_open(|open| {
