@@ -12,6 +12,8 @@ const MEMORY: Duration = Duration::from_secs(3_600);
 pub(super) struct CrashWatch {
     /// True once a consumer or a stream applies the rules for crashes. Tools and plain calls of `receive` do not.
     pub(super) is_wanted: bool,
+    /// True once a copy has replaced a message with a [misleading](Self::is_misleading) count.
+    pub(super) has_reset_count: bool,
     /// The driver's number of lost connections: the last one, and that before the recent losses.
     lost: u64,
     lost_earlier: u64,
@@ -21,7 +23,14 @@ pub(super) struct CrashWatch {
 
 impl CrashWatch {
     pub(super) fn new(lost: u64, now: Instant) -> Self {
-        Self { is_wanted: false, lost, lost_earlier: lost, lost_at: now, may_hold_prime_suspect: false }
+        Self {
+            is_wanted: false,
+            has_reset_count: false,
+            lost,
+            lost_earlier: lost,
+            lost_at: now,
+            may_hold_prime_suspect: false,
+        }
     }
 
     pub(super) fn note_lost_connections(&mut self, lost: u64, now: Instant) {

@@ -192,6 +192,13 @@ impl<D: Driver> Shared<D> {
                 // The dead-letter queue refused this message before.
                 self.start(state, claim, Action::DeadLetter(letter));
             } else if state.crashes.is_misleading(&message) && self.may_reset_count(state) {
+                if !replace(&mut state.crashes.has_reset_count, true) {
+                    tracing::warn!(
+                        target: LOG, queue = self.driver.queue_name(), id = message.id(),
+                        "messages that have lost many connections move to the end of the queue, so that the next process \
+                         does not take them for poison messages; check the network"
+                    );
+                }
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });
             } else {
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));

@@ -109,6 +109,8 @@ async fn lost_connections_dead_letter_neither_running_nor_waiting_messages() {
 
 #[tokio::test]
 async fn a_deploy_after_many_lost_connections_dead_letters_nothing() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     let bench = bench(4);
     let consumer = bench.consumer(slow_job).max_concurrent(4).drain_timeout(secs(1)).start().unwrap();
     for _ in 0..50 {
@@ -119,6 +121,7 @@ async fn a_deploy_after_many_lost_connections_dead_letters_nothing() {
     let _consumer = bench.consumer(slow_job).max_concurrent(4).start().unwrap();
     bench.clock.advance(secs(120)).await;
     assert_eq!((bench.queue.acked(), bench.queue.dead_letters().len()), (4, 0));
+    assert_eq!(logs.count("move to the end of the queue"), 1);
 }
 
 #[tokio::test]

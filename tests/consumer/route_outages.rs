@@ -247,6 +247,17 @@ async fn a_suspected_route_leaves_the_rate_limit_to_the_other() {
     }
 }
 
+#[tokio::test]
+async fn a_failing_route_recovers_while_the_other_could_use_the_whole_rate() {
+    let service = Service::new(Kind::Plain, Duration::ZERO);
+    let _consumer = service.consumer(4).rate_limit(10, SECOND).start().unwrap();
+    service.publish("mail", 30);
+    service.publish("bill", 1_000);
+    service.clock.advance(SECOND * 3).await;
+    service.recover(2).await;
+    assert!(service.take("mail").0 > 0);
+}
+
 fn own_key(message: &Message) -> Option<String> {
     Some(message.id().to_owned())
 }
