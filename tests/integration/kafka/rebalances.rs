@@ -149,7 +149,9 @@ async fn a_paused_partition_delivers_each_time_that_it_returns(protocol: Protoco
         broker.publish(queue, Message::new(vec![0; 2_200_000]).with_id(id.to_string())).await.unwrap();
     }
     let source = member(protocol, queue, "b", NO_WAIT).await;
-    for round in 0..20 {
+    // With the new protocol, the visitor is a static member, which keeps the partition for a session after it has closed.
+    let rounds = if matches!(protocol, Protocol::Classic) { 20 } else { 3 };
+    for round in 0..rounds {
         let held = receive(&source).await;
         let visitor = member(protocol, queue, "a", NO_WAIT).await;
         let again = receive(&visitor).await;
