@@ -24,6 +24,7 @@ drills! {
     long fenced "the primary is set to read-only, and a replica takes over, while idle" => fence(logs);
     long idle_read_only "the only server of the URL is read-only for a while, while idle" => forbid_writes(logs, Load::Idle);
     long full_disk "the disk is full" => fill_disk(logs);
+    long clock_jump "the server's clock jumps forward" => jump_clock(logs);
     long permission "a permission goes and returns" => revoke(logs);
     long emptied "an operator empties the queue" => empty(logs);
     short recreated "the queue is deleted and created again" => recreate(logs);
@@ -139,6 +140,11 @@ async fn fence(logs: &Logs) -> String {
     drill.stops(run(&primary, "SELECT pg_reload_conf()")).await;
     run(&standby, "SELECT pg_promote()").await;
     drill.finish().await
+}
+
+async fn jump_clock(logs: &Logs) -> String {
+    let server = start(&["--movable-clock"]).await;
+    server::jump_clock(&server, &url("postgres", &[&server]), logs).await
 }
 
 /// The table cannot grow. The consumer works as long as its rows fit into their pages.

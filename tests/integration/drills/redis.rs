@@ -5,7 +5,7 @@ mod replica;
 mod sentinel;
 
 use crate::drill::{Drill, LEASE, Load, QUEUE};
-use crate::server::{NO_SPACE, set_disk_full};
+use crate::server::{NO_SPACE, jump_clock, set_disk_full};
 use crate::support::redis::{plain, run, start, url};
 use crate::support::{Logs, Server, until};
 
@@ -54,6 +54,7 @@ macro_rules! on_redis {
                 long idle_moved_slot "the slot of the queue moves, while idle" => DRIVER.move_slot($logs, Idle);
                 long full_disk "the disk is full" => DRIVER.fill_disk($logs);
                 short memory_limit "the memory is full" => DRIVER.fill_memory($logs);
+                long clock_jump "the server's clock jumps forward" => DRIVER.jump_clock($logs);
                 long permission "a permission goes and returns" => DRIVER.revoke($logs);
                 long recreated "the queue is deleted and created again" => DRIVER.recreate($logs);
                 $($own)*
@@ -168,6 +169,11 @@ impl Driver {
         drill.refuses("MISCONF").await;
         set_disk_full(&server, false);
         drill.finish().await
+    }
+
+    async fn jump_clock(self, logs: &Logs) -> String {
+        let server = start(&["--movable-clock"]).await;
+        jump_clock(&server, &self.url("", &[&server]), logs).await
     }
 
     async fn revoke(self, logs: &Logs) -> String {

@@ -29,6 +29,14 @@ pub(crate) async fn freeze(server: &Server, url: &str, logs: &Logs) -> String {
     drill.finish().await
 }
 
+/// Sets the clock forward by an hour, which ends all leases. The server needs the option `--movable-clock`.
+pub(crate) async fn jump_clock(server: &Server, url: &str, logs: &Logs) -> String {
+    let mut drill = Drill::start(url, logs, Load::Busy).await;
+    drill.keep_one_in_flight().await;
+    drill.warns(async { std::fs::write(server.data().join("clock-has-jumped"), "").unwrap() }).await;
+    drill.finish().await
+}
+
 /// Fills or frees the disk of a server that has the option `--fillable-disk`.
 pub(crate) fn set_disk_full(server: &Server, is_full: bool) {
     let file = server.data().join("disk-is-full");

@@ -183,7 +183,7 @@ impl Service<'_> {
     }
 }
 
-/// A quiet queue of the same service. Unless the members are static, it shares one with the queue of the drill.
+/// A quiet queue of the same service.
 pub(super) struct SecondQueue {
     broker: Broker,
     name: String,

@@ -3,6 +3,7 @@
 #define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/syscall.h>
+#include <sys/time.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -11,5 +12,13 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     if (result == 0 && clock == CLOCK_REALTIME && access(getenv("CLOCK_JUMP"), F_OK) == 0) {
         time->tv_sec += 3600;
     }
+    return result;
+}
+
+int gettimeofday(struct timeval *time, void *zone) {
+    struct timespec exact;
+    int result = clock_gettime(CLOCK_REALTIME, &exact);
+    time->tv_sec = exact.tv_sec;
+    time->tv_usec = exact.tv_nsec / 1000;
     return result;
 }
