@@ -269,8 +269,7 @@ impl Reader<'_> {
             is_new.set(true);
             cluster.client(cluster.options.reader(self.topic), ())
         };
-        let consumer: Arc<Plain> =
-            cached.get(&cluster.threads, create, |_| std::thread::park_timeout(TICK))?;
+        let consumer = cached.get(&cluster.threads, create, |_| std::thread::park_timeout(TICK))?;
         let run = || {
             if !is_new.get() {
                 // The client remembers a missing permission, and the id of a topic that was deleted. An error of
@@ -281,7 +280,7 @@ impl Reader<'_> {
             check(consumer.assign(&list(self.topic, starts.iter().copied())))?;
             task(&consumer).and(check(consumer.unassign()))
         };
-        run().inspect_err(|_| cached.discard(&consumer))
+        run().inspect_err(|_| consumer.discard())
     }
 
     fn next(&self, consumer: &Plain, is_wanted: impl Fn(i32) -> bool) -> Result<Next> {

@@ -1,5 +1,6 @@
 //! Keeps a client for the next call, because hosted clusters limit connections and logins.
 
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,12 @@ struct Slot<C> {
     thread: Thread,
 }
 
+/// A cached client during one call. It cannot be cloned or outlive its cache, so a discarded client ends with its calls.
+pub(super) struct Borrowed<'a, C> {
+    cache: &'a Cached<C>,
+    client: Arc<C>,
+}
+
 impl<C> Default for Cached<C> {
     fn default() -> Self {
         Self(Mutex::default())
@@ -32,13 +39,13 @@ impl<C: Send + Sync + 'static> Cached<C> {
         threads: &Threads,
         create: impl FnOnce() -> Result<Arc<C>>,
         serve: fn(&C),
-    ) -> Result<Arc<C>> {
+    ) -> Result<Borrowed<'_, C>> {
         let mut slot = lock(&self.0);
         if let Some(Slot { client, used_at, thread }) = &*slot
             && let Some(client) = client.upgrade().filter(|_| !thread.stopping().is_cancelled())
         {
             *lock(used_at) = SystemClock.now();
-            return Ok(client);
+            return Ok(Borrowed { cache: self, client });
         }
         let client = create()?;
         let used_at = Arc::new(Mutex::new(SystemClock.now()));
@@ -52,11 +59,21 @@ impl<C: Send + Sync + 'static> Cached<C> {
             end_here(owned);
         })?;
         *slot = Some(Slot { client: Arc::downgrade(&client), used_at, thread });
-        Ok(client)
+        Ok(Borrowed { cache: self, client })
     }
+}
 
-    /// Ends a client after the calls that use it. The next call gets a new one.
-    pub(super) fn discard(&self, client: &Arc<C>) {
-        lock(&self.0).take_if(|slot| slot.client.as_ptr() == Arc::as_ptr(client));
+impl<C> Borrowed<'_, C> {
+    /// Ends the client after the calls that use it. The next call gets a new one.
+    pub(super) fn discard(&self) {
+        lock(&self.cache.0).take_if(|slot| slot.client.as_ptr() == Arc::as_ptr(&self.client));
+    }
+}
+
+impl<C> Deref for Borrowed<'_, C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        &self.client
     }
 }

@@ -184,7 +184,7 @@ fn send_nothing(inspector: Inspector<'_>, topic: &Topic) -> Result<()> {
     };
     send().inspect_err(|error| {
         if error.kind() != ErrorKind::Refused {
-            prober.discard(&client);
+            client.discard();
         }
     })
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
+use super::cached::Borrowed;
 use super::checkpoint::{Checkpoint, LONGEST_TEXT};
 use super::clients::Clients;
 use super::connection::{Change, Context, partitions, persist};
@@ -231,25 +231,20 @@ impl<'a> Inspector<'a> {
         &self,
         topic: &Topic,
         all: &[Commit],
-        send: impl Fn(
-            &rdkafka::client::Client<Context<()>>,
-            &str,
-            &[Commit],
-            Patience<'_>,
-        ) -> KafkaResult<Replies>,
+        send: impl Fn(&Borrowed<'_, Plain>, &str, &[Commit], Patience<'_>) -> KafkaResult<Replies>,
     ) -> Result<Vec<Commit>> {
         if all.is_empty() {
             return Ok(Vec::new());
         }
         self.ask_about(topic, |client, limit| {
             let patience = Patience { end: after(SystemClock.now(), limit.max(ONE_TRY)), stop: self.stop };
-            let replies = send(client.client(), &topic.group, all, patience).and_then(|replies| {
+            let replies = send(client, &topic.group, all, patience).and_then(|replies| {
                 replies.into_iter().map(|(commit, result)| result.map(|()| commit)).collect()
             });
-            // A client never forgets a coordinator that is up, and keeps a request that got no reply.
+            // A client never forgets a coordinator that is up.
             let code = replies.as_ref().err().and_then(KafkaError::rdkafka_error_code);
-            if matches!(code, Some(Code::NotCoordinator | Code::OperationTimedOut)) {
-                self.clients.inspector.discard(client);
+            if code == Some(Code::NotCoordinator) {
+                client.discard();
             }
             replies
         })
@@ -258,7 +253,7 @@ impl<'a> Inspector<'a> {
     fn ask_about<T>(
         &self,
         topic: &Topic,
-        send: impl Fn(&Arc<Plain>, Duration) -> KafkaResult<T>,
+        send: impl Fn(&Borrowed<'_, Plain>, Duration) -> KafkaResult<T>,
     ) -> Result<T> {
         let (cluster, request) = (&self.clients.cluster, Request::read(self.operation, topic));
         self.ask(topic, |client, limit| send(client, limit).map_err(|error| cluster.failed(request, error)))
@@ -267,7 +262,7 @@ impl<'a> Inspector<'a> {
     pub(super) fn ask<T>(
         &self,
         topic: &Topic,
-        send: impl Fn(&Arc<Plain>, Duration) -> Result<T>,
+        send: impl Fn(&Borrowed<'_, Plain>, Duration) -> Result<T>,
     ) -> Result<T> {
         let Clients { cluster, inspector, .. } = self.clients;
         let try_once = |limit| {
@@ -277,7 +272,7 @@ impl<'a> Inspector<'a> {
             send(&client, limit).map_err(|error| match client.context().refusal() {
                 Some(refusal) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
                     // A new client reads the password and the certificates again.
-                    inspector.discard(&client);
+                    client.discard();
                     refusal
                 }
                 _ => error,

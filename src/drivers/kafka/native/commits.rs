@@ -3,15 +3,18 @@
 use std::ffi::{CStr, CString, c_int};
 
 use rdkafka::client::Client;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{ClientContext, Offset, TopicPartitionList, bindings as rd};
 
 use super::codes;
 use super::requests::{Owned, Patience, check, failed, prepare, present, wait};
+use crate::drivers::kafka::cached::Borrowed;
 
 /// The longest time limit that librdkafka accepts for a request to the coordinator of any group.
 ///
-/// This limit must never pass: if the coordinator is found later, librdkafka 2.16 uses memory that it has freed.
+/// This limit must never pass: if the coordinator is found later, librdkafka 2.16 uses memory that it has freed. A request
+/// cannot be cancelled, so `read` and `write` discard the client when they stop waiting.
 const HOUR_IN_MS: i32 = 3_600_000;
 
 /// The commit of one partition.
@@ -28,15 +31,15 @@ pub(in crate::drivers::kafka) struct Commit {
 pub(in crate::drivers::kafka) type Replies = Vec<(Commit, KafkaResult<()>)>;
 
 /// Returns the commits of any group. The client needs a `group.id`, although that can be another one.
-///
-/// After `OperationTimedOut`, the caller must end the client within an hour.
-pub(in crate::drivers::kafka) fn read<C: ClientContext>(
-    client: &Client<C>,
+pub(in crate::drivers::kafka) fn read<C: ConsumerContext>(
+    consumer: &Borrowed<'_, BaseConsumer<C>>,
     group: &str,
     partitions: &[Commit],
     patience: Patience<'_>,
 ) -> KafkaResult<Replies> {
-    let (group, list) = (CString::new(group)?, to_list(partitions)?);
+    let client = consumer.client();
+    let group = CString::new(group)?;
+    let list = to_list(partitions)?;
     // Without a `group.id`, librdkafka 2.16 follows a null pointer if the coordinator has moved.
     // SAFETY: The client is alive, and the queue belongs to the caller. Only a client with a group has one.
     drop(unsafe {
@@ -53,22 +56,25 @@ pub(in crate::drivers::kafka) fn read<C: ClientContext>(
         let request = rd::rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), list.ptr());
         let mut request = Owned::new(request, rd::rd_kafka_ListConsumerGroupOffsets_destroy)?;
         rd::rd_kafka_ListConsumerGroupOffsets(client.native_ptr(), &raw mut request.0, 1, options.0, queue.0);
-        let (event, mut count) = (wait(&queue, Some(patience))?, 0);
+        let event = wait(&queue, Some(patience)).inspect_err(|_| consumer.discard())?;
         check(codes::rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_ListConsumerGroupOffsets_result(event.0))?;
+        let mut count = 0;
         let groups = rd::rd_kafka_ListConsumerGroupOffsets_result_groups(result, &raw mut count);
         read_group(groups, count)
     }
 }
 
-/// Commits for any group that has no members. After `OperationTimedOut`, the caller must end the client within an hour.
-pub(in crate::drivers::kafka) fn write<C: ClientContext>(
-    client: &Client<C>,
+/// Commits for any group that has no members.
+pub(in crate::drivers::kafka) fn write<C: ConsumerContext>(
+    consumer: &Borrowed<'_, BaseConsumer<C>>,
     group: &str,
     commits: &[Commit],
     patience: Patience<'_>,
 ) -> KafkaResult<Replies> {
-    let (group, list) = (CString::new(group)?, to_list(commits)?);
+    let client = consumer.client();
+    let group = CString::new(group)?;
+    let list = to_list(commits)?;
     // SAFETY: As in `read`.
     unsafe {
         let (queue, options) = prepare(client, HOUR_IN_MS)?;
@@ -81,9 +87,10 @@ pub(in crate::drivers::kafka) fn write<C: ClientContext>(
             options.0,
             queue.0,
         );
-        let (event, mut count) = (wait(&queue, Some(patience))?, 0);
+        let event = wait(&queue, Some(patience)).inspect_err(|_| consumer.discard())?;
         check(codes::rd_kafka_event_error(event.0))?;
         let result = present(rd::rd_kafka_event_AlterConsumerGroupOffsets_result(event.0))?;
+        let mut count = 0;
         let groups = rd::rd_kafka_AlterConsumerGroupOffsets_result_groups(result, &raw mut count);
         read_group(groups, count)
     }
