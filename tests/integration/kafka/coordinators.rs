@@ -12,6 +12,9 @@ use crate::{ack_numbers, number};
 
 type Cluster = MockCluster<'static, DefaultProducerContext>;
 
+const CLASSIC: &str = "session.timeout.ms=6000";
+const NEW_PROTOCOL: &str = "group.protocol=consumer";
+
 const LEADER: i32 = 1;
 const COORDINATOR: i32 = 2;
 
@@ -24,8 +27,7 @@ async fn start(parameters: &str) -> (Cluster, Broker) {
         }
     }
     cluster.coordinator(MockCoordinator::Group("billing".into()), COORDINATOR).unwrap();
-    let url =
-        format!("kafka://{}?group=billing&session.timeout.ms=6000{parameters}", cluster.bootstrap_servers());
+    let url = format!("kafka://{}?group=billing&{parameters}", cluster.bootstrap_servers());
     let broker = windlass::open(&url).await.unwrap();
     broker.publish("orders", "0").await.unwrap();
     (cluster, broker)
@@ -38,29 +40,51 @@ async fn expect_report(orders: &Arc<dyn MessageSource>) {
 }
 
 /// librdkafka ends no session during a rebalance. So only the commits show this outage, and the source has nothing new to commit.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_dies_in_a_rebalance_is_reported() {
-    let (cluster, broker) = start("").await;
+async fn die_in_rebalance(parameters: &str) -> (Cluster, Broker, Arc<dyn MessageSource>) {
+    let (cluster, broker) = start(parameters).await;
     let (orders, refunds) = tokio::try_join!(broker.source("orders"), broker.source("refunds")).unwrap();
     ack_numbers(&orders, [0]).await;
     until("the commit arrives", async || broker.stats("orders").await.unwrap().ready == 0).await;
     cluster.broker_down(COORDINATOR).unwrap();
     drop(refunds); // starts the rebalance
     expect_report(&orders).await;
+    (cluster, broker, orders)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_that_dies_in_a_rebalance_is_reported() {
+    let (cluster, broker, orders) = die_in_rebalance(CLASSIC).await;
     cluster.broker_up(COORDINATOR).unwrap();
     broker.publish("orders", "1").await.unwrap();
     let is_new = async || orders.receive().await.is_ok_and(|delivery| number(&delivery.message) == 1);
     until("the source receives again", is_new).await;
 }
 
+/// The mock can end this session, and returns no topic id for the next one. `sessions` shows the recovery on a real broker.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
+async fn a_coordinator_that_dies_in_a_rebalance_is_reported_with_the_new_protocol() {
+    die_in_rebalance(NEW_PROTOCOL).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_that_dies_during_a_commit_is_reported() {
+    die_during_commit(CLASSIC).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; see `tests/run long`"]
+async fn a_coordinator_that_dies_during_a_commit_is_reported_with_the_new_protocol() {
+    die_during_commit(NEW_PROTOCOL).await;
+}
+
 /// The commit waits until the coordinator is back, and the member waits for it before it gives up its partitions.
 ///
 /// The drill `lasting_minority` shows the recovery. It needs the id of the topic, which the mock does not return.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_dies_during_a_commit_is_reported() {
+async fn die_during_commit(parameters: &str) {
     let logs = Logs::default();
     let _guard = log_to(logs.clone());
-    let (cluster, broker) = start("&debug=protocol").await;
+    let (cluster, broker) = start(&format!("{parameters}&debug=protocol")).await;
     let orders = broker.source("orders").await.unwrap();
     cluster.broker_round_trip_time(COORDINATOR, Duration::from_millis(1_500)).unwrap();
     ack_numbers(&orders, [0]).await;

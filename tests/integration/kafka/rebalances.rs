@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rdkafka::admin::AdminOptions;
 use tokio::sync::{Semaphore, mpsc};
 use windlass::source::Nack;
 use windlass::{Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer, kafka};
@@ -209,6 +210,22 @@ async fn a_member_without_partitions_leaves_its_group_when_it_closes() {
         second.close().await.unwrap();
         until_group(queue, "Stable", 1).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_without_partitions_leave_their_group_with_the_new_protocol() {
+    let kafka = Kafka::shared().await;
+    let queue = filled("spare-new", 1, 1).await;
+    let open = async || kafka.open("spare-new&group.protocol=consumer").await.source(queue).await.unwrap();
+    let owner = open().await;
+    let (first, second) = tokio::join!(open(), open());
+    ack_numbers(&owner, [0]).await;
+    for source in [first, second, owner] {
+        source.close().await.unwrap();
+    }
+    // Kafka deletes only a group without members.
+    let deleted = kafka.admin().delete_groups(&[queue], &AdminOptions::new()).await.unwrap();
+    assert_eq!(deleted, [Ok(queue.to_owned())]);
 }
 
 /// The client serves its log lines before a rebalance. A topic with many partitions causes many, and so does `debug`.

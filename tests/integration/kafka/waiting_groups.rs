@@ -155,6 +155,34 @@ async fn commits_that_a_join_holds_up_are_no_outage() {
     }
 }
 
+/// This protocol has no join. Only the partition that a member keeps for its running handler has to wait.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_commits_and_closes_while_its_group_waits_with_the_new_protocol() {
+    let kafka = Kafka::shared().await;
+    for (queue, id) in [("waiting-new", ""), ("waiting-new-static", "&group.instance.id=one")] {
+        let quiet = &format!("{queue}-quiet");
+        kafka.queue(queue, 2).await.create_queue(quiet).await.unwrap();
+        kafka.fill(queue, 0..20, 20).await;
+        let parameters = format!("{queue}&group.protocol=consumer&revoke_timeout_ms=250000&max_members=1");
+        let slow = kafka.open(&parameters).await.source(queue).await.unwrap();
+        let mut held = Vec::new();
+        for _ in 0..20 {
+            held.push(receive(&slow).await);
+        }
+        let broker = kafka.open(&format!("{parameters}{id}")).await;
+        let source = broker.source(quiet).await.unwrap();
+        let waiting = broker.source(queue).await.unwrap();
+        kafka.fill(quiet, 0..100, 1).await;
+        ack_numbers(&source, 0..100).await;
+        tokio::try_join!(source.close(), waiting.close()).unwrap();
+        assert_eq!(kafka.committed(queue, quiet, 0).await, Some((100, String::new())), "{queue}");
+        for delivery in held {
+            slow.ack(delivery.receipt).await.unwrap();
+        }
+        slow.close().await.unwrap();
+    }
+}
+
 /// A slow commit looks like one that waits behind a join, so the member unsubscribes for both.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_slow_last_commit_only_a_static_member_keeps_its_place() {
