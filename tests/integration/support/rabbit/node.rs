@@ -324,9 +324,10 @@ impl Place {
         // Otherwise several commands at once run out of ports.
         set("RABBITMQ_CTL_DIST_PORT_MIN", "32100".as_ref());
         set("RABBITMQ_CTL_DIST_PORT_MAX", "32700".as_ref());
-        let loopback = OsStr::new("-kernel inet_dist_use_interface {127,0,0,1}");
-        set("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", loopback);
-        set("RABBITMQ_CTL_ERL_ARGS", loopback);
+        let loopback = "-kernel inet_dist_use_interface {127,0,0,1}";
+        set("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", loopback.as_ref());
+        // Erlang's busy waiting yields the CPU even to a low-priority build, and then one command can take a minute.
+        set("RABBITMQ_CTL_ERL_ARGS", format!("{loopback} +sbwt none +sbwtdcpu none +sbwtdio none").as_ref());
         for (name, file) in [
             ("RABBITMQ_CONF_ENV_FILE", "rabbitmq-env.conf"),
             ("RABBITMQ_CONFIG_FILE", "rabbitmq.conf"),
