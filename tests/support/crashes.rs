@@ -39,8 +39,8 @@ impl<S: Subscriber> Layer<S> for SendWarnings {
 
 /// Runs the consumer for [`check`]. Each binary calls this in its test `mixed::child_that_aborts`.
 pub async fn consume_as_child(connect: impl AsyncFnOnce(&str) -> Broker) {
-    async fn handle(_: Bytes, context: Context) -> Result<(), HandlerError> {
-        if context.message().id().starts_with("killer") {
+    async fn handle(body: Bytes, context: Context) -> Result<(), HandlerError> {
+        if context.message().id().starts_with("killer") || body == "killer" {
             std::process::abort();
         }
         if !context.message().id().starts_with("fast") {

@@ -1,12 +1,25 @@
 //! Poison messages in classic queues, which count no deliveries.
 
-use futures::TryStreamExt;
-use lapin::types::{AMQPValue, FieldTable};
-use windlass::Broker;
+use std::time::Duration;
 
+use bytes::Bytes;
+use futures::TryStreamExt;
+use lapin::BasicProperties;
+use lapin::types::{AMQPValue, FieldTable};
+use tokio::sync::mpsc;
+use windlass::codec::Raw as RawCodec;
+use windlass::{Broker, Context, HandlerError, QueueConsumer};
+
+use crate::support::child::{Child, has_aborted};
 use crate::support::rabbit::{Node, QueueType, Raw};
-use crate::support::{Logs, bounded, crashes, log_to};
+use crate::support::{Logs, bounded, crashes, log_to, until_some};
 use crate::{broker_with, until_ready};
+
+fn single_active_consumer() -> FieldTable {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    arguments
+}
 
 async fn classic_queue(queue: &str, arguments: FieldTable) -> (&'static Node, Broker) {
     let (node, broker) = broker_with("any").await;
@@ -38,11 +51,9 @@ async fn several_killers_are_dead_lettered_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killer_that_must_not_be_copied_is_isolated_and_named() {
-    let mut single = FieldTable::default();
-    single.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
     for (queue, arguments, permission, key) in [
         ("classic-ordered", FieldTable::default(), ".*", Some("key")),
-        ("classic-single", single, ".*", None),
+        ("classic-single", single_active_consumer(), ".*", None),
         ("classic-read-only", FieldTable::default(), "", None),
     ] {
         let (node, broker) = classic_queue(queue, arguments).await;
@@ -55,6 +66,38 @@ async fn a_killer_that_must_not_be_copied_is_isolated_and_named() {
             crashes::check_removed(&broker, &url, queue, key).await;
         }
     }
+}
+
+/// Runs a consumer until it crashes. Returns the id of the suspect that it has named.
+async fn crash_once(url: &str, queue: &str) -> Option<String> {
+    let mut child = Child::start("mixed::child_that_aborts", &[url, queue, ""]);
+    let mut suspect = None;
+    while let Some(line) = child.receive().await {
+        if line.contains("WINDLASS_POISON_IDS") {
+            let (_, rest) = line.split_once(" id=\"").unwrap();
+            suspect = rest.split('"').next().map(str::to_owned);
+        }
+    }
+    assert!(has_aborted(child.stop().await));
+    suspect
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_logged_id_of_a_killer_without_one_also_matches_its_copies() {
+    let queue = "classic-unnamed";
+    let (node, broker) = classic_queue(queue, FieldTable::default()).await;
+    let url = node.uri();
+    let raw = Raw::connect(&url).await;
+    assert!(raw.publish_with(queue, b"killer", BasicProperties::default()).await);
+    let id = until_some("the log names a suspect", || crash_once(&url, queue)).await;
+    assert_eq!(crash_once(&url, queue).await.as_ref(), Some(&id));
+
+    let mut child = Child::start_with("mixed::child_that_aborts", &[&url, queue, ""], |command| {
+        command.env("WINDLASS_POISON_IDS", &id);
+    });
+    while !child.receive().await.expect("the child survives").contains("poison_message") {}
+    assert!(child.stop().await.success());
+    until_ready(&broker, "classic-unnamed.dlq", 1).await;
 }
 
 #[tokio::test]
@@ -78,4 +121,36 @@ async fn deploys_count_no_crash_and_keep_the_order() {
     assert_eq!(logs.count("may be killing"), 0, "{}", logs.text());
     assert_eq!(logs.count("has taken back"), 0, "{}", logs.text());
     assert!(broker.stats("classic-deploys.wait.redelivered").await.is_err());
+}
+
+/// The next consumer is already waiting, so it looks at the marker while the last one is leaving it.
+#[tokio::test]
+async fn rolling_deploys_of_a_single_active_consumer_suspect_no_message() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let queue = "classic-rolling";
+    let (node, broker) = classic_queue(queue, single_active_consumer()).await;
+    crashes::publish(&broker, queue, &[]).await;
+    let (started, mut starts) = mpsc::channel(100);
+    let start = async || {
+        let started = started.clone();
+        let source = windlass::open(&node.uri()).await.unwrap().source(queue).await.unwrap();
+        let consumer = QueueConsumer::with_codec(source, RawCodec, move |_: Bytes, context: Context| {
+            started.try_send(context.message().clone()).unwrap();
+            async move {
+                context.cancellation().cancelled().await;
+                Err::<(), _>(HandlerError::failed("cancelled"))
+            }
+        });
+        consumer.max_concurrent(1).drain_timeout(Duration::ZERO).start().unwrap()
+    };
+    let mut active = start().await;
+    for _ in 0..12 {
+        let message = bounded("the active consumer works", starts.recv()).await.unwrap();
+        assert_eq!(message.unsettled_deliveries(), 0);
+        let next = start().await;
+        std::mem::replace(&mut active, next).stop().await;
+    }
+    active.stop().await;
+    assert_eq!(logs.count("may be killing"), 0, "{}", logs.text());
 }
