@@ -35,6 +35,7 @@ pub(crate) fn numbered(count: usize, part: impl Fn(usize) -> String) -> String {
 }
 
 /// Returns the lines of an input, for a parser that takes several fields.
+#[cfg(any(feature = "bullmq", feature = "kafka"))]
 pub(crate) fn fields(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     input.split(|byte| *byte == b'\n')
 }
