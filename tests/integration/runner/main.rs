@@ -22,8 +22,19 @@ use self::report::Report;
 use self::servers::Servers;
 
 /// The slow binaries, in the order in which they start. The others fill the gaps at the end.
-const FIRST: [&str; 10] =
-    ["rabbitmq", "sqs", "kafka", "amqp10", "operations", "services", "bullmq", "postgres", "nats", "redis"];
+const FIRST: [&str; 11] = [
+    "rabbitmq",
+    "sqs",
+    "kafka",
+    "amqp10",
+    "operations",
+    "drills",
+    "services",
+    "bullmq",
+    "postgres",
+    "nats",
+    "redis",
+];
 
 fn setting(variable: &str, default: u32) -> Result<u32> {
     let Ok(text) = std::env::var(variable) else { return Ok(default) };
