@@ -121,14 +121,17 @@ impl Running {
             // Without ids, many messages can look the same, and only one of them is the later delivery.
             let is_taken = || entry.successor.is_some_and(|other| other != *id && keeper.is_in_flight(other));
             entry.message.body() == message.body()
-                && match message.has_stored_id() {
-                    true => {
+                && match (entry.message.has_stored_id(), message.has_stored_id()) {
+                    (true, true) => {
                         entry.message.id() == message.id()
                             && (counts(&entry.message) != counts(message) || has_ended())
                     }
-                    false => {
+                    (false, false) => {
                         has_ended() && entry.message.fingerprint() == message.fingerprint() && !is_taken()
                     }
+                    // A copy has replaced the message since the call began. Only its body is sure to be the same.
+                    (false, true) => message.has_invented_id() && has_ended() && !is_taken(),
+                    (true, false) => false,
                 }
         };
         let mut alike = self.entries.iter_mut().map(|(_, entry)| entry).filter(|entry| entry.hash == *hash);

@@ -84,6 +84,11 @@ impl Message {
         !matches!(self.id_origin, IdOrigin::FirstDelivery | IdOrigin::Redelivery)
     }
 
+    /// Returns true for a copy that has stored the random id of one delivery of its original.
+    pub(crate) fn has_invented_id(&self) -> bool {
+        self.id_origin == IdOrigin::Invented
+    }
+
     /// Returns false if an earlier delivery with the same content must have been another message.
     pub(crate) fn may_be_redelivered(&self) -> bool {
         self.id_origin != IdOrigin::FirstDelivery

@@ -15,10 +15,10 @@ const GENERATION: usize = 100_000;
 const DELIVERY_COUNTS: [&str; 2] = ["x-acquired-count", "x-delivery-count"];
 
 impl Message {
-    /// Returns a hash that all deliveries of this message share. It is cheap, and other messages may share it, too.
+    /// Returns a hash that all deliveries and copies of this message share. It is cheap, and other messages may share it, too.
     pub(crate) fn quick_hash(&self) -> u64 {
         match self.body() {
-            _ if self.has_stored_id() => FxBuildHasher.hash_one(self.id()),
+            _ if self.has_stored_id() && !self.has_invented_id() => FxBuildHasher.hash_one(self.id()),
             body => FxBuildHasher.hash_one((body.len(), &body[..body.len().min(256)])),
         }
     }

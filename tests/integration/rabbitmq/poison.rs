@@ -1,5 +1,6 @@
 //! Poison messages in classic queues, which count no deliveries.
 
+use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use windlass::{Broker, Context, HandlerError, QueueConsumer};
 
 use crate::support::child::{Child, has_aborted};
 use crate::support::rabbit::{Node, QueueType, Raw};
-use crate::support::{Logs, bounded, crashes, log_to, until_some};
+use crate::support::{Logs, Proxy, bounded, crashes, log_to, until_some};
 use crate::{broker_with, until_ready};
 
 fn single_active_consumer() -> FieldTable {
@@ -153,4 +154,39 @@ async fn rolling_deploys_of_a_single_active_consumer_suspect_no_message() {
     }
     active.stop().await;
     assert_eq!(logs.count("may be killing"), 0, "{}", logs.text());
+}
+
+/// After many lost connections, a copy with a new id replaces the message.
+#[tokio::test]
+async fn the_copy_of_a_running_message_without_an_id_gets_no_second_worker() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let queue = "unnamed-copy";
+    let (node, broker) = broker_with(queue).await;
+    assert!(Raw::connect(&node.uri()).await.publish_with(queue, b"hang", BasicProperties::default()).await);
+    let proxy = Proxy::start(node.amqp_port());
+    let source = windlass::open(&node.uri_at(proxy.port())).await.unwrap().source(queue).await.unwrap();
+    let (started, mut starts) = mpsc::channel(100);
+    let consumer = QueueConsumer::with_codec(source, RawCodec, move |body: Bytes, _: Context| {
+        started.try_send(body.clone()).unwrap();
+        async move { if body == "hang" { pending().await } else { Ok::<_, HandlerError>(()) } }
+    });
+    let _consumer = consumer.max_concurrent(4).start().unwrap();
+    assert_eq!(bounded("the handler starts", starts.recv()).await.unwrap(), "hang");
+    for round in 0..60 {
+        // A cut between the copy and the ack would leave two messages.
+        if logs.count("move to the end of the queue") == 0 {
+            proxy.cut().await;
+        }
+        let healthy = round.to_string();
+        broker.publish(queue, healthy.clone()).await.unwrap();
+        loop {
+            let body = bounded("a later message starts", starts.recv()).await.unwrap();
+            assert_ne!(body, "hang", "a second worker in round {round}");
+            if body == healthy {
+                break;
+            }
+        }
+    }
+    assert_eq!(logs.count("move to the end of the queue"), 1, "{}", logs.text());
 }
