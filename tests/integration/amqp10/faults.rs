@@ -225,6 +225,7 @@ async fn an_unreadable_message_is_dead_lettered() {
 #[tokio::test]
 async fn a_handler_that_hangs_does_not_stop_its_source() {
     let node = Node::start(Options::new().config("consumer_timeout = 3000")).await;
+    node.check_timeouts_often().await;
     let broker = windlass::open(&url(&node.uri())).await.unwrap();
     broker.create_queue("hanging").await.unwrap();
     broker.publish("hanging", Message::new("{}").with_id("a")).await.unwrap();
@@ -436,6 +437,7 @@ async fn a_released_source_keeps_its_connection() {
 #[tokio::test]
 async fn a_dead_letter_after_the_time_limit_of_the_broker_is_not_copied() {
     let node = Node::start(Options::new().config("consumer_timeout = 3000")).await;
+    node.check_timeouts_often().await;
     let other = windlass::open(&node.uri()).await.unwrap();
     other.create_queue("late").await.unwrap();
     other.publish("late", "{}").await.unwrap();

@@ -22,7 +22,7 @@ use windlass::{Broker, ConsumerHandle, Context, HandlerError, QueueConsumer};
 
 use crate::sites::{Site, numbered, on_each_broker};
 use crate::support::rabbit::{Node, Options, Raw};
-use crate::support::{Logs, Proxy, bounded, log_to, receive, until, until_at_most, until_some};
+use crate::support::{Logs, bounded, log_to, receive, until, until_at_most, until_some};
 
 on_each_broker!(a_dropped_message_waits_longer_each_time, a_failure_that_is_not_retried_costs_one_call);
 
@@ -228,7 +228,7 @@ async fn outlast_the_consumer_timeout(scheme: &str) {
     static NODE: OnceCell<Node> = OnceCell::const_new();
     let start = async || {
         let node = Node::start(Options::new().config("consumer_timeout = 1000")).await;
-        node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 200)."]).await;
+        node.check_timeouts_often().await;
         node
     };
     let (node, logs) = (NODE.get_or_init(start).await, Logs::default());
@@ -264,29 +264,12 @@ async fn hang(node: &Node, scheme: &str, obeys: bool, logs: &Logs) {
             Err(HandlerError::failed("cancelled"))
         }
     };
-    let proxy = Proxy::start(node.amqp_port());
-    let remote = windlass::open(&node.uri_at(proxy.port()).replacen("amqp", scheme, 1)).await.unwrap();
-    let consumer = QueueConsumer::new(remote.source(queue).await.unwrap(), handle).max_concurrent(4);
+    let consumer = QueueConsumer::new(broker.source(queue).await.unwrap(), handle).max_concurrent(4);
     let consumer = consumer.drain_timeout(Duration::from_millis(100)).start().unwrap();
     let log = || Vec::from_iter(logs.text().lines().filter(|line| line.contains(queue))).join("\n");
     let is_cancelled = || tokens.lock().unwrap().first().is_some_and(CancellationToken::is_cancelled);
-    // Under load, RabbitMQ 4.3 can leave a delivery unacknowledged beyond its time limit. A cut ends it instead.
-    let cut_if_overdue = async || {
-        let before = consumer.stats();
-        let has_ended = async || (consumer.stats() != before || before.dead_lettered > 0).then_some(());
-        if until_at_most(Duration::from_secs(6), has_ended).await.is_none() {
-            proxy.cut().await;
-        }
-    };
     let wait = async |what: &str, is_done: &dyn Fn() -> bool| {
-        let done = until_at_most(Duration::from_secs(120), async || {
-            // The first cancellation must come from the broker.
-            if !is_done() && is_cancelled() {
-                cut_if_overdue().await;
-            }
-            is_done().then_some(())
-        })
-        .await;
+        let done = until_at_most(Duration::from_secs(120), async || is_done().then_some(())).await;
         assert!(done.is_some(), "{queue}: not in time: {what}; {:?}\n{}", consumer.stats(), log());
     };
 
@@ -294,11 +277,9 @@ async fn hang(node: &Node, scheme: &str, obeys: bool, logs: &Logs) {
     broker.publish_all(queue, numbered(50)).try_collect::<()>().await.unwrap();
     wait("the healthy messages run", &|| healthy.lock().unwrap().len() == 50).await;
     let dlq = format!("{queue}.dlq");
-    let letter = until_some("the message is dead-lettered", async || {
-        cut_if_overdue().await;
-        broker.browse(&dlq, 1).await.unwrap().pop()
-    })
-    .await;
+    let letter =
+        until_some("the message is dead-lettered", async || broker.browse(&dlq, 1).await.unwrap().pop())
+            .await;
     assert_eq!(letter.body(), r#""hang""#);
     assert_eq!(DeadLetter::of(&letter).unwrap().cause.code(), "too_many_deliveries", "{}", log());
     assert_eq!(overlaps.get(), 0, "{queue}: the message has had a second worker");

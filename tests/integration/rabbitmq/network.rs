@@ -331,7 +331,7 @@ async fn unsettled_deliveries_are_counted_without_a_frame_limit() {
 #[tokio::test]
 async fn an_ack_after_the_time_limit_of_the_broker_is_stale() {
     let node = breakable().await;
-    node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 500)."]).await;
+    node.check_timeouts_often().await;
     let broker = windlass::open(&node.uri()).await.unwrap();
     broker.create_queue("late").await.unwrap();
     broker.publish("late", Message::new("{}").with_id("a")).await.unwrap();
@@ -365,7 +365,7 @@ async fn a_silent_host_does_not_stop_publishing() {
 #[tokio::test]
 async fn a_retry_after_the_time_limit_of_the_broker_is_stale() {
     let node = breakable().await;
-    node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 500)."]).await;
+    node.check_timeouts_often().await;
     let broker = windlass::open(&node.uri()).await.unwrap();
     broker.create_queue("late-retry").await.unwrap();
     broker.publish("late-retry", "{}").await.unwrap();
@@ -393,7 +393,7 @@ async fn a_consumer_that_starts_too_late_keeps_no_message() {
 #[tokio::test]
 async fn a_late_retry_is_stale_while_other_messages_are_pushed() {
     let node = Node::start(Options::new().config("consumer_timeout = 5000")).await;
-    node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 500)."]).await;
+    node.check_timeouts_often().await;
     let broker = windlass::open(&node.uri()).await.unwrap();
     broker.create_queue("late-pushed").await.unwrap();
     for _ in 0..3 {

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 async fn impatient_node() -> Node {
     let node =
         Node::start(Options::new().config(format!("consumer_timeout = {}", TIMEOUT.as_millis()))).await;
-    node.ctl(&["eval", "application:set_env(rabbit, channel_tick_interval, 500)."]).await;
+    node.check_timeouts_often().await;
     node
 }
 

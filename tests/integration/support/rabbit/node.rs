@@ -272,6 +272,19 @@ impl Node {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// Lets the broker check `consumer_timeout` every 200 ms.
+    pub async fn check_timeouts_often(&self) {
+        // From 4.3 on, each quorum queue has a timer instead of the channel. The queue can lose it, and then nothing times out.
+        const ON_QUEUES: &str = "spawn(fun Check() ->
+            [catch ra:pipeline_command(amqqueue:get_pid(Queue), {timeout, evaluate_consumer_timeout})
+                || Queue <- rabbit_amqqueue:list(), amqqueue:get_type(Queue) == rabbit_quorum_queue],
+            timer:sleep(200),
+            Check()
+        end).";
+        const ON_CHANNELS: &str = "application:set_env(rabbit, channel_tick_interval, 200).";
+        self.ctl(&["eval", if self.series() < Series(4, 3) { ON_CHANNELS } else { ON_QUEUES }]).await;
+    }
+
     /// Writes the broker's list of quorum queues to the disk.
     ///
     /// The broker does so some time after a queue was created. If it is killed before, the queue and its confirmed
