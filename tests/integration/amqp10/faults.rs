@@ -104,6 +104,7 @@ async fn a_memory_alarm_blocks_publishing_and_not_consuming() {
 }
 
 #[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
 async fn a_frozen_broker_ends_every_call() {
     let node = Node::start(Options::new()).await;
     let broker = windlass::open(&url(&node.uri())).await.unwrap();

@@ -40,6 +40,7 @@ async fn work(source: Arc<dyn MessageSource>, ledger: Arc<Mutex<Received>>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; see `tests/run long`"]
 async fn no_retry_is_lost_when_the_node_is_killed() {
     let count = size(1_000) as usize;
     let kills = if count < 20_000 { 1 } else { 5 };

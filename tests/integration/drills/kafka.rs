@@ -38,7 +38,7 @@ drills! {
     long quota "a quota limits the bytes per second" => run("", throttle);
     long emptied "an operator empties the queue" => run("", empty);
     long recreated "the queue is deleted and created again" => run("", recreate);
-    short added_partitions "an operator adds partitions" => run("", add_partitions);
+    long added_partitions "an operator adds partitions" => run("", add_partitions);
     long crashed_peer "another process of the group crashes" => run_or_be_child(crash_peer);
     long crashed_process "the process crashes and restarts" => run_or_be_child(crash_process);
     long quiet_offsets "the service is idle for longer than offsets are kept, and restarts" => run(SHORT_RETENTION, stay_quiet);

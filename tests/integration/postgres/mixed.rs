@@ -28,6 +28,7 @@ mixed_tests! {
     slow a_thousand_failing_messages_do_not_hold_up_a_healthy_one: "slow, and retries do not come before unread messages on this broker";
     slow a_few_failing_messages_do_not_hold_up_later_ones: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
     slow a_hundred_failing_messages_do_not_hold_up_a_backlog: "checks the scheduler, which runs on SQLite and RabbitMQ by default";
+    slow a_busy_key_keeps_its_order_behind_a_slow_handler: "slow; see `tests/run long`";
     slow a_busy_key_keeps_its_order_across_a_pause: "slow; see `tests/run long`";
     slow large_messages_after_small_ones_are_handled_once: "slow; see `tests/run long`";
 }
