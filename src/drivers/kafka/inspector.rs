@@ -241,9 +241,9 @@ impl<'a> Inspector<'a> {
             let replies = send(client, &topic.group, all, patience).and_then(|replies| {
                 replies.into_iter().map(|(commit, result)| result.map(|()| commit)).collect()
             });
-            // A client never forgets a coordinator that is up.
+            // A client never forgets a coordinator that is up, even if it has moved or is silent.
             let code = replies.as_ref().err().and_then(KafkaError::rdkafka_error_code);
-            if code == Some(Code::NotCoordinator) {
+            if matches!(code, Some(Code::NotCoordinator | Code::OperationTimedOut)) {
                 client.discard();
             }
             replies

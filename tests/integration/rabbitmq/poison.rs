@@ -1,4 +1,4 @@
-//! Poison messages in classic queues, which count no deliveries.
+//! Poison messages, and the copies that count crashes in a classic queue or reset the count in a quorum queue.
 
 use std::future::pending;
 use std::time::Duration;
