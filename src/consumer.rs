@@ -36,6 +36,7 @@ pub(crate) mod probe;
 mod progress;
 mod release;
 mod reporter;
+mod reserver;
 mod retry_policy;
 mod running;
 mod scheduler;
@@ -82,7 +83,7 @@ use self::decision::erase;
 use self::keys::KeyOf;
 use self::scheduler::RateLimit;
 use self::settings::Settings;
-use crate::broker::Broker;
+use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Decoder, Handler, HandlerError};
@@ -203,9 +204,18 @@ impl<H, T: 'static> QueueConsumer<H, T> {
 
     /// Starts at most `calls` calls of the handler in each `period`, evenly spaced. Default: no limit.
     ///
-    /// Retries count, too. The limit [holds per process](crate::guide::limits).
+    /// Retries count, too. The limit holds per consumer, unlike a [`shared_limit`](Self::shared_limit).
     pub fn rate_limit(mut self, calls: u32, period: Duration) -> Self {
         self.settings.rate_limit = Some(RateLimit { calls, period });
+        self
+    }
+
+    /// Counts each call of the handler toward a limit that [all its users share](crate::guide::limits#share-a-rate-limit).
+    ///
+    /// While the store of the limit is away, no call starts, and the consumer reports a stall. A
+    /// [`rate_limit`](Self::rate_limit) applies in addition.
+    pub fn shared_limit(mut self, limit: SharedLimit) -> Self {
+        self.settings.shared_limits.push(limit);
         self
     }
 
@@ -309,7 +319,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     ///
     /// A message that waits for its key occupies no worker. The consumer reads past it, up to
     /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#keys), unless
-    /// you add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other.
+    /// you add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other, and
+    /// warn when they notice each other. A [keyed queue](crate::guide::keyed_queues) keeps the order across processes.
     pub fn ordered_by<K: Into<String>>(
         mut self,
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
@@ -318,11 +329,14 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self
     }
 
-    /// Like [`ordered_by`](Self::ordered_by), for a queue in which it is normal that no message has a key.
-    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
-    pub(crate) fn ordered_by_optional(mut self, key: fn(&Message) -> Option<String>) -> Self {
-        self.settings.ordered_by = Some(KeyOf::optional(key));
-        self
+    /// Keeps the order of each [key](Message::with_key), also through retries, where the broker leaves that to the consumer.
+    ///
+    /// Kafka needs this line, and so does a single active consumer on RabbitMQ. There, it is [`ordered_by`](Self::ordered_by)
+    /// with [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::keyed_queues) with a limit of
+    /// 1, it leaves the order and the retries to the broker, so one program runs on all of them.
+    pub fn ordered_by_key(mut self) -> Self {
+        self.settings.ordered_by = Some(KeyOf::own_key(Arc::clone(&self.settings.source)));
+        self.retry_in_place()
     }
 
     /// Dead-letters no message for its number of unsettled deliveries. A message that may kill the process still runs alone.
@@ -392,6 +406,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// - `max_concurrent` is 0 or over 65,536.
     /// - `max_per_key`, `timeout`, a part of `rate_limit` or a delay of the retry policy is 0.
     /// - `max_per_key` is set twice, or together with `ordered_by`.
+    /// - `shared_limit` is set twice.
     /// - `retry_in_place` is set without keys.
     /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
     /// - The source declares a lease, but lacks [`extend`](MessageSource::extend).

@@ -289,6 +289,16 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
         self
     }
 
+    /// Creates a [keyed queue](crate::guide::keyed_queues) for each run. A service that calls `create_keyed_queue` does not
+    /// need this.
+    ///
+    /// With a limit of 1, no message overtakes an earlier one of its key. A message can still be repeated, and a frozen
+    /// instance can still finish its call late.
+    pub fn keyed_queue(mut self, name: impl Into<String>, max_per_key: usize) -> Self {
+        self.options.keyed.push((name.into(), max_per_key.max(1).try_into().unwrap_or(u32::MAX)));
+        self
+    }
+
     /// Sets the number of runs with random faults. Default: 100. The environment variable `WINDLASS_CRASH_SEEDS` overrides it.
     ///
     /// Even with 0, each fault happens alone.

@@ -31,6 +31,7 @@ mod holds;
     feature = "sqs"
 ))]
 pub mod json;
+mod keys;
 mod lease;
 mod look;
 mod looks;
@@ -62,7 +63,7 @@ use crate::clock::Clock;
 use crate::error::{Chain, Result};
 use crate::message::Message;
 use crate::source::{
-    Capabilities, Delivery, EngineState, Health, Internals, MessageSource, Nack, Prefetch, Receipt,
+    Capabilities, Delivery, EngineState, Health, Internals, KeyFacts, MessageSource, Nack, Prefetch, Receipt,
     Settlement,
 };
 
@@ -133,6 +134,7 @@ impl<D: Driver> MessageSource for Engine<D> {
             lease_changes: &self.0.lease.changes,
             state: &*self.0,
             streams: &self.0.streams,
+            keys: &self.0.keys,
             is_wrapped: &self.0.wrapper.exists,
         })
     }
@@ -184,6 +186,10 @@ impl<D: Driver> EngineState for Shared<D> {
     fn watch_crashes(&self) {
         self.with(|state| state.crashes.is_wanted = true);
         self.driver.watch_crashes();
+    }
+
+    fn key_facts(&self) -> KeyFacts {
+        self.driver.key_facts()
     }
 
     fn has_order(&self) -> bool {

@@ -8,6 +8,7 @@ mod crashes;
 pub(crate) mod field;
 mod headers;
 mod id;
+mod key;
 mod recent;
 mod returns;
 mod route;
@@ -80,6 +81,8 @@ struct Content {
     is_copy: bool,
     /// True if an operator has changed that copy.
     is_edited: bool,
+    /// See [`Message::grouped_by_key`].
+    is_grouped_by_key: bool,
     last_error: Option<Box<str>>,
 }
 
@@ -124,6 +127,7 @@ impl Message {
             first_hash: None,
             is_copy: false,
             is_edited: false,
+            is_grouped_by_key: false,
             last_error: None,
         };
         Self {

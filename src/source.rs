@@ -13,6 +13,7 @@ mod drop_guard;
 mod foreign_failure;
 mod internals;
 mod keeper;
+mod keys;
 mod options;
 mod prefetch;
 mod receipt;
@@ -37,8 +38,9 @@ pub use crate::renamed::NackReason;
 pub(crate) use background::BackgroundKeeper;
 pub(crate) use custom::adapt;
 pub(crate) use drop_guard::DropGuard;
-pub(crate) use internals::{BeforeClose, Blockage, EngineState, Internals, Streams, innermost};
+pub(crate) use internals::{BeforeClose, Blockage, EngineState, Internals, Streams, innermost, key_facts};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
+pub(crate) use keys::{KeyFacts, KeySignals, LastKeyFacts};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
 use self::defaults::Method;

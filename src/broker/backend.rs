@@ -18,7 +18,7 @@ pub(crate) const MAX_UNCONFIRMED: usize = 4_096;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueStats {
-    /// Messages that wait for a consumer.
+    /// Messages that wait for a consumer, or for their key.
     pub ready: u64,
     /// Messages that wait for a retry, or were published with a delay, if the broker reports them.
     pub delayed: Option<u64>,

@@ -1,8 +1,10 @@
 //! The methods that only built-in backends have. [`Backend`](super::Backend) is released, so it gains none.
 
+use std::time::Duration;
+
 use futures::future::BoxFuture;
 
-use super::{Change, Hold, Key, LiveFacts, Migration, Survey};
+use super::{Change, Grant, Hold, Key, LiveFacts, Migration, Reservation, Survey};
 use crate::error::Result;
 use crate::source::SourceOptions;
 
@@ -13,7 +15,15 @@ pub struct Builtin<'a>(pub(crate) &'a dyn PrivateMethods);
 /// The methods of `BuiltinBackend` with the same names describe these.
 pub(crate) trait PrivateMethods: Sync {
     fn live_facts(&self) -> LiveFacts;
-    fn migrate(&self) -> BoxFuture<'_, Result<Option<Migration>>>;
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>>;
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>>;
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>>;
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>>;
+    fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>>;
     fn ping(&self) -> BoxFuture<'_, Result<()>>;
     fn survey<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<Survey>>;
     fn empty<'a>(&'a self, queue: &'a str, options: &'a SourceOptions) -> BoxFuture<'a, Result<()>>;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Broker, PrivateMethods, QueueStats};
+use super::{Broker, KeyCounts, PrivateMethods, QueueStats};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::SourceOptions;
 
@@ -106,11 +106,13 @@ pub(crate) struct Survey {
     /// The age of the oldest unfinished message that [`age_of_oldest`](super::Backend::age_of_oldest) leaves out.
     pub(crate) oldest_other: Option<Duration>,
     pub(crate) remark: Option<Remark>,
+    /// `None` for a plain queue.
+    pub(crate) keys: Option<KeyCounts>,
 }
 
 impl From<QueueStats> for Survey {
     fn from(stats: QueueStats) -> Self {
-        Self { stats, presence: Presence::Unknown, oldest_other: None, remark: None }
+        Self { stats, presence: Presence::Unknown, oldest_other: None, remark: None, keys: None }
     }
 }
 

@@ -1,7 +1,11 @@
 //! Updates the schema of a broker that keeps its queues in tables.
 
+use std::time::Duration;
+
 use super::Broker;
 use crate::error::Result;
+
+const LOCK_WAIT: Duration = Duration::from_secs(2);
 
 /// The result of [`Broker::migrate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +16,10 @@ pub struct Migration {
     pub from: u32,
     /// The version after the call. It equals [`from`](Self::from) if the schema was up to date.
     pub to: u32,
+    /// True if the call has changed the schema. SQLite keeps its version, so that earlier releases still open the file.
+    pub has_changed: bool,
+    /// A sentence for each step that is left to you, such as adding the new tables to a publication.
+    pub remaining_steps: Vec<String>,
 }
 
 impl Broker {
@@ -23,10 +31,21 @@ impl Broker {
     /// # Errors
     ///
     /// `Refused` if the user does not own the schema. A [transient](crate::Error::is_transient) error if other
-    /// transactions keep the tables locked. Nothing has changed then, so call it again.
+    /// transactions keep the tables locked. Then call it again, or [wait longer](Self::migrate_with_lock_wait).
     pub async fn migrate(&self) -> Result<Option<Migration>> {
+        self.migrate_with_lock_wait(LOCK_WAIT).await
+    }
+
+    /// Like [`migrate`](Self::migrate), with another limit than 2 s for the wait for open transactions.
+    ///
+    /// On PostgreSQL, publishers and consumers can be held up for this long. SQLite always waits for at least 30 s.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`migrate`](Self::migrate).
+    pub async fn migrate_with_lock_wait(&self, lock_wait: Duration) -> Result<Option<Migration>> {
         match self.builtin("migrate")? {
-            Some(backend) => backend.migrate().await,
+            Some(backend) => backend.migrate(lock_wait).await,
             None => Ok(None),
         }
     }

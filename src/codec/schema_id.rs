@@ -12,7 +12,7 @@ pub(super) const VALUE_HEADER: &str = "__value_schema_id";
 pub(super) const KEY_HEADER: &str = "__key_schema_id";
 
 /// The header with the key of a Kafka record.
-pub(super) const KEY: &str = "windlass-key";
+pub(super) const KEY: &str = Message::KEY;
 
 /// The header of a batch from Spring AMQP. Its body starts with a length, which looks like an id.
 pub(super) const SPRING_BATCH: &str = "springBatchFormat";

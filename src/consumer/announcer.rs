@@ -143,6 +143,7 @@ impl Announcer {
                     | StallReason::Requeued
                     | StallReason::Source
                     | StallReason::Blocked
+                    | StallReason::SharedLimit
             );
             if has_own_lines && matches!(progress, Progress::Idle | Progress::Working) {
                 let reason = reason.name();

@@ -17,7 +17,7 @@ use super::retry_policy::RetryPolicy;
 use super::scheduler::RateLimit;
 use super::settings::Settings;
 use super::status::ShutdownReport;
-use crate::broker::Broker;
+use crate::broker::{Broker, SharedLimit};
 use crate::codec::Codec;
 use crate::error::Result;
 use crate::handler::{BatchHandler, CircuitBreaker, Decoder, HandlerError};
@@ -118,6 +118,12 @@ impl<H, T: 'static> BatchConsumer<H, T> {
         self
     }
 
+    /// Like [`QueueConsumer::shared_limit`](super::QueueConsumer::shared_limit). A batch is one call.
+    pub fn shared_limit(mut self, limit: SharedLimit) -> Self {
+        self.settings.shared_limits.push(limit);
+        self
+    }
+
     /// Like [`QueueConsumer::max_per_key`](super::QueueConsumer::max_per_key). It counts the messages in all running
     /// batches.
     pub fn max_per_key<K: Into<String>>(
@@ -137,6 +143,12 @@ impl<H, T: 'static> BatchConsumer<H, T> {
     ) -> Self {
         self.settings.ordered_by = Some(KeyOf::new(key));
         self
+    }
+
+    /// Like [`QueueConsumer::ordered_by_key`](super::QueueConsumer::ordered_by_key).
+    pub fn ordered_by_key(mut self) -> Self {
+        self.settings.ordered_by = Some(KeyOf::own_key(Arc::clone(&self.settings.source)));
+        self.retry_in_place()
     }
 
     /// Like [`QueueConsumer::ordered_by_payload`](super::QueueConsumer::ordered_by_payload).

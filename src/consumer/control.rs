@@ -45,6 +45,8 @@ pub(super) struct Control {
     pub(super) retry_policy: RetryPolicy,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) breakers: Vec<CircuitBreaker>,
+    /// For a consumer of batches: true while the broker has only messages that wait for their keys.
+    pub(super) blocking_keys: Option<watch::Receiver<bool>>,
     /// The parent of all tokens in contexts. Cancelled when a shutdown takes too long.
     pub(super) shutdown: CancellationToken,
     /// Drops the handlers that still run after that.
@@ -101,6 +103,8 @@ pub(super) struct View {
     pub(super) prime_suspect: Option<Suspicion>,
     /// True if this consumer waits for another one, and holds no message.
     pub(super) stands_by: bool,
+    /// True if a call waits for a slot of the shared limit, and none is reserved for it.
+    pub(super) lacks_permits: bool,
 }
 
 /// Returns the limits for the source of a consumer.
@@ -138,6 +142,7 @@ impl Control {
             route_changes: 0,
             prime_suspect: None,
             stands_by: false,
+            lacks_permits: false,
         };
         let clock = source.clock();
         let state = State {
@@ -154,7 +159,9 @@ impl Control {
             failure: None,
             view,
         };
+        let engine = innermost(&*source).internals().filter(|_| rules.batch_size > 1);
         Arc::new(Self {
+            blocking_keys: engine.map(|engine| engine.keys.are_blocking.subscribe()),
             queue: source.queue_name().into(),
             capabilities: source.capabilities(),
             system: source.system(),
@@ -194,6 +201,9 @@ impl Control {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
         state.scheduler.observe(self.is_ready(), self.circuit_opens_until());
+        if let Some(blocking_keys) = &self.blocking_keys {
+            state.scheduler.observe_keys(*blocking_keys.borrow());
+        }
         (change(&mut state, now), self.follow_change(state, now))
     }
 
@@ -226,6 +236,7 @@ impl Control {
             route_changes: scheduler.route_changes(),
             prime_suspect: scheduler.prime_suspect(now),
             stands_by: scheduler.stands_by(),
+            lacks_permits: scheduler.missing_permits(now) > 0,
         };
         let has_changed = replace(view, next) != next;
 

@@ -13,6 +13,7 @@ use super::probe::Probe;
 use crate::error::panic_text;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
+use crate::source::{MessageSource, innermost, key_facts};
 
 /// The number of first messages without a key after which the function is probably wrong.
 const KEYLESS_WARNING: u32 = 10;
@@ -86,10 +87,13 @@ impl KeyOf {
         Self::Message { function, keyless: AtomicU32::new(0) }
     }
 
-    /// Leaves out the warning about messages without keys, for a function that the program has not chosen.
-    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
-    pub(super) fn optional(key: fn(&Message) -> Option<String>) -> Self {
-        let function = Box::new(move |message: &Message| key(message).map(hash));
+    /// Uses the keys of a keyed queue, except while the broker itself keeps their order. A conversion can change that at any
+    /// time. Messages without a key are normal here, so they cause no warning.
+    pub(super) fn own_key(source: Arc<dyn MessageSource>) -> Self {
+        let function = Box::new(move |message: &Message| match key_facts(&*source).keeps_order() {
+            true => None,
+            false => message.key_in_queue().map(hash),
+        });
         Self::Message { function, keyless: AtomicU32::new(KEYLESS_WARNING) }
     }
 
@@ -122,6 +126,21 @@ impl KeyOf {
                 None
             }
         }
+    }
+}
+
+/// Warns once if another process undoes the order that this consumer keeps.
+pub(super) fn warn_about_rivals(source: &dyn MessageSource) {
+    let Some(engine) = innermost(source).internals() else { return };
+    if engine.keys.has_rivals.load(Ordering::Relaxed)
+        && !engine.state.key_facts().keeps_order()
+        && engine.keys.watches_rivals.swap(false, Ordering::Relaxed)
+    {
+        tracing::warn!(
+            queue = source.queue_name(),
+            "another process holds or has held messages of this queue, so later messages of their keys can overtake them; \
+             for an order across processes, use a keyed queue with a limit of 1 (see the guide `keyed_queues`)"
+        );
     }
 }
 

@@ -57,6 +57,8 @@ pub enum StallReason {
     Source,
     /// A [check of the source](crate::guide::connecting#changes-on-the-server) has found that it cannot get messages.
     Blocked,
+    /// The store of the [shared limit](super::QueueConsumer::shared_limit) fails, or does not answer.
+    SharedLimit,
 }
 
 impl StallReason {
@@ -74,6 +76,7 @@ impl StallReason {
             Self::Requeued => "requeued",
             Self::Source => "source",
             Self::Blocked => "blocked",
+            Self::SharedLimit => "shared_limit",
         }
     }
 
@@ -90,6 +93,7 @@ impl StallReason {
             Self::Requeued => "messages return to the queue again and again",
             Self::Source => "the source fails or does not answer",
             Self::Blocked => "the source cannot get messages",
+            Self::SharedLimit => "the store of the shared limit fails or does not answer",
         }
     }
 }

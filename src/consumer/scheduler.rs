@@ -36,6 +36,7 @@ use super::in_flight::{InFlight, Turn};
 use super::outage::Outage;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
+use crate::broker::Permits;
 use crate::clock::{after, earliest};
 use crate::source::crashes::Suspicion;
 
@@ -98,6 +99,10 @@ pub(super) struct Scheduler {
     gate: Gate,
     routes: RouteOutages,
     rate: Option<Rate>,
+    /// The slots of the shared limit.
+    pub(super) permits: Option<Permits>,
+    /// True while the broker has only messages that wait for their keys.
+    are_keys_blocking: bool,
     backlog: Backlog,
     release: Release,
     isolator: Isolator,
@@ -113,6 +118,10 @@ pub(super) struct Scheduler {
     started: usize,
     started_bytes: usize,
     settling: usize,
+}
+
+fn has_key(in_flight: &InFlight) -> bool {
+    in_flight.message.key().is_some()
 }
 
 /// Answers questions.
@@ -133,15 +142,55 @@ impl Scheduler {
     }
 
     /// Returns the number of messages in the call that may start now.
+    fn startable(&self, now: Instant) -> usize {
+        if self.has_permit(now) || self.postpones_next() { self.next_call(now) } else { 0 }
+    }
+
+    fn has_permit(&self, now: Instant) -> bool {
+        self.permits.as_ref().is_none_or(|permits| permits.allows_start(now))
+    }
+
+    /// Returns the number of slots to reserve. Only calls that wait for nothing else count, because an unused slot is lost
+    /// to all processes.
+    pub(super) fn missing_permits(&self, now: Instant) -> usize {
+        let Some(permits) = &self.permits else { return 0 };
+        let calls = match self.admission(now) {
+            Admission::None => 0,
+            _ if self.next_start(now).is_some() || self.postpones_next() => 0,
+            _ if self.next_call(now) == 0 => usize::from(self.is_turn_due(now)),
+            Admission::All
+                if self.rate.is_none() && !self.isolator.is_isolating() && !self.has_failing_route() =>
+            {
+                (self.backlog.ready() / self.rules.batch_size).clamp(1, self.free())
+            }
+            Admission::All | Admission::One => 1,
+        };
+        permits.missing(calls, now)
+    }
+
+    /// Returns true if a held message of a failing route waits only for a rate limit.
+    fn is_turn_due(&self, now: Instant) -> bool {
+        let mut unsuspected =
+            self.routes.failing().iter().filter(|route| !self.routes.suspected().contains(route));
+        unsuspected.any(|route| self.backlog.held(*route) > 0)
+            || self.next_turn().is_some_and(|(at, _)| at <= now)
+    }
+
+    fn has_rate_limit(&self) -> bool {
+        self.rate.is_some() || self.permits.is_some()
+    }
+
+    /// Returns the number of messages in the call that may start as soon as the shared limit allows.
     ///
     /// Nothing starts without a free worker, an open gate and the consent of the rate limit. A trial has one message, and
     /// messages that have failed before go in small batches. Otherwise, a full batch starts at once. An incomplete one
-    /// starts when its wait is over, or earlier if it cannot grow because the backlog is full.
+    /// starts when its wait is over, or earlier if it cannot grow because the backlog is full, or because the broker holds
+    /// back the other messages for their keys.
     ///
     /// For example, batches have 100 messages and wait for 100 ms. With 250 ready messages, the answers are 100, 100 and
     /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
     /// then while settlements run: each frees a key, whose next message can join the batch.
-    fn startable(&self, now: Instant) -> usize {
+    fn next_call(&self, now: Instant) -> usize {
         let (ready, size) = (self.backlog.ready(), self.rules.batch_size);
         if ready == 0 || self.next_start(now).is_some() && !self.postpones_next() {
             return 0;
@@ -153,6 +202,9 @@ impl Scheduler {
             _ if self.isolator.is_isolating() => 1,
             (Admission::All, Some(small)) => small,
             _ if ready >= size => size,
+            _ if self.are_keys_blocking && self.settling == 0 && self.backlog.peek().is_some_and(has_key) => {
+                ready
+            }
             _ if is_settled() && (self.cannot_grow() || self.batch_due(now).is_none()) => ready,
             _ => 0,
         }
@@ -196,6 +248,8 @@ impl Scheduler {
         // A batch needs time to fill, and the next healthy message can be far behind those of a failing route.
         let early = usize::from(size > 1 || self.has_failing_route());
         let calls = rate.map_or(calls, |rate| rate.starts_within(LOOKAHEAD, now).max(early).min(calls));
+        let permits = self.permits.as_ref().filter(|_| self.rules.order == Order::None);
+        let calls = permits.map_or(calls, |permits| permits.capacity().min(calls));
         // If these messages can start, a worker is about to take them.
         let gathered = if self.may_start(now) { 0 } else { self.backlog.ready() };
         (calls * size).saturating_sub(gathered).min(self.room())
@@ -233,7 +287,7 @@ impl Scheduler {
 
     /// Returns true if a call that has just started counts toward a rate limit.
     pub(super) fn is_rate_limited(&self, batch: &[Box<InFlight>]) -> bool {
-        self.rate.is_some()
+        self.has_rate_limit()
             && batch.first().is_some_and(|first| !matches!(first.place.turn, Turn::Refused(_)))
     }
 
@@ -294,7 +348,7 @@ impl Scheduler {
 
     /// Returns true if the messages of some route take turns.
     fn has_failing_route(&self) -> bool {
-        !self.routes.suspected().is_empty() || self.rate.is_some() && !self.routes.failing().is_empty()
+        !self.routes.suspected().is_empty() || self.has_rate_limit() && !self.routes.failing().is_empty()
     }
 
     /// Returns false if the consumer only waits for the next message.
@@ -311,6 +365,7 @@ impl Scheduler {
             self.isolator.is_isolating().then_some(StallReason::SuspectMessage),
             self.gate.trial_reason(),
             self.next_start(now).map(|_| StallReason::RateLimit),
+            (!self.has_permit(now) && self.next_call(now) > 0).then_some(StallReason::RateLimit),
             self.backlog.holds_any().then_some(StallReason::SuspectedOutage),
             (self.backlog.ready() == 0
                 && (is_full || self.backlog.behind_keys() > 0 || self.backlog.has_any_key()))
@@ -381,6 +436,7 @@ impl Scheduler {
             self.sharing.deadline(),
             start,
             receive,
+            self.permits.as_ref().and_then(|permits| permits.next_start(now)),
             self.batch_due(now),
         ];
         times.into_iter().fold(None, earliest)
@@ -400,6 +456,8 @@ impl Scheduler {
             gate: Gate::new(outage),
             routes: RouteOutages::new(routes),
             rate: None,
+            permits: None,
+            are_keys_blocking: false,
             backlog: Backlog::new(rules.per_key),
             release: Release::Idle,
             isolator: Isolator::default(),
@@ -440,6 +498,10 @@ impl Scheduler {
         self.gate.observe(is_ready, circuit);
     }
 
+    pub(super) fn observe_keys(&mut self, are_blocking: bool) {
+        self.are_keys_blocking = are_blocking;
+    }
+
     /// Returns the next step of a free worker. For a start, moves the messages into its empty `batch`.
     pub(super) fn next(&mut self, batch: &mut Vec<Box<InFlight>>, for_all: bool, now: Instant) -> Step {
         self.take_turns(now);
@@ -454,6 +516,7 @@ impl Scheduler {
             } else {
                 self.routes.start(first.route, now);
                 self.rate.iter_mut().for_each(|rate| rate.start(now));
+                self.permits.iter_mut().for_each(|permits| permits.start(now));
             }
             self.running += 1;
             self.started += batch.len();
@@ -512,6 +575,9 @@ impl Scheduler {
 
     /// Records that a call has begun. If it has not reached the handler, it does not count toward the rate limit.
     pub(super) fn confirm_start(&mut self, start: Instant, is_called: bool, now: Instant) {
+        if let Some(permits) = self.permits.as_mut().filter(|_| !is_called) {
+            permits.refund(start);
+        }
         match &mut self.rate {
             Some(rate) if is_called => rate.confirm(start, now),
             Some(rate) => rate.refund(start),
@@ -558,8 +624,10 @@ impl Scheduler {
         if !self.has_failing_route() && !self.backlog.holds_any() {
             return;
         }
-        let Self { rules, routes, backlog, rate, isolator, .. } = self;
-        let mut turns = Turns { rules, routes, backlog, rate: rate.as_ref() };
+        let has_rate_limit = self.has_rate_limit();
+        let rate_allows_call = self.next_start(now).is_none() && self.has_permit(now);
+        let Self { rules, routes, backlog, isolator, .. } = self;
+        let mut turns = Turns { rules, routes, backlog, has_rate_limit, rate_allows_call };
         turns.hold(now);
         if !isolator.is_isolating() {
             turns.grant(now);

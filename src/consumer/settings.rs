@@ -1,6 +1,7 @@
 //! The settings that all kinds of consumers have, their checks, and the start.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -21,6 +22,7 @@ use super::reporter::Reporter;
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
 use super::supervisor;
+use crate::broker::SharedLimit;
 use crate::clock::tracked;
 use crate::error::Result;
 use crate::handler::{CircuitBreaker, Observer, Routes};
@@ -50,6 +52,8 @@ pub(super) struct Settings {
     pub(super) on_event: Vec<Observer<ConsumerEvent>>,
     pub(super) max_concurrent: usize,
     pub(super) rate_limit: Option<RateLimit>,
+    /// All calls of `shared_limit`, of which only one is valid.
+    pub(super) shared_limits: Vec<SharedLimit>,
     pub(super) timeout: Option<Duration>,
     pub(super) batch_size: usize,
     pub(super) batch_wait: Duration,
@@ -84,6 +88,7 @@ impl Settings {
             on_event: Vec::new(),
             max_concurrent: 1,
             rate_limit: None,
+            shared_limits: Vec::new(),
             timeout: None,
             batch_size: 1,
             batch_wait: Duration::ZERO,
@@ -108,6 +113,12 @@ impl Settings {
             engine.state.watch_crashes();
         }
         let mut rules = self.rules();
+        if let Some(engine) = innermost(&*self.source).internals() {
+            engine
+                .keys
+                .watches_rivals
+                .store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
+        }
         let takes_limits = self.source.set_prefetch(prefetch(rules));
         warn_about_source(&*self.source, rules.order != Order::None && !takes_limits);
         if !takes_limits {
@@ -117,7 +128,11 @@ impl Settings {
         let names = (self.handler_name, self.routes);
         let control =
             Control::new(self.source, names, rules, self.retry_policy, self.readiness, self.breakers);
-        control.update(|state, _| state.scheduler.set_rate_limit(self.rate_limit));
+        let shared_limit = self.shared_limits.pop();
+        control.update(|state, _| {
+            state.scheduler.set_rate_limit(self.rate_limit);
+            state.scheduler.permits = shared_limit.as_ref().map(SharedLimit::permits);
+        });
         let (queue, retries) = (&*control.queue, control.retry_policy.retries());
         tracing::info!(
             target: LOG, queue, system = control.source.system(), handler = &*control.handler_name,
@@ -137,7 +152,8 @@ impl Settings {
             on_result: self.on_result,
         };
         let reporter = Reporter { control: Arc::clone(&control), on_event: self.on_event };
-        tokio::spawn(tracked(&*control.clock, supervisor::run(caller, key_of, reporter, self.drain_timeout)));
+        let supervisor = supervisor::run(caller, key_of, shared_limit, reporter, self.drain_timeout);
+        tokio::spawn(tracked(&*control.clock, supervisor));
         Ok(ConsumerHandle::new(control))
     }
 
@@ -157,6 +173,9 @@ impl Settings {
             "`timeout` is 0, so each call would fail; use at least 1 ms".to_owned()
         } else if self.retries_in_place && self.keys() == 0 {
             "`retry_in_place` has no keys to keep in order; add `ordered_by`".to_owned()
+        } else if self.shared_limits.len() > 1 {
+            "a consumer has only one `shared_limit`; wait for the others in the handler, with `acquire`"
+                .to_owned()
         } else if self.keys() > 1 {
             "a consumer has only one key; use either `ordered_by` or one `max_per_key`".to_owned()
         } else if self.per_key.iter().any(|(max, _)| *max == 0) {

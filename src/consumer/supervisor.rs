@@ -5,11 +5,10 @@
 
 use std::future::pending;
 use std::mem::replace;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::{select, select_all};
+use futures::future::select_all;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 
@@ -23,10 +22,12 @@ use super::neighbours;
 use super::progress::StallReason;
 use super::release;
 use super::reporter::Reporter;
+use super::reserver;
 use super::scheduler::Rules;
 use super::settler::Settler;
 use super::status::{ShutdownReport, Status};
 use super::worker::Workers;
+use crate::broker::SharedLimit;
 use crate::clock::{Clock, tracked};
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
 use crate::handler::CircuitBreaker;
@@ -39,6 +40,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 pub(super) fn run(
     caller: Caller,
     key_of: Option<KeyOf>,
+    shared_limit: Option<SharedLimit>,
     reporter: Reporter,
     drain_timeout: Duration,
 ) -> impl Future<Output = ()> {
@@ -57,7 +59,12 @@ pub(super) fn run(
         let workers = Arc::new(Workers { caller, key_of, settler: Settler { reporter, settling } });
         // In this order, no worker starts while another consumer runs a prime suspect.
         let running = async {
-            select(pin!(neighbours::run(control)), pin!(supervise(workers, &mut tasks))).await;
+            tokio::select! {
+                biased;
+                _ = neighbours::run(control) => {}
+                () = supervise(workers, &mut tasks) => {}
+                () = reserver::run(control, shared_limit) => {}
+            }
         };
         if let Err(panic) = catch_async("run consumer", running).await {
             control.fail(panic);
@@ -99,6 +106,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
     let mut blockage = innermost(&*control.source).internals().map(|source| source.blockage.subscribe());
     // The source may have found one while it opened.
     blockage.iter_mut().for_each(watch::Receiver::mark_changed);
+    let mut blocking_keys = control.blocking_keys.clone();
     loop {
         let (is_check_due, now) = control.update(|state, now| (state.watchdog.take_check(now), now));
         let view = control.read(|state| state.view);
@@ -136,6 +144,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             Some(ended) = tasks.sweeping.join_next() => control.fail(died("renew leases", ended)),
             () = changed(&mut ready) => {}
             () = changed(&mut blockage) => announcer.announce_progress(&control.progress(), control.clock.now()),
+            () = changed(&mut blocking_keys) => {}
             () = circuit_changed(&mut circuits) => {}
             () = reached(&*control.clock, view.deadline) => {}
         }

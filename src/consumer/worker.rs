@@ -58,7 +58,7 @@ use super::callee::each;
 use super::control::{Control, State};
 use super::decision;
 use super::in_flight::{InFlight, Place};
-use super::keys::KeyOf;
+use super::keys::{KeyOf, warn_about_rivals};
 use super::progress::StallReason;
 use super::scheduler::{CallResult, Order, Step};
 use super::settler::Settler;
@@ -238,6 +238,9 @@ impl Worker<'_> {
         }
         if let Some(key_of) = &self.shared.key_of {
             self.find_keys(key_of).await;
+            if self.batch.iter().any(|in_flight| in_flight.place.key.is_some()) {
+                warn_about_rivals(&*self.control.source);
+            }
         }
         Ok(())
     }

@@ -161,8 +161,10 @@ impl Link {
     fn admit(&self, fetched: &mut Vec<(Message, u64)>) -> Vec<(u64, Action)> {
         let state = &mut *self.world.lock();
         let mut late = Vec::new();
+        let keeps_order = self.world.memory.queue(&self.queue).max_per_key() == Some(1);
         for (mut message, token) in take(fetched) {
             let number = state.trace.number(&self.queue, &message);
+            state.trace.messages[number].runs_alone = keeps_order && message.key_in_queue().is_some();
             self.world.note_traffic(state);
             if let Some(delay) =
                 self.world.lateness(state, number).or_else(|| self.world.withhold(state, number))

@@ -11,17 +11,18 @@ const PARTNERS: usize = 4;
 pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<Vec<Fault>> {
     // A service that fails by itself may need all of its attempts, and a time limit or a failed publish would cost one.
     let may_time_out = trace.serial.is_empty() && trace.messages.iter().all(|seen| !seen.was_retried);
-    let is_unordered_input = |message, seen: &Seen| message < trace.given && !trace.has_order(&seen.queue);
+    let is_unordered_input =
+        |message, seen: &Seen| message < trace.given && !seen.runs_alone && !trace.has_order(&seen.queue);
     let kinds = [
         for_messages(trace, Fault::Duplicate, |_, _| true),
         for_messages(trace, Fault::LostAck, |_, _| true),
         trace.sites.iter().copied().map(Fault::Crash).collect(),
-        for_messages(trace, Fault::Concurrent, |_, _| has_second_instance),
+        for_messages(trace, Fault::Concurrent, |_, seen| has_second_instance && !seen.runs_alone),
         at_waits(trace, Fault::LeaseEnd, |_| true),
         for_messages(trace, Fault::Late, |message, seen| trace.may_be_late(message, &seen.queue)),
         if has_second_instance { interruptions(trace, Fault::Meanwhile) } else { Vec::new() },
         if has_second_instance { pairs(trace) } else { Vec::new() },
-        for_messages(trace, Fault::AdjacentDuplicate, |_, _| true),
+        for_messages(trace, Fault::AdjacentDuplicate, |_, seen| !seen.runs_alone),
         for_messages(trace, Fault::Early, is_unordered_input),
         for_messages(trace, Fault::DelayedDuplicate, |_, _| true),
         for_messages(trace, Fault::Returned, |_, seen| !seen.was_retried),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::engine::{Action, Driver};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::{Capabilities, Settlement};
+use crate::source::{Capabilities, KeyFacts, Settlement};
 
 /// Makes the calls of a driver, and may change, delay or fail them. The methods stand for those of [`Driver`].
 #[allow(missing_docs, clippy::missing_errors_doc)]
@@ -102,6 +102,14 @@ impl<D: Driver, I: Injector<D>> Driver for Faulty<D, I> {
 
     fn poll_interval(&self) -> Duration {
         self.driver.poll_interval()
+    }
+
+    fn key_facts(&self) -> KeyFacts {
+        self.driver.key_facts()
+    }
+
+    fn has_rivals(&self, held: usize) -> impl Future<Output = Result<bool>> + Send {
+        self.driver.has_rivals(held)
     }
 
     fn is_lost(&self, token: &D::Token) -> bool {

@@ -10,6 +10,8 @@ pub(super) struct Options {
     /// The messages of the test, each with its queue.
     pub(super) messages: Vec<(String, Message)>,
     pub(super) queues: Vec<String>,
+    /// The keyed queues, with their limits.
+    pub(super) keyed: Vec<(String, u32)>,
     /// The queues whose messages keep their order.
     pub(super) serial: BTreeSet<String>,
     pub(super) seeds: u64,
@@ -25,6 +27,7 @@ impl Default for Options {
         Self {
             messages: Vec::new(),
             queues: Vec::new(),
+            keyed: Vec::new(),
             serial: BTreeSet::new(),
             seeds: 100,
             replay: None,

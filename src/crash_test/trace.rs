@@ -39,6 +39,8 @@ pub(super) struct Seen {
     pub(super) id: String,
     /// The hash of the key of `ordered_by`.
     pub(super) key: Option<u64>,
+    /// True if the broker delivers only one message of its key at a time.
+    pub(super) runs_alone: bool,
     pub(super) calls: usize,
     /// The number of messages that were published with this id, and have not been fetched yet.
     pub(super) unfetched: usize,

@@ -109,6 +109,7 @@ impl World {
         let (mut trace, mut consumed) = (Trace::default(), BTreeSet::new());
         (trace.has_io, trace.serial) = (baseline.has_io, options.serial.clone());
         options.queues.iter().for_each(|queue| _ = memory.queue(queue));
+        options.keyed.iter().for_each(|(queue, limit)| memory.queue(queue).make_keyed(*limit));
         for (queue, message) in &options.messages {
             memory.queue(queue).publish(message.clone());
             trace.give(queue, message);

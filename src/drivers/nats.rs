@@ -13,6 +13,7 @@ mod durable;
 mod errors;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+mod gaps;
 mod handshake;
 mod line;
 mod login;

@@ -13,6 +13,8 @@ mod errors;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod head;
+mod keyed;
+mod limits;
 mod member;
 mod message;
 mod notifier;
@@ -50,7 +52,7 @@ use crate::precompiled::Precompiled;
 
 /// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](self#migrate) an older
 /// one. It can run again.
-pub const SCHEMA: &str = include_str!("postgres/schema.sql");
+pub const SCHEMA: &str = schema::script::WHOLE;
 
 /// As in libpq, only `@` ends the login.
 pub(crate) const DIALECT: Dialect =

@@ -11,6 +11,8 @@ mod fields;
 pub(crate) mod fuzz;
 mod group;
 mod idle;
+mod keyed;
+mod limits;
 mod message;
 mod names;
 mod publisher;

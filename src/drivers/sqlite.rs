@@ -1,6 +1,8 @@
 #![doc = include_str!("../guide/brokers/sqlite.md")]
 
 mod backend;
+mod keyed;
+mod limits;
 // The unit tests poll, as macOS and Windows do. Those in `tests/sqlite` use inotify.
 #[cfg_attr(any(test, not(target_os = "linux")), path = "sqlite/no_bell.rs")]
 mod bell;
@@ -42,7 +44,8 @@ use crate::handler::Context;
 
 const LOG: &str = "windlass::sqlite";
 
-/// The SQL script that creates the tables of windlass, for your own migrations. It can run again.
+/// The SQL script that creates the tables of windlass, for your own migrations. It can run again, and alters no table:
+/// [`Broker::migrate`](crate::Broker::migrate) adds the columns that an older file lacks.
 pub const SCHEMA: &str = include_str!("sqlite/schema.sql");
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `INSERT INTO windlass_ack VALUES (?)`.

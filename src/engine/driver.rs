@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use super::looks::Lookout;
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Prefetch, Settlement};
+use crate::source::{Capabilities, KeyFacts, Prefetch, Settlement};
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -187,6 +187,17 @@ pub trait Driver: Send + Sync + 'static {
     #[doc(hidden)]
     fn has_single_consumer(&self) -> bool {
         false
+    }
+
+    #[doc(hidden)]
+    fn key_facts(&self) -> KeyFacts {
+        KeyFacts::default()
+    }
+
+    /// Returns true if the broker shows that another source takes messages of the queue. This one holds at most `held`.
+    #[doc(hidden)]
+    fn has_rivals(&self, _held: usize) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(false) }
     }
 
     /// Notes that a consumer or a stream needs the number of crashes, even if counting them takes a copy.

@@ -50,6 +50,9 @@ impl<D: Driver> Shared<D> {
         let mut last = None;
         while let Some((plan, limits)) = self.next_plan(last) {
             last = Some(plan);
+            if matches!(plan, Plan::Fetch { .. }) && self.watches_rivals() {
+                Box::pin(self.check_rivals()).await;
+            }
             let leased_at = self.clock.now();
             let mut fetch = pin!(self.call("receive", || self.follow(plan, limits)));
             match (within(&*self.clock, CALL_LIMIT, fetch.as_mut()).await, plan) {
@@ -141,6 +144,7 @@ impl<D: Driver> Shared<D> {
         let has_room = self.with(|state| {
             state.parallel.end(requested, 0);
             self.note_fetched(state);
+            self.follow_keys(state, &[]);
             self.warn_if_blockage_is_hidden(state);
             // Waiting can reserve messages, as a long poll of SQS does.
             state.pace.measure_if_outdated(self.clock.now());
@@ -175,6 +179,7 @@ impl<D: Driver> Shared<D> {
         let (received_at, now) = (self.clock.wall(), self.clock.now());
         state.parallel.end(max, messages.len());
         self.note_fetched(state);
+        self.follow_keys(state, &messages);
         self.set_blockage(None);
         // A fetch of twice the size may take twice as long. Drivers may give up after 5 s.
         if now.saturating_duration_since(leased_at) < CALL_LIMIT / 8 {

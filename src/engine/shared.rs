@@ -26,7 +26,7 @@ use super::wrapper::Wrapper;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::queue::is_dead_letter_queue;
-use crate::source::{Blockage, Capabilities, Streams};
+use crate::source::{Blockage, Capabilities, KeySignals, Streams};
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -55,6 +55,7 @@ pub(super) struct Shared<D: Driver> {
     /// Set by a look, until the next one or until messages arrive.
     pub(super) blockage: watch::Sender<Option<Blockage>>,
     pub(super) streams: Streams,
+    pub(super) keys: KeySignals,
     pub(super) wrapper: Wrapper,
     this: Weak<Self>,
 }
@@ -124,6 +125,7 @@ impl<D: Driver> Shared<D> {
             blockage: watch::Sender::default(),
             closed: OnceCell::new(),
             streams: Streams::default(),
+            keys: KeySignals::default(),
             wrapper: Wrapper::default(),
             this: Weak::clone(this),
         })

@@ -8,6 +8,7 @@ use super::budget::Budget;
 use super::buffer::Buffer;
 use super::crashes::CrashWatch;
 use super::delayed::Delayed;
+use super::keys::KeyWatch;
 use super::looks::Looks;
 use super::pace::Pace;
 use super::parallel::Parallel;
@@ -39,6 +40,7 @@ pub(super) struct State<T> {
     pub(super) recovery: Recovery,
     pub(super) looks: Looks,
     pub(super) crashes: CrashWatch,
+    pub(super) keys: KeyWatch,
     /// The number of deliveries of each message that were no attempts, on brokers that count each as one.
     pub(super) postponements: RecentMessages<u32>,
     /// True once a loop has dropped a delivery.
@@ -116,6 +118,7 @@ impl<T> State<T> {
             recovery: Recovery::default(),
             looks: Looks::new(now),
             crashes: CrashWatch::new(lost_connections, now),
+            keys: KeyWatch::default(),
             postponements: RecentMessages::default(),
             has_dropped_delivery: false,
             fatal: None,
@@ -200,6 +203,10 @@ impl<T> State<T> {
             && self.buffer.ready() > self.buffer.in_flight().max(1)
     }
 
+    pub(super) fn unsettled(&self) -> usize {
+        self.buffer.len() + self.batches.settling() + self.delayed.actions()
+    }
+
     /// Returns true if no fetch runs.
     pub(super) fn has_stopped_fetching(&self) -> bool {
         !self.is_fetching && !self.parallel.has_extra()
@@ -216,7 +223,7 @@ impl<T> State<T> {
     pub(super) fn plan(&mut self, last: Option<Plan>, now: Instant) -> Option<(Plan, Prefetch)> {
         self.pace.measure_if_outdated(now);
         let max = self.fetch_size.limit(self.room());
-        let window = (max + self.buffer.len() + self.batches.settling() + self.delayed.actions()).max(1);
+        let window = (max + self.unsettled()).max(1);
         let plan = match (&self.phase, last) {
             (Phase::Closing { .. }, _) | (Phase::Released, Some(Plan::StopDeliveries)) => return None,
             (Phase::Released, _) => Plan::StopDeliveries,

@@ -315,12 +315,17 @@ impl DeadLetters {
     }
 
     async fn caveats(&self, action: Action) -> Vec<String> {
+        const OUT_OF_ORDER: &str = "the queue keeps the order of each key, and a redriven message joins the end, behind \
+            the later messages of its key";
         const UNKNOWN_ROUTE: &str = "a dead letter that records no route keeps the routing key with which it has reached \
             the dead-letter queue; if the consumers ignore unknown keys, check those keys first";
         if action != Action::Redrive {
             return Vec::new();
         }
         let mut caveats = self.broker.find_limits(&self.queue, &self.options).await;
+        if self.broker.keeps_order(&self.queue).await {
+            caveats.push(OUT_OF_ORDER.into());
+        }
         caveats.extend(self.broker.caveats(Copying::Redrive, &self.queue));
         if self.includes_unknown_origin && self.broker.system() == "rabbitmq" {
             caveats.push(UNKNOWN_ROUTE.into());

@@ -34,7 +34,7 @@ pub use self::metrics::QueueMetrics;
 pub(super) use self::history::{HISTORY, History};
 
 use self::history::Histories;
-use crate::broker::{Broker, ListedQueue, Presence, QueueStats, Remark, Survey};
+use crate::broker::{Broker, KeyCounts, ListedQueue, Presence, QueueStats, Remark, Survey};
 use crate::dead_letters::{DeadLetters, Location};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::precompiled::Precompiled;
@@ -72,6 +72,10 @@ pub struct QueueStatus {
     pub stuck: Option<StuckReason>,
     /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
     pub trend: Option<Trend>,
+    /// The limit of a [keyed queue](crate::guide::keyed_queues) on PostgreSQL, SQLite, Redis or in memory.
+    pub max_per_key: Option<usize>,
+    /// The five keys of such a queue that have the most unfinished messages, with their numbers, the largest first.
+    pub busiest_keys: Vec<(String, u64)>,
     remark: Option<Remark>,
 }
 
@@ -86,7 +90,7 @@ pub struct Watch {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Messages that wait for a consumer.
+    /// Messages that wait for a consumer, or for their key.
     pub ready: u64,
     /// Messages that wait for a retry, or were published with a delay.
     pub delayed: Option<u64>,
@@ -94,7 +98,7 @@ pub struct Counts {
     pub in_flight: Option<u64>,
     /// Messages in the dead-letter queue. `None` if there is no such queue, or no permission to count it.
     pub dead_letters: Option<u64>,
-    /// The time for which the oldest ready message has waited.
+    /// The time for which the oldest ready message has waited for a consumer.
     pub oldest: Option<Duration>,
     /// The age of the oldest message that is ready or in flight, since its publish or the end of its delay.
     pub oldest_unfinished: Option<Duration>,
@@ -144,6 +148,13 @@ struct Entry {
     options: SourceOptions,
     letters: DeadLetters,
     location: Result<Location>,
+}
+
+/// The result of counting a queue.
+struct Counted {
+    counts: Counts,
+    remark: Option<Remark>,
+    keys: Option<KeyCounts>,
 }
 
 impl Overview {
@@ -259,18 +270,25 @@ impl Overview {
         let counted = match (&entry.location, entry.queue.stats) {
             (Ok(location), Some(stats)) => {
                 let dead = listed.get(&*location.queue).copied();
-                self.count_reported(&entry, stats, dead).await.map(|counts| (counts, None))
+                self.count_reported(&entry, stats, dead).await.map(|counts| Counted {
+                    counts,
+                    remark: None,
+                    keys: None,
+                })
             }
             _ => self.count(&entry).await,
         };
         // A list of all topics has many that the group does not read.
         let is_useful = |remark: &Remark| !self.names.is_empty() || !matches!(remark, Remark::NewGroup(_));
-        let remark = counted.as_ref().ok().and_then(|(_, remark)| remark.clone()).filter(is_useful);
+        let remark = counted.as_ref().ok().and_then(|counted| counted.remark.clone()).filter(is_useful);
+        let keys = counted.as_ref().ok().and_then(|counted| counted.keys.as_ref());
         let mut status = QueueStatus {
             queue: entry.queue.name,
             group: entry.queue.group,
             dead_letter_queue: entry.location.ok().map(|location| location.queue),
-            counts: unless_disconnected(counted.map(|(counts, _)| counts))?,
+            max_per_key: keys.map(|keys| keys.max_per_key as usize),
+            busiest_keys: keys.map(|keys| keys.busiest.clone()).unwrap_or_default(),
+            counts: unless_disconnected(counted.map(|counted| counted.counts))?,
             stuck: None,
             trend: None,
             remark,
@@ -280,11 +298,8 @@ impl Overview {
         Ok(status)
     }
 
-    async fn count(
-        &self,
-        Entry { queue, options, letters, location }: &Entry,
-    ) -> Result<(Counts, Option<Remark>)> {
-        let Survey { stats, presence, oldest_other, remark } =
+    async fn count(&self, Entry { queue, options, letters, location }: &Entry) -> Result<Counted> {
+        let Survey { stats, presence, oldest_other, remark, keys } =
             self.broker.survey(&queue.name, options).await?;
         let QueueStats { ready, delayed, in_flight } = stats;
         let dead_letters = match async { letters.count_in(location.as_ref().map_err(Error::clone)?).await }
@@ -309,10 +324,11 @@ impl Overview {
             Presence::Silent => (oldest_unfinished >= Some(PICKUP_LIMIT)).then_some(false),
             Presence::Unknown => None,
         };
-        Ok((
-            Counts { ready, delayed, in_flight, dead_letters, oldest, oldest_unfinished, has_consumers },
-            remark,
-        ))
+        // A message can wait for its key however many consumers there are, so its age is no sign of them.
+        let oldest_unfinished = oldest_unfinished.max(keys.as_ref().and_then(|keys| keys.oldest));
+        let counts =
+            Counts { ready, delayed, in_flight, dead_letters, oldest, oldest_unfinished, has_consumers };
+        Ok(Counted { counts, remark, keys })
     }
 
     /// Combines the numbers of a management API with those of the connection, which are fresher.
@@ -344,12 +360,11 @@ impl Overview {
             Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed) => {
                 Ok(reported)
             }
-            fresh => fresh.map(|(Counts { ready, dead_letters, has_consumers, .. }, _)| Counts {
-                ready,
-                dead_letters,
-                has_consumers,
-                ..reported
-            }),
+            fresh => {
+                fresh.map(|Counted { counts: Counts { ready, dead_letters, has_consumers, .. }, .. }| {
+                    Counts { ready, dead_letters, has_consumers, ..reported }
+                })
+            }
         }
     }
 }

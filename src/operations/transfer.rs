@@ -40,7 +40,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::operations::pacer::Pacer;
 use crate::precompiled::Precompiled;
-use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions};
+use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions, key_facts};
 
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;
@@ -88,6 +88,13 @@ struct Round {
     refused: AtomicU64,
     /// Ends the receiving after an error.
     halt: CancellationToken,
+}
+
+impl Round {
+    fn copy_of(&self, message: &Message) -> Message {
+        let copy = message.clone().into_copy();
+        if key_facts(&*self.source).max_per_key.is_some() { copy.grouped_by_key() } else { copy }
+    }
 }
 
 impl Transfer {
@@ -171,6 +178,7 @@ impl Transfer {
                 self.from.warn_of(self.caveats(), &self.queue);
                 let limits = self.to.find_limits(&self.destination, &SourceOptions::default()).await;
                 self.to.warn_of(limits, &self.destination);
+                self.warn_about_order().await;
             }
             while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
                 progress.total = progress.moved + wanted;
@@ -187,6 +195,17 @@ impl Transfer {
             progress.ended_early = progress.left > 0 && progress.moved < self.limit;
             Ok(progress)
         })
+    }
+
+    async fn warn_about_order(&self) {
+        let caveat = if self.to.keeps_order(&self.destination).await {
+            "the destination keeps the order of each key, and moved messages join the end, behind those that it has"
+        } else if self.from.keeps_order(&self.queue).await {
+            "the messages leave a keyed queue, so their order depends on the consumers of the destination"
+        } else {
+            return;
+        };
+        self.to.warn_of(vec![caveat.to_owned()], &self.destination);
     }
 
     async fn count(&self) -> Result<u64> {
@@ -237,7 +256,13 @@ impl Transfer {
             if stats.ready + stats.in_flight.unwrap_or(0) <= refused.load(Ordering::Relaxed) {
                 break;
             }
-            if round == 2 {
+            if round == 2 && key_facts(&**source).has_waiting {
+                tracing::warn!(
+                    target: "windlass::transfer", queue = self.queue, limit = ?patience,
+                    "waiting for keys whose first message is delayed, refused or in flight; stop the consumers of the \
+                     queue, and end the delays with `windlass messages run-now`"
+                );
+            } else if round == 2 {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?patience,
                     "waiting for messages that another receiver holds; stop the consumers of the queue"
@@ -254,7 +279,7 @@ impl Transfer {
         deliveries: mpsc::Receiver<Delivery>,
         progress: &mut Progress,
     ) -> Result<()> {
-        let split = |Delivery { message, receipt }| (message.clone().into_copy(), (message, receipt));
+        let split = |Delivery { message, receipt }| (round.copy_of(&message), (message, receipt));
         let ack = |((message, receipt), copied): ((Message, Receipt), Result<()>)| match copied {
             Ok(()) => Either::Left(round.source.ack(receipt).map(Outcome::Copied)),
             Err(error) => {

@@ -5,14 +5,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Message};
 use crate::queue::check_name;
 
-const QUEUE: &str = "windlass-to-queue";
-const TOPIC: &str = "windlass-to-topic";
-const EXCHANGE: &str = "windlass-to-exchange";
+const QUEUE: &str = Message::DESTINATIONS[0];
+const TOPIC: &str = Message::DESTINATIONS[1];
+const EXCHANGE: &str = Message::DESTINATIONS[2];
 const ROUTING_KEY: &str = "windlass-to-key";
-const ORDER_KEY: &str = "windlass-order-key";
+const ORDER_KEY: &str = Message::ORDER_KEY;
 
-/// The headers by which a message is ordered: ours, that of Kafka, and that of SQS.
-const ORDER_KEYS: [&str; 3] = [ORDER_KEY, "windlass-key", "MessageGroupId"];
+/// Stores that the key is also the group on an SQS FIFO queue.
+const GROUPED: &str = "windlass-group-by-key";
 
 /// The place to which a relay publishes a message. A text converts into the queue with that name.
 ///
@@ -63,6 +63,7 @@ impl Destination {
     pub(super) fn write_to(self, message: Message) -> Result<Message> {
         check_name("outbox", &self.name)?;
         let message = remove_from(message);
+        let message = if message.is_grouped_by_key() { message.with_header(GROUPED, true) } else { message };
         let message = match self.kind {
             Kind::Queue => message.with_header(QUEUE, self.name),
             Kind::Topic => message.with_header(TOPIC, self.name),
@@ -88,7 +89,8 @@ impl Destination {
 
     /// Publishes a stored message, without the headers of its destination.
     pub(super) async fn publish(&self, broker: &Broker, message: Message) -> Result<()> {
-        let message = remove_from(message);
+        let is_grouped = message.headers().get(GROUPED) == Some(&HeaderValue::Bool(true));
+        let message = remove_from(if is_grouped { message.grouped_by_key() } else { message });
         match &self.kind {
             Kind::Queue => broker.publish(&self.name, message).await,
             Kind::Topic => broker.broadcast(&self.name, message).await,
@@ -109,19 +111,9 @@ impl Destination {
     }
 }
 
-/// Returns a text that is the same for the stored messages that must keep their order.
-pub(super) fn order_key(message: &Message) -> Option<String> {
-    let first = |names: [&str; 3]| names.into_iter().find_map(|name| message.headers().get(name));
-    let key = match first(ORDER_KEYS)? {
-        HeaderValue::Null => return None,
-        key => key.as_bytes().map_or_else(|| format!("{key:?}"), |key| String::from_utf8_lossy(key).into()),
-    };
-    Some([first([QUEUE, TOPIC, EXCHANGE])?.as_str()?, &key].join("\0"))
-}
-
 fn remove_from(message: Message) -> Message {
     let mut headers = message.headers().clone();
-    for name in [QUEUE, TOPIC, EXCHANGE, ROUTING_KEY, ORDER_KEY] {
+    for name in [QUEUE, TOPIC, EXCHANGE, ROUTING_KEY, ORDER_KEY, GROUPED] {
         headers.remove(name);
     }
     message.with_headers(headers)

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::destination::{Destination, order_key};
+use super::destination::Destination;
 use crate::backoff::Backoff;
 use crate::broker::Broker;
 use crate::codec::Raw;
@@ -19,7 +19,7 @@ const LOG: &str = "windlass::outbox";
 /// The number of messages that wait for their confirmation at once. Drivers send such messages together.
 const MAX_CONCURRENT: usize = 512;
 
-/// The shortest time between two warnings of one kind.
+/// The shortest time between two warnings.
 const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
 /// Creates a consumer that publishes each message of an outbox to its destination on `broker`.
@@ -52,19 +52,14 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Relay, Bytes> {
-    QueueConsumer::with_codec(
-        outbox,
-        Raw,
-        Relay { broker, failures: Warning::default(), overtaken: Warning::default() },
-    )
-    .max_concurrent(MAX_CONCURRENT)
-    .ordered_by_optional(order_key)
-    .retry_in_place()
-    // The rule for outages would slow down all destinations for one that fails. Retries without a limit need no such rule.
-    .circuit_breaker(None)
-    // While the destination is down, the relay holds the same good messages through each of its crashes.
-    .without_delivery_limit()
-    .retry_policy(RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), u32::MAX))
+    QueueConsumer::with_codec(outbox, Raw, Relay { broker, failures: Warning::default() })
+        .max_concurrent(MAX_CONCURRENT)
+        .ordered_by_key()
+        // The rule for outages would slow down all destinations for one that fails. Retries without a limit need no such rule.
+        .circuit_breaker(None)
+        // While the destination is down, the relay holds the same good messages through each of its crashes.
+        .without_delivery_limit()
+        .retry_policy(RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), u32::MAX))
 }
 
 /// The handler of a [`relay`].
@@ -72,7 +67,6 @@ pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Re
 pub struct Relay {
     broker: Broker,
     failures: Warning,
-    overtaken: Warning,
 }
 
 /// The time at which a warning was last logged.
@@ -98,13 +92,6 @@ impl Handler<Bytes> for Relay {
     async fn handle(&self, _: Bytes, context: Context) -> Result<(), HandlerError> {
         let (queue, stored) = (context.queue(), context.message());
         let destination = Destination::of(stored).map_err(HandlerError::invalid_input)?;
-        if stored.unsettled_deliveries() > 0 && order_key(stored).is_some() && self.overtaken.is_due(&context)
-        {
-            tracing::warn!(
-                target: LOG, queue, id = stored.id(),
-                "a message has returned after a crash or a lost connection, so later ones with its key may have overtaken it"
-            );
-        }
         let message = stored.as_sent();
         #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
         let message = super::amqp::restore(message);

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 
-use super::{MessageSource, Receipt};
+use super::{KeyFacts, KeySignals, MessageSource, Receipt};
 use crate::message::Message;
 
 /// The private interface of an engine. Other crates cannot name it.
@@ -20,11 +20,12 @@ pub struct Internals<'a> {
     pub(crate) lease_changes: &'a watch::Sender<()>,
     pub(crate) state: &'a dyn EngineState,
     pub(crate) streams: &'a Streams,
+    pub(crate) keys: &'a KeySignals,
     /// Once this is true, each receipt gets a [`DropGuard`](super::DropGuard).
     pub(crate) is_wrapped: &'a AtomicBool,
 }
 
-/// The state of an engine. Each method takes its lock.
+/// The state of an engine. Each method may take its lock.
 pub(crate) trait EngineState: Sync {
     /// Returns the message of a receipt, unless it is settled.
     fn in_flight(&self, receipt: &Receipt) -> Option<Message>;
@@ -35,11 +36,18 @@ pub(crate) trait EngineState: Sync {
 
     /// Returns true if later messages must not overtake a requeued one.
     fn has_order(&self) -> bool;
+
+    fn key_facts(&self) -> KeyFacts;
 }
 
 /// Returns the source behind all wrappers.
 pub(crate) fn innermost(source: &dyn MessageSource) -> &dyn MessageSource {
     source.inner_source().map_or(source, innermost)
+}
+
+/// Returns the keys of the queue of a source. A source without an engine has a plain queue.
+pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
+    innermost(source).internals().map(|engine| engine.state.key_facts()).unwrap_or_default()
 }
 
 /// The streams of an engine.

@@ -103,6 +103,8 @@ fn parse_body(text: &str) -> Result<Body, &'static str> {
 pub(crate) enum Command {
     /// Create queues and their dead-letter queues, unless they exist
     Create(Create),
+    /// Convert a queue with its backlog to a keyed queue, or back. Services can keep running
+    Convert(Convert),
     /// Show the number of messages in queues, the age of the oldest, and if anything consumes them
     Status {
         /// The queues [default: all]
@@ -138,7 +140,11 @@ pub(crate) enum Command {
     /// Serve the counts of queues to Prometheus, and nothing else
     Metrics(Metrics),
     /// Create or update the schema on PostgreSQL or SQLite, while services keep running
-    Migrate,
+    Migrate {
+        /// How long to wait for open transactions. On PostgreSQL, services can be held up for this long [default: 2s]
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        lock_wait: Option<Duration>,
+    },
     /// Print the completions for a shell, as in `source <(windlass completions bash)`
     Completions {
         /// The shell
@@ -162,6 +168,10 @@ pub(crate) struct Publish {
     /// The id of the message [default: a random one]
     #[arg(long, requires = "message")]
     pub(crate) id: Option<String>,
+
+    /// The key of each message, by which a keyed queue orders or limits it
+    #[arg(long)]
+    pub(crate) key: Option<String>,
 
     /// A header for each message. Can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
@@ -255,17 +265,35 @@ pub(crate) struct Create {
     #[arg(required = true, value_name = "QUEUE")]
     pub(crate) queues: Vec<String>,
 
+    /// Create keyed queues, with at most this many messages of a key in flight. 1 keeps the order of each key
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) max_per_key: Option<usize>,
+
     /// For `--admin-url`, a TOML file with the deployment to which the queues are added. The password for its `user` is in
     /// WINDLASS_ADMIN_SERVICE_PASSWORD [default: keep 100,000 dead letters for 30 days]
     #[arg(long, value_name = "FILE")]
     pub(crate) deployment: Option<PathBuf>,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Convert {
+    /// The queue, such as `orders`
+    pub(crate) queue: String,
+
+    /// Allow at most this many messages of a key in flight. 1 keeps the order of each key
+    #[arg(long, value_name = "COUNT", required_unless_present = "plain")]
+    pub(crate) max_per_key: Option<usize>,
+
+    /// Convert back to a plain queue, as before a rollback to windlass 0.1.2
+    #[arg(long, conflicts_with = "max_per_key")]
+    plain: bool,
+}
+
 impl Command {
     /// Returns true if the command can change the broker. The dashboard refuses its changes itself.
     fn changes(&self) -> bool {
         match self {
-            Self::Create(_) | Self::Relay(_) | Self::Migrate => true,
+            Self::Create(_) | Self::Relay(_) | Self::Convert(_) | Self::Migrate { .. } => true,
             Self::Publish(Publish { dry_run, .. })
             | Self::Move(Move { dry_run, .. })
             | Self::Dlq(Dlq::Redrive { dry_run, .. }) => !dry_run,
@@ -315,7 +343,8 @@ impl Cli {
         let (command, operation) = match self.command {
             Command::Create(_) => ("create", "create queue"),
             Command::Publish(_) => ("publish", "publish"),
-            Command::Migrate => ("migrate", "migrate"),
+            Command::Convert(_) => ("convert", "convert queue"),
+            Command::Migrate { .. } => ("migrate", "migrate"),
             _ => return Ok(()),
         };
         if self.source_options() == SourceOptions::default() {

@@ -14,8 +14,11 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
     let options = &cli.source_options();
     let overview = |queues| Overview::new(broker).queues(queues).options(options.clone());
     let (result, names) = match &cli.command {
-        Command::Create(command) => (queues::create(broker, &command.queues).await, &[][..]),
-        Command::Migrate => (queues::migrate(broker).await, &[][..]),
+        Command::Create(command) => (queues::create(broker, command).await, &[][..]),
+        Command::Convert(command) => {
+            (queues::convert(broker, command).await, slice::from_ref(&command.queue))
+        }
+        Command::Migrate { lock_wait } => (queues::migrate(broker, *lock_wait).await, &[][..]),
         Command::Status { queues, watch: true, interval } => (
             Box::pin(status::watch(overview(queues), !queues.is_empty(), *interval, cli.json)).await,
             &queues[..],

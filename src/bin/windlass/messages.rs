@@ -43,6 +43,7 @@ async fn publish_one(broker: &Broker, command: &Publish, body: &str) -> Result<I
     let mut message = command.id.iter().fold(Message::new(body.to_owned()), Message::with_id);
     message =
         command.headers.iter().fold(message, |message, (name, value)| message.with_header(name, &**value));
+    message = command.key.iter().fold(message, Message::with_key);
     if serde_json::from_str::<IgnoredAny>(body).is_ok() {
         message = message.with_content_type("application/json");
     } else if body.is_empty() {
@@ -82,6 +83,7 @@ async fn publish_lines(broker: &Broker, command: &Publish) -> Result<Imported> {
     };
     let mut import = Import::new(broker, &command.queue);
     import = command.headers.iter().fold(import, |import, (name, value)| import.header(name, &**value));
+    import = command.key.iter().fold(import, Import::key);
     import = command.max_line_bytes.into_iter().fold(import, Import::max_line_bytes);
     import = command.delay.into_iter().fold(import, Import::delay);
     let input: Box<dyn AsyncRead + Unpin> = match file {

@@ -1,26 +1,55 @@
-//! The commands `create` and `migrate`, and the suggestion for a mistyped name.
+//! The commands `create`, `convert` and `migrate`, and the suggestion for a mistyped name.
+
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use windlass::broker::Migration;
 use windlass::{Broker, Error, ErrorKind, Result};
 
+use super::args::{Convert, Create};
 use super::terminal::{Output, printable};
 
-pub(crate) async fn create(broker: &Broker, queues: &[String]) -> Result<Output> {
-    broker.create_queues(queues).await?;
+pub(crate) async fn create(broker: &Broker, Create { queues, max_per_key, .. }: &Create) -> Result<Output> {
+    match *max_per_key {
+        Some(limit) => {
+            for queue in queues {
+                broker.create_keyed_queue(queue, limit).await?;
+            }
+        }
+        None => broker.create_queues(queues).await?,
+    }
+    let advice = (max_per_key.is_some() && broker.system() == "kafka")
+        .then(|| "on Kafka, the consumers keep the order of each key; give them `ordered_by_key`".to_owned());
     let lines: Vec<_> = queues.iter().map(|queue| format!("queue {} exists", printable(queue))).collect();
-    Ok(Output::new(lines.join("\n"), Value::from_iter(queues.iter().map(|queue| json!({ "queue": queue })))))
+    Ok(Output::new(lines.join("\n"), Value::from_iter(queues.iter().map(|queue| json!({ "queue": queue }))))
+        .with_notes(advice))
 }
 
-pub(crate) async fn migrate(broker: &Broker) -> Result<Output> {
-    let versions = broker.migrate().await?.map(|migration| (migration.from, migration.to));
-    let text = match versions {
-        None => "this broker has no schema to migrate".to_owned(),
-        Some((0, to)) => format!("created the schema, at version {to}"),
-        Some((from, to)) if from == to => format!("the schema is up to date, at version {to}"),
-        Some((from, to)) => format!("migrated the schema from version {from} to {to}"),
+pub(crate) async fn convert(broker: &Broker, Convert { queue, max_per_key, .. }: &Convert) -> Result<Output> {
+    broker.convert_queue(queue, *max_per_key).await?;
+    let name = printable(queue);
+    let text = match max_per_key {
+        Some(limit) => format!("queue {name} is keyed, with at most {limit} in flight for each key"),
+        None => format!("queue {name} is plain"),
     };
-    let (from, to) = versions.unzip();
-    Ok(Output::new(text, json!({ "from": from, "to": to })))
+    Ok(Output::new(text, json!({ "queue": queue, "max_per_key": max_per_key })))
+}
+
+pub(crate) async fn migrate(broker: &Broker, lock_wait: Option<Duration>) -> Result<Output> {
+    let migration = match lock_wait {
+        Some(lock_wait) => broker.migrate_with_lock_wait(lock_wait).await?,
+        None => broker.migrate().await?,
+    };
+    let Some(Migration { from, to, has_changed, remaining_steps, .. }) = migration else {
+        return Ok(Output::new("this broker has no schema to migrate", json!({ "from": null, "to": null })));
+    };
+    let text = match from {
+        0 => format!("created the schema, at version {to}"),
+        _ if from != to => format!("migrated the schema from version {from} to {to}"),
+        _ if has_changed => format!("added the missing parts of the schema, which stays at version {to}"),
+        _ => format!("the schema is up to date, at version {to}"),
+    };
+    Ok(Output::new(text, json!({ "from": from, "to": to })).with_notes(remaining_steps))
 }
 
 /// Adds a similar name to the error for a missing queue, if the broker lists one.

@@ -80,7 +80,15 @@ fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool) -> io::Result<()> {
 
 fn describe(statuses: &[QueueStatus]) -> Output {
     let header = ["queue", "ready", "delayed", "in flight", "dead letters", "oldest", "consumed", "backlog"];
-    let text = if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
+    let mut text =
+        if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
+    if statuses.iter().any(|status| !status.busiest_keys.is_empty()) {
+        text += "\n\n";
+        text += &table(
+            ["keyed queue", "max per key", "busiest keys", "messages"],
+            statuses.iter().flat_map(key_rows),
+        );
+    }
     let errors = Vec::from_iter(statuses.iter().filter_map(|status| status.counts.as_ref().err()));
     let remarks =
         statuses.iter().filter_map(|status| Some(format!("{}: {}", status.queue, status.remark()?)));
@@ -120,6 +128,12 @@ fn row(QueueStatus { queue, group, counts, stuck, trend, .. }: &QueueStatus) -> 
     ]
 }
 
+fn key_rows(status: &QueueStatus) -> impl Iterator<Item = [String; 4]> {
+    let limit = status.max_per_key.unwrap_or_default();
+    let keys = status.busiest_keys.iter();
+    keys.map(move |(key, count)| [status.queue.clone(), limit.to_string(), key.clone(), count.to_string()])
+}
+
 fn describe_trend(Trend { per_second, gone_in, .. }: Trend) -> Option<String> {
     let rate = match per_second.abs() {
         0.0 => return None,
@@ -148,6 +162,11 @@ fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &Que
     if let Some(trend) = trend {
         value["growth_per_second"] = json!(trend.per_second);
         value["gone_in_seconds"] = json!(trend.gone_in.map(|time| time.as_secs()));
+    }
+    if let Some(limit) = status.max_per_key {
+        value["max_per_key"] = json!(limit);
+        value["busiest_keys"] =
+            status.busiest_keys.iter().map(|(key, count)| json!({ "key": key, "messages": count })).collect();
     }
     if let Some(remark) = status.remark() {
         value["remark"] = json!(remark);

@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use super::backlog::Backlog;
-use super::rate::Rate;
 use super::routes::{MAX_HELD, RouteOutages};
 use super::rules::{Order, Rules};
 use crate::consumer::in_flight::{InFlight, Turn};
@@ -13,7 +12,8 @@ pub(super) struct Turns<'a> {
     pub(super) rules: &'a Rules,
     pub(super) routes: &'a mut RouteOutages,
     pub(super) backlog: &'a mut Backlog,
-    pub(super) rate: Option<&'a Rate>,
+    pub(super) has_rate_limit: bool,
+    pub(super) rate_allows_call: bool,
 }
 
 impl Turns<'_> {
@@ -23,8 +23,7 @@ impl Turns<'_> {
     /// key would then overtake it, so a message that must keep its order is always held.
     pub(super) fn hold(&mut self, now: Instant) {
         self.routes.end_quiet(now);
-        let has_rate_limit = self.rate.is_some();
-        self.backlog.hold_only(|route| self.routes.takes_turns(route, has_rate_limit));
+        self.backlog.hold_only(|route| self.routes.takes_turns(route, self.has_rate_limit));
         while self.next_needs_turn() && self.backlog.peek().is_some_and(|next| self.may_hold(next)) {
             self.backlog.hold_next();
         }
@@ -33,7 +32,7 @@ impl Turns<'_> {
     /// Gives one of the held messages its turn, if one is due.
     pub(super) fn grant(&mut self, now: Instant) {
         if self.backlog.peek().is_none_or(|next| next.place.turn == Turn::None)
-            && self.has_spare_rate(now)
+            && self.has_spare_rate()
             && let Some(route) = self.choose_route(now)
         {
             self.backlog.grant_turn(route);
@@ -43,7 +42,7 @@ impl Turns<'_> {
     fn next_needs_turn(&self) -> bool {
         let next = self.backlog.peek().map(|next| &next.place);
         next.is_some_and(|next| {
-            next.turn == Turn::None && self.routes.takes_turns(next.route, self.rate.is_some())
+            next.turn == Turn::None && self.routes.takes_turns(next.route, self.has_rate_limit)
         })
     }
 
@@ -69,9 +68,9 @@ impl Turns<'_> {
     }
 
     /// Returns true if the rate limit allows a call now that no healthy message needs more.
-    fn has_spare_rate(&self, now: Instant) -> bool {
+    fn has_spare_rate(&self) -> bool {
         let is_needed = self.backlog.ready() > 0 && !self.next_needs_turn() && !self.routes.is_turn_overdue();
-        self.rate.is_none_or(|rate| rate.next_start(now).is_none() && !is_needed)
+        !self.has_rate_limit || self.rate_allows_call && !is_needed
     }
 
     /// Returns true if ordered messages fill the backlog, and calls would make room: later messages of a key may overtake one

@@ -30,6 +30,7 @@ pub(super) struct Description {
     pub(super) name: String,
     /// Zero if the queue is slow.
     pub(super) count: Count,
+    pub(super) consumers: u32,
     pub(super) declaration: Declaration,
     is_exclusive: bool,
 }
@@ -46,11 +47,13 @@ impl Description {
         };
         let kind = if let Value::String(kind) = take("type") { kind } else { "quorum".to_owned() };
         arguments.insert("x-queue-type", kind);
+        let consumers = if let Value::Uint(count) = take("consumer_count") { count } else { 0 };
         Ok(Self {
+            consumers,
             name: name.to_owned(),
             count: Count {
                 messages: if let Value::Ulong(count) = take("message_count") { count } else { 0 },
-                has_consumers: matches!(take("consumer_count"), Value::Uint(1..)),
+                has_consumers: consumers > 0,
             },
             declaration: Declaration {
                 durable: take("durable") != Value::Bool(false),

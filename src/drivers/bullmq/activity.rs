@@ -52,6 +52,7 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
         (false, false) => Presence::Silent,
     };
     Ok(Survey {
+        keys: None,
         stats,
         presence,
         oldest_other: oldest.map(Duration::from_millis),

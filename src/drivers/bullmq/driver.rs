@@ -167,6 +167,11 @@ impl BuiltinDriver for BullDriver {
         settlement::settle(&self.queue, self.keep_completed, batch).await
     }
 
+    async fn has_rivals(&self, held: usize) -> Result<bool> {
+        let count = redis::cmd("LLEN").arg(self.queue.key("active")).take();
+        Ok(self.queue.run::<usize>("check queue", &count).await? > held)
+    }
+
     async fn wait(&self) {
         let outlook = take(&mut *lock(&self.outlook));
         outlook.wait(&self.queue, &self.listener).await;

@@ -9,8 +9,9 @@ use futures::future::{BoxFuture, ready};
 pub(crate) use super::facts::BrokerFacts;
 use super::facts::Routing;
 use crate::broker::{
-    Backend, Broker, Builtin, Change, Hold, Key, ListedQueue, LiveFacts, Migration, Once, PrivateMethods,
-    Published, QueueStats, Survey, Visitor, browse_by_scan, cannot_deduplicate, cannot_list, unsupported,
+    Backend, Broker, Builtin, Change, Grant, Hold, Key, ListedQueue, LiveFacts, Migration, Once,
+    PrivateMethods, Published, QueueStats, Reservation, Survey, Visitor, browse_by_scan, cannot_deduplicate,
+    cannot_list, unsupported,
 };
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
@@ -126,8 +127,37 @@ pub(crate) trait BuiltinBackend: Sized + Send + Sync + 'static {
         unsupported("empty queue")
     }
 
-    /// See [`Broker::migrate`].
-    fn migrate(&self) -> impl Future<Output = Result<Option<Migration>>> + Send {
+    /// Creates a keyed queue unless the name is in use, and returns the limit that the queue has. The default is for a broker
+    /// with its own keys.
+    fn create_keyed_queue(
+        &self,
+        queue: &str,
+        _max_per_key: u32,
+    ) -> impl Future<Output = Result<Option<u32>>> + Send {
+        self.create_queue(queue).map_ok(|()| Some(1))
+    }
+
+    /// See [`Broker::convert_queue`].
+    fn convert_queue(
+        &self,
+        _queue: &str,
+        _max_per_key: Option<u32>,
+    ) -> impl Future<Output = Result<()>> + Send {
+        unsupported("convert queue")
+    }
+
+    /// Returns the limit of a keyed queue, or `None` for a plain one.
+    fn max_per_key(&self, _queue: &str) -> impl Future<Output = Result<Option<u32>>> + Send {
+        ready(Ok(None))
+    }
+
+    /// [Applies](Reservation::apply) a request to the shared limit with this name, in one atomic step.
+    fn reserve(&self, _limit: &str, _: Reservation) -> impl Future<Output = Result<Grant>> + Send {
+        unsupported(Reservation::OPERATION)
+    }
+
+    /// See [`Broker::migrate_with_lock_wait`].
+    fn migrate(&self, _lock_wait: Duration) -> impl Future<Output = Result<Option<Migration>>> + Send {
         ready(Ok(None))
     }
 
@@ -411,8 +441,38 @@ impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
         self.1.live
     }
 
-    fn migrate(&self) -> BoxFuture<'_, Result<Option<Migration>>> {
-        self.run(self.0.migrate())
+    fn create_keyed_queue<'a>(
+        &'a self,
+        queue: &'a str,
+        max_per_key: u32,
+    ) -> BoxFuture<'a, Result<Option<u32>>> {
+        const OPERATION: &str = "create keyed queue";
+        let checked = self
+            .1
+            .keying
+            .check(OPERATION, queue, max_per_key)
+            .and_then(|()| (self.1.check_name)(OPERATION, queue));
+        self.run_after(checked, || self.0.create_keyed_queue(queue, max_per_key))
+    }
+
+    fn convert_queue<'a>(&'a self, queue: &'a str, max_per_key: Option<u32>) -> BoxFuture<'a, Result<()>> {
+        self.run_after(self.1.keying.check_conversion(queue, max_per_key), || {
+            self.0.convert_queue(queue, max_per_key)
+        })
+    }
+
+    fn max_per_key<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<Option<u32>>> {
+        self.run(self.0.max_per_key(queue))
+    }
+
+    fn reserve<'a>(&'a self, limit: &'a str, request: Reservation) -> BoxFuture<'a, Result<Grant>> {
+        self.run_after(self.1.keying.check_shared_limit(Reservation::OPERATION), || {
+            self.0.reserve(limit, request)
+        })
+    }
+
+    fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
+        self.run(self.0.migrate(lock_wait))
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {

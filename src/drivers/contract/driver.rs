@@ -12,7 +12,7 @@ use crate::clock::SystemClock;
 use crate::engine::{Action, Driver, Engine, Findings, Look, Looking, Lookout};
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, DeadLetter, MessageSource, Prefetch, Settlement};
+use crate::source::{Capabilities, DeadLetter, KeyFacts, MessageSource, Prefetch, Settlement};
 
 /// The facts about a source. The methods of [`Driver`] with the same names describe them.
 #[derive(Clone, Copy)]
@@ -33,6 +33,7 @@ pub(crate) struct SourceFacts {
     pub(crate) lost_connections: u64,
     /// True if [`queue_name`](BuiltinDriver::queue_name) is that of a topic.
     pub(crate) is_subscriber: bool,
+    pub(crate) keys: KeyFacts,
 }
 
 impl SourceFacts {
@@ -49,6 +50,7 @@ impl SourceFacts {
             looks: false,
             lost_connections: 0,
             is_subscriber: false,
+            keys: KeyFacts::default(),
         }
     }
 }
@@ -75,7 +77,10 @@ pub(crate) struct Credit {
         allow(dead_code)
     )]
     pub(crate) count: usize,
-    #[cfg_attr(not(any(feature = "amqp10", feature = "nats", feature = "rabbitmq")), allow(dead_code))]
+    #[cfg_attr(
+        not(any(feature = "amqp10", feature = "nats", feature = "postgres", feature = "rabbitmq")),
+        allow(dead_code)
+    )]
     pub(crate) limits: Prefetch,
 }
 
@@ -115,6 +120,10 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
 
     fn has_single_consumer(&self) -> bool {
         false
+    }
+
+    fn has_rivals(&self, _held: usize) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(false) }
     }
 
     fn prolongs_lease(&self, _end: Instant) -> bool {
@@ -215,6 +224,14 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn has_single_consumer(&self) -> bool {
         self.0.has_single_consumer()
+    }
+
+    fn key_facts(&self) -> KeyFacts {
+        self.0.facts().keys
+    }
+
+    fn has_rivals(&self, held: usize) -> impl Future<Output = Result<bool>> + Send {
+        self.0.has_rivals(held)
     }
 
     fn prolongs_lease(&self, end: Instant) -> bool {

@@ -7,6 +7,7 @@ mod amqp;
 mod bullmq;
 mod headers;
 mod kafka;
+mod keying;
 mod live;
 pub(crate) mod nats;
 mod sqs;
@@ -16,6 +17,7 @@ mod tests;
 use std::time::Duration;
 
 pub(crate) use self::headers::HeaderFormat;
+pub(crate) use self::keying::Keying;
 use crate::broker::{FindCaveats, LiveFacts, MAX_UNCONFIRMED, cannot_deduplicate};
 use crate::drivers::publishing::size::check_size;
 use crate::error::Result;
@@ -79,6 +81,7 @@ pub(crate) struct BrokerFacts {
     pub(crate) has_queue_list: bool,
     pub(crate) routing: Routing,
     pub(crate) groups: Groups,
+    pub(crate) keying: Keying,
     /// False if dead letters stay in their queue. A program can then neither choose their place nor publish to it.
     pub(crate) has_dead_letter_queues: bool,
     pub(crate) has_native_dead_letters: bool,
@@ -128,6 +131,7 @@ impl BrokerFacts {
         has_body: |_| true,
         check_window: |_, _| Ok(()),
         header_format: HeaderFormat::Native,
+        keying: Keying::Stored,
         live: LiveFacts::ALL,
         ..Self::new("memory")
     };
@@ -146,6 +150,7 @@ impl BrokerFacts {
         },
         returning: Returning::OVERTAKING,
         header_format: HeaderFormat::Amqp10,
+        keying: Keying::SingleConsumer,
         live: live::RABBITMQ,
         ..Self::new("rabbitmq")
     };
@@ -165,6 +170,7 @@ impl BrokerFacts {
         check_name: kafka::check_name,
         returning: Returning { leaves_no_mark: true, ..Returning::OVERTAKING },
         header_format: HeaderFormat::Kafka,
+        keying: Keying::Partitions,
         live: live::KAFKA,
         ..Self::new("kafka")
     };
@@ -196,6 +202,7 @@ impl BrokerFacts {
             let fix = "send less, because no setting of PostgreSQL allows more";
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
+        keying: Keying::Stored,
         live: live::TABLES,
         ..Self::new("postgresql")
     };
@@ -223,6 +230,7 @@ impl BrokerFacts {
             check_size("publish", message.body().len(), 1 << 30, fix)
         },
         returning: Returning { requeues_at_end: true, ..Returning::USUAL },
+        keying: Keying::Stored,
         live: live::REDIS,
         ..Self::new("redis")
     };
@@ -250,6 +258,7 @@ impl BrokerFacts {
         reports_duplicates: false,
         check_size: sqs::check_size,
         returning: Returning::OVERTAKING,
+        keying: Keying::Groups,
         live: live::SQS,
         ..Self::new("aws_sqs")
     };
@@ -264,6 +273,7 @@ impl BrokerFacts {
             has_queue_list: true,
             routing: Routing::None,
             groups: Groups::None,
+            keying: Keying::None,
             has_dead_letter_queues: true,
             has_native_dead_letters: false,
             has_dead_letter_brokers: false,

@@ -16,7 +16,7 @@ use crate::message::Message;
 /// ```
 /// let message = windlass::Message::new("{}").with_header(windlass::kafka::KEY, "customer-7");
 /// ```
-pub const KEY: &str = "windlass-key";
+pub const KEY: &str = Message::KEY;
 
 /// The header that is `true` if the value of a record is null. The body is then empty, and its JSON is `null`.
 ///

@@ -1,20 +1,22 @@
 //! The operations of a [`Broker`](crate::Broker) on queues in memory.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::task::consume_budget;
 
 use super::driver::MemoryDriver;
 use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
-use crate::broker::{Change, Emptying, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Change, Emptying, Grant, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor,
+};
 use crate::clock::Clock;
 use crate::drivers::contract::backend::{
     Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
 };
 use crate::drivers::contract::driver::AsDriver;
-use crate::drivers::contract::facts::Routing;
+use crate::drivers::contract::facts::{Keying, Routing};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -131,6 +133,47 @@ impl BuiltinBackend for Connection {
             store.create(queue).is_own |= is_new;
             Ok(())
         })
+    }
+
+    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
+        self.check_queue_name(queue).await?;
+        let keying = self.facts().keying;
+        self.with(move |store| {
+            let is_new = store.queue(queue).is_err();
+            let found = store.create(queue);
+            if found.exclusive {
+                return Err(taken("create keyed queue", queue));
+            }
+            // A queue from a test stands for the one that the program creates.
+            if found.max_per_key().is_none() && (!found.is_own || keying != Keying::Stored) {
+                found.convert(Some(max_per_key), keying);
+            }
+            found.is_own |= is_new;
+            Ok(found.max_per_key())
+        })
+    }
+
+    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
+        let now = self.clock().now();
+        self.with(move |store| {
+            let found = store.queue_at(now, queue)?;
+            if found.exclusive {
+                return Err(taken("convert queue", queue));
+            }
+            found.convert(max_per_key, Keying::Stored);
+            Ok(())
+        })
+    }
+
+    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
+        Ok(self.memory.0.lock().queue(queue)?.max_per_key())
+    }
+
+    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
+        let mut store = self.memory.0.lock();
+        let now = self.clock().wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let last = store.limits.entry(limit.to_owned()).or_insert(i64::MIN);
+        Ok(request.apply(last, now.try_into().unwrap_or_default()))
     }
 
     async fn delete_queue(&self, queue: &str) -> Result<()> {

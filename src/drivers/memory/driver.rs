@@ -10,11 +10,12 @@ use super::store::{Cuts, Operation, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::contract::facts::Keying;
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::taken;
-use crate::source::{Capabilities, Settlement};
+use crate::source::{Capabilities, LastKeyFacts, Settlement};
 
 /// The time limit for a dead letter to another broker.
 const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(5);
@@ -34,6 +35,7 @@ pub(crate) struct MemoryDriver {
     lease: Option<Duration>,
     cuts: Arc<Cuts>,
     received_before: Arc<AtomicU64>,
+    keys: LastKeyFacts,
 }
 
 impl MemoryDriver {
@@ -55,6 +57,7 @@ impl MemoryDriver {
             lease,
             cuts,
             received_before,
+            keys: LastKeyFacts::default(),
         }
     }
 
@@ -118,6 +121,7 @@ impl BuiltinDriver for MemoryDriver {
             // `wait` misses nothing, so there is no need to poll.
             poll_interval: LONGEST_WAIT,
             is_subscriber: self.name != self.queue,
+            keys: self.keys.get(),
             lost_connections: self.cuts.count.load(Ordering::Relaxed),
             ..SourceFacts::new(
                 "memory",
@@ -142,6 +146,7 @@ impl BuiltinDriver for MemoryDriver {
             }
             queue.fail(Operation::Receive)?;
             queue.advance(now);
+            self.keys.set(queue.key_facts());
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
             queue.fetch(max, bytes, self.source, self.lease, (now, wall))
         };
@@ -203,7 +208,11 @@ impl BuiltinDriver for MemoryDriver {
             let changed = self.shared.changed.notified();
             let now = self.shared.clock.now();
             let due = match self.shared.lock().queue(&self.queue) {
-                Ok(queue) if queue.is_empty() => queue.next_due(),
+                Ok(queue)
+                    if queue.is_empty() && queue.key_facts().has_waiting == self.keys.get().has_waiting =>
+                {
+                    queue.next_due()
+                }
                 _ => return,
             };
             if due.is_some_and(|due| due <= now) {
@@ -221,6 +230,11 @@ impl BuiltinDriver for MemoryDriver {
                 () = due => return,
             }
         }
+    }
+
+    async fn has_rivals(&self, _: usize) -> Result<bool> {
+        let shares_keys = self.shared.facts.keying != Keying::Partitions;
+        Ok(shares_keys && self.shared.lock().queue(&self.queue)?.is_held_by_others(self.source))
     }
 
     fn is_lost(&self, delivery: &u64) -> bool {

@@ -62,6 +62,14 @@ impl MemoryBroker {
 }
 
 impl MemoryQueue {
+    pub(crate) fn max_per_key(&self) -> Option<u32> {
+        self.with(|queue| queue.max_per_key())
+    }
+
+    pub(crate) fn make_keyed(&self, max_per_key: u32) {
+        self.with(|queue| queue.convert(Some(max_per_key), self.shared.facts.keying));
+    }
+
     /// Starts a delivery of the waiting message with this id, even if it is delayed.
     pub(crate) fn deliver_now(&self, id: &str) -> Option<(Message, u64)> {
         let now = self.shared.clock.now();

@@ -1,12 +1,14 @@
 //! The queues of a memory broker.
 
 mod live;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use self::turns::Turns;
 use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
@@ -37,12 +39,15 @@ pub(super) struct Store {
     facts: BrokerFacts,
     queues: BTreeMap<String, Queue>,
     pub(super) exchanges: BTreeMap<String, Exchange>,
+    /// The last slot of each shared limit.
+    pub(super) limits: BTreeMap<String, i64>,
 }
 
 #[derive(Default)]
 pub(super) struct Queue {
     /// Sorted by position, so that requeued messages keep their place.
     ready: VecDeque<Stored>,
+    turns: Turns,
     delayed: BTreeMap<(Instant, u64), Delayed>,
     in_flight: BTreeMap<u64, InFlight>,
     /// The deliveries in `in_flight` that have a lease, by its end.
@@ -79,6 +84,8 @@ pub(super) struct Cuts {
 }
 
 struct Stored {
+    /// The first position, which is the place of the message among those of its key.
+    number: u64,
     position: u64,
     ready_at: Instant,
     message: Message,
@@ -94,6 +101,8 @@ struct Delayed {
     message: Message,
     /// The position to which it returns. `None` for the end of the queue.
     position: Option<u64>,
+    /// The number of a retry that keeps its turn.
+    number: Option<u64>,
 }
 
 struct InFlight {
@@ -112,7 +121,7 @@ pub(super) fn next_number() -> u64 {
 
 impl Store {
     pub(super) fn new(facts: &BrokerFacts) -> Self {
-        Self { facts: *facts, queues: BTreeMap::new(), exchanges: BTreeMap::new() }
+        Self { facts: *facts, queues: BTreeMap::new(), exchanges: BTreeMap::new(), limits: BTreeMap::new() }
     }
 
     pub(super) fn names(&self) -> Vec<&String> {
@@ -209,6 +218,12 @@ impl Store {
         }
         let note = queue.notes.remove(&delivery);
         let settled = queue.end_delivery(delivery);
+        let mut number = settled.as_ref().map(|entry| entry.stored.number);
+        let leaving = number.take_if(|number| match action {
+            Action::Retry { .. } => !queue.turns.keeps_place(*number),
+            action => !matches!(action, Action::Requeue),
+        });
+        leaving.into_iter().for_each(|number| queue.leave_line(number));
         match action {
             Action::Remove => queue.acked += 1,
             Action::Requeue => {
@@ -224,7 +239,7 @@ impl Store {
                     None => message.attempt(),
                 };
                 let message = message.clone().with_attempt(attempt).with_unsettled_deliveries(0);
-                queue.delay(Delayed { message, position }, *delay, now);
+                queue.delay(Delayed { message, position, number }, *delay, now);
             }
             Action::DeadLetter(_) | Action::Extend => {}
         }
@@ -234,11 +249,18 @@ impl Store {
 
 impl Queue {
     pub(super) fn publish(&mut self, message: Message, ready_at: Instant) {
-        self.make_ready(Delayed { message: self.header_format.convert(message), position: None }, ready_at);
+        self.make_ready(
+            Delayed { message: self.header_format.convert(message), position: None, number: None },
+            ready_at,
+        );
     }
 
     pub(super) fn publish_after(&mut self, message: Message, delay: Duration, now: Instant) {
-        self.delay(Delayed { message: self.header_format.convert(message), position: None }, delay, now);
+        self.delay(
+            Delayed { message: self.header_format.convert(message), position: None, number: None },
+            delay,
+            now,
+        );
     }
 
     fn delay(&mut self, delayed: Delayed, delay: Duration, now: Instant) {
@@ -246,12 +268,10 @@ impl Queue {
         self.advance(now);
     }
 
-    fn make_ready(&mut self, Delayed { message, position }: Delayed, ready_at: Instant) {
+    fn make_ready(&mut self, Delayed { message, position, number }: Delayed, ready_at: Instant) {
         let message = if self.returning.leaves_no_mark { message } else { message.with_returns(0) };
-        match position {
-            Some(position) => self.insert(Stored { position, ready_at, message }),
-            None => self.ready.push_back(Stored { position: next_number(), ready_at, message }),
-        }
+        let position = position.unwrap_or_else(next_number);
+        self.insert(Stored { number: number.unwrap_or(position), position, ready_at, message });
     }
 
     pub(super) fn fetch(
@@ -291,14 +311,14 @@ impl Queue {
 
     /// Starts another delivery of a message in flight, which belongs to no source. `ends_first` ends the first one.
     pub(super) fn deliver_again(&mut self, delivery: u64, ends_first: bool) -> Option<(Message, u64)> {
-        let Stored { position, ready_at, ref message } = self.in_flight.get(&delivery)?.stored;
+        let Stored { number, position, ready_at, ref message } = self.in_flight.get(&delivery)?.stored;
         let unsettled = message.unsettled_deliveries().saturating_add(1);
         let message =
             if ends_first { message.clone().with_unsettled_deliveries(unsettled) } else { message.as_sent() };
         if ends_first {
             self.end_delivery(delivery);
         }
-        Some(self.deliver_to_nobody(Stored { position, ready_at, message }))
+        Some(self.deliver_to_nobody(Stored { number, position, ready_at, message }))
     }
 
     /// Starts a delivery of a ready or delayed message, which belongs to no source.
@@ -398,13 +418,18 @@ impl Queue {
     fn take_back(&mut self, delivery: u64, ending: Ending, at: Instant) {
         let Some(entry) = self.end_delivery(delivery) else { return };
         let is_received = self.is_received(delivery, &entry);
-        let Stored { position, ready_at, message } = entry.stored;
+        let Stored { number, position, ready_at, message } = entry.stored;
         if is_received {
             self.history.add(message.id(), message.attempt(), ending, at);
         }
         self.notes.remove(&delivery);
         let unsettled = message.unsettled_deliveries().saturating_add(1);
-        self.put_back(Stored { position, ready_at, message: message.with_unsettled_deliveries(unsettled) });
+        self.put_back(Stored {
+            number,
+            position,
+            ready_at,
+            message: message.with_unsettled_deliveries(unsettled),
+        });
     }
 
     fn requeue(&mut self, mut stored: Stored, note: Option<&Note>) {
@@ -430,8 +455,16 @@ impl Queue {
     }
 
     fn insert(&mut self, stored: Stored) {
+        let Some(stored) = self.turns.admit(stored) else { return };
+        if self.ready.back().is_none_or(|last| last.position < stored.position) {
+            return self.ready.push_back(stored);
+        }
         let index = self.ready.partition_point(|other| other.position < stored.position);
         self.ready.insert(index, stored);
+    }
+
+    pub(super) fn is_held_by_others(&self, source: u64) -> bool {
+        self.in_flight.values().any(|entry| entry.source != source)
     }
 
     pub(super) fn is_empty(&self) -> bool {

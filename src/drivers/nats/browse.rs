@@ -99,7 +99,7 @@ pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
             }
         }
     }
-    Ok(Survey { stats, presence, oldest_other: age_of_earliest(times), remark: None })
+    Ok(Survey { stats, presence, oldest_other: age_of_earliest(times), remark: None, keys: None })
 }
 
 pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<Duration>> {

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 
 use super::LOG;
 use super::connection::Session;
+use super::gaps::Gaps;
 use super::look::Lookout;
 use super::names::Names;
 use super::pull::LONG_WAIT;
@@ -43,6 +44,7 @@ pub(super) struct NatsDriver {
     next_nak_check: Mutex<Instant>,
     /// True if the last fetch has ended with a redelivery, so that others may wait behind it.
     is_among_requeued: AtomicBool,
+    gaps: Mutex<Gaps>,
 }
 
 impl NatsDriver {
@@ -55,6 +57,7 @@ impl NatsDriver {
             unfinished: Mutex::default(),
             next_nak_check: Mutex::new(SystemClock.now()),
             is_among_requeued: AtomicBool::new(false),
+            gaps: Mutex::default(),
         })
     }
 
@@ -78,6 +81,10 @@ impl NatsDriver {
                 drop(session.send("receive", token.frame.reply.clone(), b"", b"+WPI"));
                 *lock(&token.leased_at) = SystemClock.now();
             }
+        }
+        if self.receiver.is_ordered.load(Ordering::Relaxed) {
+            let mut gaps = lock(&self.gaps);
+            messages.iter().for_each(|(_, token)| gaps.note(token));
         }
         let ends_with_redelivery = messages.last().is_some_and(|(last, _)| last.attempt() > 1);
         self.is_among_requeued.store(ends_with_redelivery, Ordering::Relaxed);
@@ -149,6 +156,10 @@ impl BuiltinDriver for NatsDriver {
     }
 
     /// Needs no pause after an error, because each fetch waits for messages, and reports a fault that lasts.
+    async fn has_rivals(&self, _: usize) -> Result<bool> {
+        Ok(lock(&self.gaps).has_any)
+    }
+
     async fn wait(&self) {
         if lock(&self.unfinished).is_some() {
             return;

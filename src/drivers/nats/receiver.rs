@@ -53,7 +53,7 @@ pub(super) struct Batch {
     pub(super) session: Weak<Session>,
     asked_at: Instant,
     pub(super) arrived_at: Instant,
-    epoch: Arc<Epoch>,
+    pub(super) epoch: Arc<Epoch>,
 }
 
 /// One delivery.

@@ -16,9 +16,10 @@ use super::registry::PostgresRegistry;
 use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, changes, queues};
+use super::{browse, changes, keyed, limits, queues};
 use crate::broker::{
-    Broker, Change, Hold, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor,
+    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Published, QueueStats, Reservation, Survey,
+    Visitor,
 };
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
@@ -29,7 +30,7 @@ use crate::drivers::retention::Retention;
 use crate::drivers::retention::trimmer::Trimmer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::MessageSource;
+use crate::source::{LastKeyFacts, MessageSource};
 
 const LEASE: Duration = Duration::from_secs(30);
 
@@ -37,13 +38,16 @@ const LEASE: Duration = Duration::from_secs(30);
 const COUNT_LIMIT: Duration = Duration::from_secs(60);
 
 struct PostgresBackend {
-    /// For everything but the sources, `counting` and `once`.
+    server: Arc<Server>,
+    /// For everything but the sources, `counting`, `once` and `limits`.
     connection: Arc<Connection>,
-    /// For `stats` and trimming, which take long if a queue has millions of messages, and for `migrate`, which waits for locks.
+    /// For `stats`, trimming and conversions, which take long if a queue has millions of messages.
     counting: Arc<Connection>,
     batcher: Batcher<Publisher>,
     broadcasts: Batcher<Broadcaster>,
     once: OncePublisher,
+    /// A slot is valid only briefly, so its request must not wait behind a publish.
+    limits: Connection,
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
     notifier: Arc<Notifier>,
@@ -78,15 +82,14 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         connection,
         counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
         broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),
-        once: OncePublisher {
-            connection: Connection::new(&server, "publish once", Profile::new(LIMIT)),
-            publisher: publisher.clone(),
-        },
+        once: OncePublisher::new(&server, publisher.clone()),
+        limits: Connection::new(&server, "limit", Profile::new(LIMIT).without_disk()),
         retention,
         batcher: Batcher::new(publisher, limit),
         notifier,
         schema,
         watchers: Watchers::new(&server, connections),
+        server,
         lease,
     }
     .into_broker())
@@ -111,6 +114,8 @@ impl PostgresBackend {
             row_key: Mutex::default(),
             opener: Arc::downgrade(&self.connection),
             trimmer,
+            keys: LastKeyFacts::default(),
+            promotes: false.into(),
         }
     }
 
@@ -180,12 +185,28 @@ impl BuiltinBackend for PostgresBackend {
         queues::create(&self.connection, queue).await
     }
 
+    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
+        keyed::create(&self.connection, queue, max_per_key).await
+    }
+
+    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
+        keyed::convert(&self.counting, queue, max_per_key).await
+    }
+
+    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
+        Ok(keyed::Settings::read(&self.connection, "find queue", queue).await?.max_per_key)
+    }
+
+    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
+        limits::reserve(&self.limits, limit, request).await
+    }
+
     async fn delete_queue(&self, queue: &str) -> Result<()> {
         queues::delete(&self.connection, queue).await
     }
 
     async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        Ok(self.survey(view).await?.stats)
+        Ok(browse::count(&self.counting, view.queue).await?.stats)
     }
 
     async fn survey(&self, View { queue, .. }: View<'_>) -> Result<Survey> {
@@ -222,8 +243,8 @@ impl BuiltinBackend for PostgresBackend {
         browse::age_of_oldest(&self.counting, queue).await
     }
 
-    async fn migrate(&self) -> Result<Option<Migration>> {
-        schema::migrate(&self.counting).await.map(Some)
+    async fn migrate(&self, lock_wait: Duration) -> Result<Option<Migration>> {
+        schema::migration::migrate(&self.server, lock_wait).await.map(Some)
     }
 
     async fn close(&self) {
@@ -231,6 +252,7 @@ impl BuiltinBackend for PostgresBackend {
         self.notifier.close().await;
         self.connection.close().await;
         self.counting.close().await;
+        self.limits.close().await;
         self.once.connection.close().await;
     }
 }

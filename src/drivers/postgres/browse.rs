@@ -1,56 +1,65 @@
 //! Lists queues, and counts and reads their messages without a lease.
 
+use std::ops::Range;
 use std::time::Duration;
 
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::bookmark;
 use super::connection::Connection;
+use super::keyed::{self, PARKING};
 use super::message::read;
 use super::policies::{self, without_policy};
 use super::queues::{is_missing, live_queues, name_missing};
-use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
+use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::error::Result;
 use crate::queue::missing;
 
 const LIST: &str = concat!("SELECT name FROM ", live_queues!());
 
+/// Recognizes a message that waits for its key by its time alone, which works with each version of the schema.
 const STATS: &str = concat!(
     "
 SELECT
-    count(*) FILTER (WHERE due_at <= now() AND leased_until <= now()) AS ready,
-    count(*) FILTER (WHERE due_at > now()) AS delayed,
+    max_per_key, is_converting,
+    count(*) FILTER (WHERE (due_at <= now() OR is_in_line) AND leased_until <= now()) AS ready,
+    count(*) FILTER (WHERE due_at > now() AND NOT is_in_line) AS delayed,
     count(*) FILTER (WHERE leased_until > now()) AS in_flight,
     date_part('epoch', now()) - date_part('epoch', min(due_at) FILTER (WHERE leased_until > now())) AS oldest_in_flight,
+    date_part('epoch', now()) + $2 - date_part('epoch', min(due_at) FILTER (WHERE is_in_line)) AS oldest_in_line,
     ",
     without_policy!("{windlass.messages}", "{r}"),
     " FROM ",
     live_queues!(),
-    " LEFT JOIN windlass.messages ON queue = name WHERE name = $1 GROUP BY name"
+    " LEFT JOIN windlass.messages ON queue = name,
+    LATERAL (SELECT due_at BETWEEN to_timestamp($2) AND now() + make_interval(secs => $2) AS is_in_line) AS parking
+WHERE name = $1 GROUP BY name, max_per_key, is_converting"
 );
 
 const OLDEST: &str = "
 SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FROM windlass.messages
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
-/// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes.
+/// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes. They are parked by `$6`
+/// seconds, and come before the time `$7`.
 macro_rules! page {
     ($condition:literal) => {
         concat!("
 SELECT
-    number, delivery, attempt, unsettled, id, body, properties::text, date_part('epoch', due_at) AS ready_at,
+    number, delivery, attempt, unsettled, id, body, properties::text, date_part('epoch', due_at) - $6 AS ready_at,
     to_json(due_at) #>> '{}' AS position, ", without_policy!("{windlass.messages}", "{r}"), "
 FROM ", live_queues!(), " LEFT JOIN (
     SELECT *, sum(octet_length(body)) OVER (ORDER BY due_at, number ROWS UNBOUNDED PRECEDING) AS bytes
     FROM windlass.messages
-    WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND ", $condition, "
+    WHERE queue = $1 AND (due_at, number) > ($3::timestamptz, $4) AND due_at <= to_timestamp($7) AND ", $condition, "
     ORDER BY due_at, number LIMIT $2
 ) AS message ON bytes - octet_length(body) < $5 WHERE name = $1 ORDER BY due_at, number")
     };
 }
 
-const READY: &str = page!("due_at <= now() AND leased_until <= now()");
-const DELAYED: &str = page!("due_at > now()");
+const READY: &str = page!("due_at <= now() + make_interval(secs => $6) AND leased_until <= now()");
+const DELAYED: &str = page!("due_at > now() + make_interval(secs => $6)");
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
     match connection.query("list queues", LIST, &[]).await {
@@ -61,8 +70,20 @@ pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
 }
 
 pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Survey> {
-    let rows =
-        connection.query("stats", STATS, &[(&queue, Type::TEXT)]).await.map_err(name_missing(queue))?;
+    let mut survey = count(connection, queue).await?;
+    if let Some(keys) = &mut survey.keys {
+        keys.busiest = keyed::busiest(connection, queue).await?;
+        // Without a consumer, no message gets its turn.
+        survey.oldest_other =
+            survey.oldest_other.max(keyed::unattended_for(connection, queue).await?.min(keys.oldest));
+    }
+    Ok(survey)
+}
+
+/// Returns a survey without the busiest keys.
+pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey> {
+    let values = [(&queue as _, Type::TEXT), (&PARKING.as_secs_f64() as _, Type::FLOAT8)];
+    let rows = connection.query("stats", STATS, &values).await.map_err(name_missing(queue))?;
     let row = rows.first().ok_or_else(|| missing("stats", queue))?;
     policies::check("stats", row)?;
     let count = |column| row.get::<_, i64>(column).unsigned_abs();
@@ -71,9 +92,23 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
         delayed: Some(count("delayed")),
         in_flight: Some(count("in_flight")),
     };
-    let oldest =
-        row.get::<_, Option<f64>>("oldest_in_flight").and_then(|age| Duration::try_from_secs_f64(age).ok());
-    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest, remark: None })
+    let oldest = age(row, "oldest_in_line");
+    let keys = keyed::Settings::of(row).max_per_key.map(|max_per_key| KeyCounts {
+        max_per_key,
+        busiest: Vec::new(),
+        oldest,
+    });
+    Ok(Survey {
+        stats,
+        presence: Presence::by_leases(&stats),
+        oldest_other: age(row, "oldest_in_flight"),
+        remark: None,
+        keys,
+    })
+}
+
+fn age(row: &Row, column: &str) -> Option<Duration> {
+    Duration::try_from_secs_f64(row.get::<_, Option<f64>>(column)?).ok()
 }
 
 pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Result<Option<Duration>> {
@@ -83,7 +118,22 @@ pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Resul
 }
 
 pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
-    let (mut due_at, mut number) = bookmark::start();
+    if !keyed::Settings::read(connection, "browse", queue).await?.needs_promotion() {
+        return scan_range(connection, queue, 0.0..f64::INFINITY, &mut visitor).await;
+    }
+    scan_range(connection, queue, 0.0..PARKING.as_secs_f64() - 1.0, &mut visitor).await?;
+    scan_range(connection, queue, PARKING.as_secs_f64()..f64::INFINITY, &mut visitor).await
+}
+
+/// Visits the parked messages, or the others. `times` are seconds since the Unix epoch.
+async fn scan_range(
+    connection: &Connection,
+    queue: &str,
+    times: Range<f64>,
+    visitor: &mut Visitor<'_>,
+) -> Result<()> {
+    let (mut due_at, mut number) =
+        if times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { bookmark::start() };
     let page = if visitor.part() == Part::Delayed { DELAYED } else { READY };
     loop {
         let wanted = visitor.wanted();
@@ -93,6 +143,8 @@ pub(super) async fn scan(connection: &Connection, queue: &str, mut visitor: Visi
             (&due_at as _, Type::TEXT),
             (&number as _, Type::INT8),
             (&(Visitor::PAGE_BYTES as i64) as _, Type::INT8),
+            (&times.start as _, Type::FLOAT8),
+            (&times.end as _, Type::FLOAT8),
         ];
         let rows = connection.query("browse", page, &values).await.map_err(name_missing(queue))?;
         rows.first().map_or(Ok(()), |row| policies::check("browse", row))?;

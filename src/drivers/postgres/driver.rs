@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
-use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use futures::future::join;
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -15,21 +16,23 @@ use super::bookmark::{self, Bookmark};
 use super::checks::Checks;
 use super::connection::Connection;
 use super::head::{Head, Surveyor};
+use super::keyed::{self, Promotion};
 use super::member::Member;
 use super::message::{Token, properties, read};
+use super::once::remove_expired_keys;
 use super::pool::{FETCHING, SETTLING, closed};
 use super::queues;
 use super::schema::SchemaCheck;
-use super::statements::{ACK, FETCH, FETCH_AFTER, RowKey, SETTLE};
+use super::statements::{ACK, COUNT_LEASES, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::retention::trimmer::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::{missing, taken};
-use crate::source::Capabilities;
+use crate::source::{Capabilities, KeyFacts, LastKeyFacts};
 
 /// The pauses before a locked message is tried again, in milliseconds. A dropped transaction needs a moment to roll
 /// back.
@@ -55,6 +58,9 @@ pub(super) struct PostgresDriver {
     /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
     pub(super) opener: Weak<Connection>,
     pub(super) trimmer: Trimmer,
+    pub(super) keys: LastKeyFacts,
+    /// True if the last fetch has found a keyed queue, or a conversion.
+    pub(super) promotes: AtomicBool,
 }
 
 /// The relation of a source to its queue and its dead-letter queue.
@@ -83,7 +89,13 @@ impl PostgresDriver {
         self.row_key.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn lease(&self, max: usize, bytes: usize, start: Option<&Head>) -> Result<Vec<Row>> {
+    async fn lease(
+        &self,
+        connection: &Connection,
+        max: usize,
+        bytes: usize,
+        start: Option<&Head>,
+    ) -> Result<Vec<Row>> {
         let [max, bytes] = [max, bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         let lease = self.lease.as_secs_f64();
         let mut values = vec![
@@ -101,17 +113,19 @@ impl PostgresDriver {
             ]);
         }
         let statement = if start.is_some() { &FETCH_AFTER } else { &FETCH }.by(*self.row_key());
-        self.member.connection()?.query_frequent("receive", &FETCHING, statement, &values).await
+        connection.query_frequent("receive", &FETCHING, statement, &values).await
     }
 
     /// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
-    async fn lease_next(&self, max: usize, bytes: usize) -> Result<Vec<Row>> {
-        let head = self.surveyor.refresh(&*self.member.connection()?, &self.queue).await?;
-        let Some(bookmark) = &self.bookmark else { return self.lease(max, bytes, head.as_deref()).await };
+    async fn lease_next(&self, connection: &Connection, max: usize, bytes: usize) -> Result<Vec<Row>> {
+        let head = self.surveyor.refresh(connection, &self.queue).await?;
+        let Some(bookmark) = &self.bookmark else {
+            return self.lease(connection, max, bytes, head.as_deref()).await;
+        };
         let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
         let mut rows = Vec::new();
         for start in marked.iter().chain([head.as_deref().unwrap_or(&first)]) {
-            rows = self.lease(max, bytes, Some(start)).await?;
+            rows = self.lease(connection, max, bytes, Some(start)).await?;
             if let Some(last) = rows.last().and_then(bookmark::position_of) {
                 bookmark.advance(last, SystemClock.now());
                 break;
@@ -121,9 +135,37 @@ impl PostgresDriver {
         Ok(rows)
     }
 
+    async fn promote(&self, connection: &Connection) -> Result<Promotion> {
+        match self.promotes.load(Relaxed) {
+            true => Box::pin(keyed::promote(connection, "receive", &self.queue, false)).await,
+            false => Ok(Promotion::default()),
+        }
+    }
+
+    fn follow_keys(&self, settings: keyed::Settings, promotion: &Promotion) {
+        self.keys.set(KeyFacts { max_per_key: settings.max_per_key, has_waiting: promotion.has_waiting });
+        let has_promoted = self.promotes.swap(settings.needs_promotion(), Relaxed);
+        if settings.needs_promotion() && (promotion.has_more || !has_promoted) {
+            self.member.note_keyed_queue();
+            self.member.wake();
+        }
+    }
+
     /// Leases and reads messages, unless another source has claimed the name of a deleted queue.
     async fn take(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
-        let rows = self.lease_next(max, bytes).await?;
+        let connection = self.member.connection()?;
+        // Both statements share a round trip. The server runs them in this order.
+        let (promotion, rows) =
+            join(self.promote(&connection), self.lease_next(&connection, max, bytes)).await;
+        let rows = rows?;
+        if let Some(row) = rows.first() {
+            let is_empty = row.get::<_, Option<i64>>("number").is_none();
+            self.follow_keys(keyed::Settings::of(row), promotion.as_ref().unwrap_or(&Promotion::default()));
+            // Leased messages must reach the engine. If the error lasts, the queue runs dry, and a later fetch reports it.
+            if is_empty {
+                promotion?;
+            }
+        }
         if rows.first().is_some_and(|row| row.get("is_taken")) {
             return Err(taken("receive", &self.queue));
         }
@@ -283,6 +325,7 @@ impl BuiltinDriver for PostgresDriver {
             // One statement polls for all sources.
             poll_interval: LONGEST_WAIT,
             looks: true,
+            keys: self.keys.get(),
             lost_connections: self.member.lost_connections(),
             ..SourceFacts::new("postgresql", Capabilities::new().with_lease(Some(self.lease)))
         }
@@ -313,10 +356,29 @@ impl BuiltinDriver for PostgresDriver {
             }
             settled => settled,
         };
+        if self.promotes.load(Relaxed) {
+            self.member.wake();
+        }
         if has_dead_letters && settled.is_ok() {
             self.trimmer.wake();
         }
         settled
+    }
+
+    async fn prefetch(&self, Credit { limits, .. }: Credit) -> Result<()> {
+        // In a keyed queue, a skipped message is only late, because it holds its key.
+        self.surveyor
+            .set_skipping(!limits.ordered || self.keys.get().keeps_order() || self.bookmark.is_some());
+        Ok(())
+    }
+
+    async fn has_rivals(&self, held: usize) -> Result<bool> {
+        let rows = self
+            .member
+            .connection()?
+            .query("check queue", COUNT_LEASES, &[(&self.queue, Type::TEXT)])
+            .await?;
+        Ok(rows.first().is_some_and(|row| row.get::<_, i64>(0).unsigned_abs() > held as u64))
     }
 
     fn note_drop(&self, token: &Token, marked: &Message) {
@@ -345,6 +407,14 @@ impl BuiltinDriver for PostgresDriver {
         self.trimmer.wake();
         if look.is_first || self.schema.take_turn() {
             self.schema.run(&connection).await;
+        }
+        if !look.is_first {
+            remove_expired_keys(&connection, &self.schema).await;
+        }
+        if self.promotes.load(Relaxed)
+            && let Some(cause) = keyed::recheck(&connection, look.operation, &self.queue).await?
+        {
+            findings.block("conversion", cause);
         }
         if self.surveyor.note_dead_rows(checks.check_dead_rows(&mut findings).await?) {
             self.member.wake();

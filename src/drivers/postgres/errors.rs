@@ -10,6 +10,8 @@ use crate::network::tls;
 
 const PASSWORD: &str = "the server refused the password";
 const NO_DATABASE: &str = "the database does not exist; create it, or correct its name in the URL";
+pub(super) const LOCKED_KEY: &str =
+    "an open transaction has taken the key, or has locked the queue; publish again when it has ended";
 const LAGGING_SEQUENCE: &str = "the next number of a message is in use, as after logical replication; run \
     `SELECT setval(pg_get_serial_sequence('windlass.messages', 'number'), max(number)) FROM windlass.messages`";
 
@@ -63,6 +65,9 @@ fn grants(operation: &str) -> &'static str {
         }
         "claim" | "subscribe" | "renew" | "close" => "`GRANT SELECT, INSERT, UPDATE ON windlass.queues`",
         "create queue" => "`GRANT INSERT ON windlass.queues` (only `SELECT` if the queues exist)",
+        "create keyed queue" => "`GRANT SELECT, INSERT ON windlass.queues`",
+        "convert queue" => "`GRANT SELECT, UPDATE ON windlass.queues`",
+        "use shared limit" => "`GRANT SELECT, INSERT, UPDATE ON windlass.limits`",
         "delete queue" => {
             "`GRANT SELECT, DELETE ON windlass.queues` and `GRANT SELECT, UPDATE, DELETE ON windlass.messages`"
         }
@@ -117,6 +122,9 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
     if *refusal.code() == SqlState::OBJECT_IN_USE && refusal.constraint() == Some("queues_exclusive") {
         return Error::new(ErrorKind::AlreadyClaimed, operation).with_message(text);
     }
+    if *refusal.code() == SqlState::LOCK_NOT_AVAILABLE && operation == "publish once" {
+        return classified.with_message(LOCKED_KEY);
+    }
     if *refusal.code() != SqlState::INSUFFICIENT_PRIVILEGE {
         return classified.with_message(text);
     }
@@ -124,6 +132,14 @@ pub(super) fn classify(operation: &'static str, error: tokio_postgres::Error) ->
         _ if text.contains("function subscribers") || text.contains("function remove_expired") => {
             format!(
                 "{text}; this needs `GRANT EXECUTE ON FUNCTION windlass.subscribers, windlass.remove_expired`"
+            )
+        }
+        _ if ["promote", "noted_since", "reserve"]
+            .iter()
+            .any(|name| text.ends_with(&format!("function {name}"))) =>
+        {
+            format!(
+                "{text}; this needs `GRANT EXECUTE ON FUNCTION windlass.promote, windlass.noted_since, windlass.reserve`"
             )
         }
         "migrate" => {

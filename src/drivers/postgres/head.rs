@@ -5,7 +5,7 @@
 //!
 //! A message can become ready before the head in two ways. If it was leased during the survey, the head has its number,
 //! so the next fetch or poll finds it. If it was not committed yet, and is older than a second, only the next full
-//! survey finds it.
+//! survey finds it. So a source that must keep an order skips nothing.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -110,11 +110,16 @@ struct State {
     next_full: Option<Instant>,
     /// True if a survey may be useful: the last fetch has found a message, or a look has found dead rows.
     is_wanted: bool,
+    reads_all: bool,
 }
 
 impl State {
     /// Returns the start of the survey that is due, and true if that is the start of the queue.
     fn begin(&mut self, now: Instant) -> Option<(Arc<Head>, bool)> {
+        if self.reads_all {
+            self.head = None;
+            return None;
+        }
         let has_come = |time: Option<Instant>| time.is_none_or(|time| time <= now);
         let is_full_due = self.head.is_some() && has_come(self.next_full);
         if !(is_full_due || self.fetched >= MANY as usize || self.is_wanted && has_come(self.next)) {
@@ -149,6 +154,10 @@ impl Surveyor {
             }
         }
         Ok(self.lock().head.clone())
+    }
+
+    pub(super) fn set_skipping(&self, may_skip: bool) {
+        self.lock().reads_all = !may_skip;
     }
 
     pub(super) fn note_fetched(&self, count: usize) {

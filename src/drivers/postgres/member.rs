@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::mem::replace;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::runtime::{self, Handle};
@@ -90,6 +91,10 @@ impl Member {
 
     pub(super) fn lost_connections(&self) -> u64 {
         self.watchers.server.dialer.lost_connections()
+    }
+
+    pub(super) fn note_keyed_queue(&self) {
+        self.watchers.server.has_keyed_queues.store(true, Ordering::Relaxed);
     }
 
     /// Ends the current wait, or the next one.

@@ -1,40 +1,95 @@
 //! Publishes a message with its key, in a separate transaction.
 //!
-//! Each key of `publish_once` is a row of `windlass.keys`, with the end of its window. Publishers delete expired rows as they
-//! add new ones, so the table needs no separate cleanup.
+//! Each key of `publish_once` is a row of `windlass.keys`, with the end of its window. Publishers and sources delete expired
+//! rows in separate transactions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
-use super::connection::Connection;
-use super::errors::classify;
+use super::connection::{Connection, LIMIT};
+use super::errors::{LOCKED_KEY, classify};
 use super::publisher::{NewRow, Publisher, confirm};
 use super::queues::is_missing;
-use super::schema;
-use super::session::Session;
+use super::schema::{self, SchemaCheck};
+use super::server::Server;
+use super::session::{Profile, Session};
+use crate::backoff::Backoff;
 use crate::broker::Published;
+use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::contract::backend::PublishOnce;
 use crate::drivers::publishing::outcome::after_sending;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "publish once";
 
 /// Takes one message. The transactions of two batches could deadlock, because each keeps its keys locked.
 const PUBLISH: &str = "SELECT windlass.publish_once($1, $2, $3, $4, $5, $6, $7)";
 
+/// The pauses while another transaction has the key.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
+
+/// The number of new keys after which a publisher deletes the expired ones.
+const KEYS_PER_SWEEP: u32 = 256;
+
+/// The time after which a sweep leaves the remaining keys to the next one.
+const SWEEP_LIMIT: Duration = Duration::from_secs(1);
+
 pub(super) struct OncePublisher {
-    /// Not that of `publisher`, because a call waits if an open transaction of the application has its key.
+    /// Not that of `publisher`, because each message has its own commit.
     pub(super) connection: Connection,
-    pub(super) publisher: Publisher,
+    profile: Profile,
+    publisher: Publisher,
+    new_keys: AtomicU32,
+}
+
+/// Deletes expired keys, unless the schema is so old that `publish_once` does that. A failure leaves them to the next sweep.
+pub(super) async fn remove_expired_keys(connection: &Connection, schema: &SchemaCheck) {
+    let end = after(SystemClock.now(), SWEEP_LIMIT);
+    while schema.has_current_functions() && SystemClock.now() < end {
+        match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
+            Ok(rows) if rows.is_empty() => return,
+            Ok(_) => {}
+            Err(error) => {
+                let error = Chain(&error);
+                return tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not delete expired keys");
+            }
+        }
+    }
 }
 
 impl OncePublisher {
-    pub(super) async fn publish(
-        &self,
-        PublishOnce { queue, message, once }: PublishOnce<'_>,
-    ) -> Result<Published> {
-        let (row, profile) = (NewRow::new(queue, message, once.delay())?, &self.publisher.profile);
+    pub(super) fn new(server: &Arc<Server>, publisher: Publisher) -> Self {
+        Self {
+            connection: Connection::new(server, OPERATION, Profile::new(LIMIT)),
+            profile: publisher.profile.clone().without_lock_waits(),
+            publisher,
+            new_keys: AtomicU32::new(0),
+        }
+    }
+
+    /// If another transaction has the key, waits for its end without occupying the connection.
+    pub(super) async fn publish(&self, request: PublishOnce<'_>) -> Result<Published> {
+        if self.new_keys.fetch_add(1, Ordering::Relaxed) % KEYS_PER_SWEEP == KEYS_PER_SWEEP - 1 {
+            self.publisher.schema.run(&self.connection).await;
+            remove_expired_keys(&self.connection, &self.publisher.schema).await;
+        }
+        let end = after(SystemClock.now(), self.profile.limit);
+        let mut tries = 0;
+        loop {
+            match self.try_publish(PublishOnce { message: request.message.clone(), ..request }).await {
+                Err(error) if error.message() == Some(LOCKED_KEY) && SystemClock.now() < end => tries += 1,
+                published => return published,
+            }
+            SystemClock.sleep(PAUSES.delay(tries, 0)).await;
+        }
+    }
+
+    async fn try_publish(&self, PublishOnce { queue, message, once }: PublishOnce<'_>) -> Result<Published> {
+        let (row, profile) = (NewRow::new(queue, message, once.delay())?, &self.profile);
         let (key, window, delay) = (once.key(), once.window().as_secs_f64(), row.delay.as_secs_f64());
         let (body, id) = (&**row.message.body(), row.message.id());
         let values = [

@@ -17,13 +17,16 @@ use crate::drivers::retention::trimmer::{Trim, Trimmed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, missing};
 
-/// Selects `name` and `is_exclusive` of the queues that have not expired.
+/// Selects the name and the kind of the queues that have not expired.
 ///
-/// Before version 3, the table has no `expires_at`. That name then means the outer column, so the statement still works.
+/// In an old schema, the table lacks some columns. Their names then mean the outer ones, so the statement still works.
 macro_rules! live_queues {
     () => {
-        "(SELECT live.* FROM (SELECT NULL::timestamptz AS expires_at) AS before_version_3, LATERAL (
-            SELECT name, expires_at IS NOT NULL AS is_exclusive FROM windlass.queues WHERE coalesce(expires_at > now(), true)
+        "(SELECT live.* FROM (
+            SELECT NULL::timestamptz AS expires_at, NULL::int AS max_per_key, false AS is_converting
+        ) AS old_schema, LATERAL (
+            SELECT name, expires_at IS NOT NULL AS is_exclusive, max_per_key, is_converting FROM windlass.queues
+            WHERE coalesce(expires_at > now(), true)
         ) AS live) AS queues"
     };
 }

@@ -1,14 +1,14 @@
-//! Creates and migrates the schema, and warns if it is out of date.
+//! Creates the schema, and warns if it is out of date.
 //!
-//! `SELECT windlass.schema_version()` returns the version, which is 3. Version 1 lacks this function and `publish_value`.
+//! `SELECT windlass.schema_version()` returns the version, which is 4. Version 1 lacks this function and `publish_value`.
 //! There, the order and the delay of `windlass.publish` count from the start of the transaction, and concurrent publishers
 //! use up MultiXact members.
 //!
-//! A migration reads no messages. It tries six times to lock the tables, and each try holds up other statements for at most
-//! 0.4 s.
-//!
 //! If the `SCHEMA` of version 1 runs afterwards, it brings back the old `windlass.publish`. Publishers and consumers warn
 //! about that within a minute. Migrate again, which then holds up no statement.
+
+pub(super) mod migration;
+pub(super) mod script;
 
 use std::mem::replace;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,12 +19,11 @@ use tokio_postgres::Row;
 use super::SCHEMA;
 use super::connection::{Connection, LIMIT};
 use super::session::{Profile, Session};
-use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 /// The version that [`SCHEMA`] creates. Version 1 has no function `schema_version`.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// The time between two checks of a running broker.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -49,6 +48,10 @@ SELECT
         WHERE proname = 'publish' AND pronamespace = space.oid AND prosrc LIKE '%clock_timestamp%'
     ) AS has_functions,
     EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'publish_once' AND pronamespace = space.oid) AS has_keys,
+    EXISTS (
+        SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_class AS index ON index.oid = indexrelid
+        WHERE indrelid = messages.oid AND index.relname = 'messages_turn' AND indisvalid
+    ) AS has_index,
     current_setting('synchronous_commit') = 'off' AS confirms_early
 FROM pg_catalog.pg_namespace AS space
 JOIN pg_catalog.pg_class AS messages ON messages.relname = 'messages' AND messages.relnamespace = space.oid
@@ -62,27 +65,36 @@ enum Found {
     Old(u32),
     /// The script of version 1 has run after the migration.
     Replaced,
+    /// Only the index for keyed queues is missing.
+    Unindexed,
     /// [`VERSION`], or a later one.
     Current(u32),
 }
 
 impl Found {
+    async fn inspect(connection: &Connection, operation: &'static str) -> Result<Self> {
+        Ok(Self::read(&connection.query(operation, INSPECT, &[]).await?))
+    }
+
     fn read(rows: &[Row]) -> Self {
         let Some(row) = rows.first() else { return Self::Missing };
         let version = row.get::<_, Option<i32>>("version").map_or(1, i32::unsigned_abs);
-        // Version 2 has 7 triggers, and version 3 has 8.
+        // Version 2 has 7 triggers, version 3 has 8, and version 4 has 12.
         match (version, row.get::<_, i64>("triggers")) {
             _ if version > VERSION => Self::Current(version),
             (..=1, _) | (_, ..=6) => Self::Old(1),
             _ if !row.get::<_, bool>("has_functions") => Self::Replaced,
-            (VERSION, 8..) if row.get::<_, bool>("has_keys") => Self::Current(version),
+            _ if !row.get::<_, bool>("has_keys") => Self::Old(2),
+            (VERSION, 12..) if row.get::<_, bool>("has_index") => Self::Current(version),
+            (VERSION, 12..) => Self::Unindexed,
+            (3.., 8..) => Self::Old(3),
             _ => Self::Old(2),
         }
     }
 
     fn warning(self) -> Option<&'static str> {
         match self {
-            Self::Old(_) => Some("the schema `windlass` works, but is out of date"),
+            Self::Old(_) | Self::Unindexed => Some("the schema `windlass` works, but is out of date"),
             Self::Replaced => {
                 Some("the script of an earlier version has replaced the functions of the schema `windlass`")
             }
@@ -135,16 +147,17 @@ fn too_old(operation: &'static str, feature: &str) -> Error {
     ))
 }
 
-/// Runs [`SCHEMA`], unless the schema is up to date. In that case, any user may call this.
-pub(super) async fn migrate(connection: &Connection) -> Result<Migration> {
-    let from = match Found::read(&connection.query("migrate", INSPECT, &[]).await?) {
-        Found::Current(version) => return Ok(Migration { from: version, to: version }),
-        Found::Missing => 0,
-        Found::Old(version) => version,
-        Found::Replaced => 1,
-    };
-    connection.execute("migrate", SCHEMA).await?;
-    Ok(Migration { from, to: VERSION })
+/// Creates the schema if it is missing, and returns an error with the fix if it is too old for `feature`.
+pub(super) async fn require_current(
+    connection: &Connection,
+    operation: &'static str,
+    feature: &str,
+) -> Result<()> {
+    match Found::inspect(connection, operation).await? {
+        Found::Missing => create(connection, operation).await,
+        Found::Old(_) | Found::Unindexed => Err(too_old(operation, feature)),
+        Found::Replaced | Found::Current(_) => Ok(()),
+    }
 }
 
 /// Warns once for a whole broker while the schema is out of date, or commits do not wait for the disk. A check fails no
@@ -163,6 +176,11 @@ struct State {
 impl SchemaCheck {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns true if the last check has found the functions of this version.
+    pub(super) fn has_current_functions(&self) -> bool {
+        matches!(self.lock().found, Some(Found::Current(_) | Found::Unindexed))
     }
 
     /// Returns true for one caller in each minute, which must then check.

@@ -5,6 +5,7 @@
 //! `connect_timeout` if that is longer.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Either, select, try_join};
@@ -32,6 +33,8 @@ pub(super) struct Server {
     pub(super) dialer: Arc<Dialer>,
     /// Gets the notifications of all connections.
     pub(super) waiters: Arc<Waiters>,
+    /// True once a source has found a keyed queue, so that the schema is known to have their functions.
+    pub(super) has_keyed_queues: AtomicBool,
 }
 
 /// A new connection.
@@ -45,7 +48,7 @@ pub(super) struct LoggedIn {
 impl Server {
     pub(super) fn new(options: Options) -> Arc<Self> {
         let dialer = Dialer::new(&options.endpoint, log_events!("windlass::postgres", "PostgreSQL"));
-        Arc::new(Self { options, dialer, waiters: Arc::default() })
+        Arc::new(Self { options, dialer, waiters: Arc::default(), has_keyed_queues: false.into() })
     }
 
     /// Connects with the current login and the current certificates.

@@ -67,6 +67,12 @@ impl Profile {
         self
     }
 
+    /// Fails instead of waiting for a lock, which would hold up all statements behind this one on the connection.
+    pub(super) fn without_lock_waits(mut self) -> Self {
+        self.begin += "; SET LOCAL lock_timeout = 2";
+        self
+    }
+
     /// Commits without waiting for standbys. Otherwise, while a standby is lost, each fetch would lease messages and
     /// then time out, until they have too many deliveries. The price: a failover can deliver the latest messages again.
     pub(super) fn without_standbys(mut self) -> Self {

@@ -85,13 +85,13 @@ macro_rules! fetch {
     ($start:literal, $condition:literal, $column:literal) => {
         Statement::new(concat!("
 WITH target AS MATERIALIZED (
-    SELECT is_exclusive AND NOT $5 AS is_taken FROM ", live_queues!(), " WHERE name = $1
+    SELECT is_exclusive AND NOT $5 AS is_taken, max_per_key, is_converting FROM ", live_queues!(), " WHERE name = $1
 ), ", $start, "ready AS MATERIALIZED (
     SELECT place, was_locked, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before FROM (
         SELECT ctid AS place, octet_length(body) + coalesce(octet_length(properties::text), 0) AS size,
             leased_until > '-infinity' AND NOT (xmax = '0' OR xmax = xmin) AS was_locked
         FROM ONLY windlass.messages WHERE queue = $1 AND due_at <= now() AND leased_until <= now()", $condition, "
-            AND NOT (SELECT is_taken FROM target)
+            AND NOT (SELECT is_taken OR is_converting FROM target)
         ORDER BY due_at, number LIMIT $2 FOR UPDATE SKIP LOCKED
     ) AS due
 ), extended AS (
@@ -101,9 +101,10 @@ WITH target AS MATERIALIZED (
     UPDATE ONLY windlass.messages SET
         leased_until = now() + make_interval(secs => $3), unsettled = unsettled + 1,
         delivery = CASE delivery WHEN 0 THEN (random() * 1000000000)::int ELSE delivery + 1 END
-    WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked)) RETURNING *
+    WHERE ctid = ANY(ARRAY(SELECT place FROM ready WHERE bytes_before < $4 AND NOT was_locked))
+    RETURNING number, delivery, attempt, unsettled, id, body, properties, due_at
 )
-SELECT is_taken, number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text,
+SELECT is_taken, max_per_key, is_converting, number, delivery, attempt, unsettled - 1 AS unsettled, id, body, properties::text,
     date_part('epoch', due_at) AS ready_at", $column, "
 FROM target LEFT JOIN leased ON true ORDER BY due_at, number"))
     };
@@ -235,3 +236,9 @@ UPDATE ONLY windlass.messages SET due_at = now() WHERE ctid = ANY(ARRAY(
     ORDER BY number FOR UPDATE SKIP LOCKED
 )) RETURNING true",
 );
+
+/// Counts the leases at the start of the queue `$1`, where consumers take their messages.
+pub(super) const COUNT_LEASES: &str = "
+SELECT count(*) FROM (
+    SELECT leased_until FROM windlass.messages WHERE queue = $1 AND due_at <= now() ORDER BY due_at, number LIMIT 10000
+) AS head WHERE leased_until > now()";

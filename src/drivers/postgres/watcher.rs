@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::mem::replace;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use tokio_postgres::types::Type;
 use super::connection::{Connection, LIMIT};
 use super::head::Head;
 use super::pool::{POLLING, Pool};
+use super::queues::live_queues;
 use super::server::Server;
 use super::session::{Profile, Session};
 use crate::clock::{Clock, SystemClock, after};
@@ -22,17 +24,34 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// has become read-only, because a fetch then fails, and leaves that server.
 ///
 /// `$2` and `$3` have the position of each head, and `$4` the leased messages before any of them.
-const POLL: &str = "
+macro_rules! poll {
+    ($has_notes:literal) => {
+        concat!(
+            "
 SELECT name FROM unnest($1, $2, $3) AS watched (name, head_due_at, head_number)
 WHERE current_setting('transaction_read_only')::bool OR (
     SELECT true FROM windlass.messages
     WHERE queue = name AND (due_at, number) > (head_due_at::timestamptz, head_number)
         AND due_at <= now() AND leased_until <= now()
     ORDER BY due_at, number LIMIT 1
-) OR name <> ALL(ARRAY(SELECT name FROM windlass.queues WHERE name = ANY($1))) OR name = ANY(ARRAY(
+) OR name <> ALL(ARRAY(
+    SELECT name FROM ",
+            live_queues!(),
+            " WHERE name = ANY($1)
+    AND CASE WHEN max_per_key IS NULL THEN NOT is_converting ELSE NOT ",
+            $has_notes,
+            " END
+)) OR name = ANY(ARRAY(
     SELECT queue FROM windlass.messages WHERE number = ANY($4) AND greatest(due_at, leased_until) <= now()
     ORDER BY number
-))";
+))"
+        )
+    };
+}
+
+/// Works with each version of the schema. It wakes the sources of a keyed queue, which then switch to the other statement.
+const POLL: &str = poll!("true");
+const POLL_WITH_NOTES: &str = poll!("windlass.noted_since(name) IS NOT NULL");
 
 /// The connections and the polling that several sources share.
 pub(super) struct Watcher {
@@ -118,7 +137,8 @@ impl Watcher {
             (&numbers as _, Type::INT8_ARRAY),
             (&leased as _, Type::INT8_ARRAY),
         ];
-        let rows = self.pool.in_turn(number)?.query_with("receive", &POLLING, POLL, &values).await?;
+        let poll = if self.server.has_keyed_queues.load(Ordering::Relaxed) { POLL_WITH_NOTES } else { POLL };
+        let rows = self.pool.in_turn(number)?.query_with("receive", &POLLING, poll, &values).await?;
         Ok(rows.iter().filter_map(|row| row.get(0)).collect())
     }
 }

@@ -216,6 +216,10 @@ impl BuiltinDriver for RabbitDriver {
         self.wait_until(|open| !open.pushed.is_empty()).await;
     }
 
+    async fn has_rivals(&self, _: usize) -> Result<bool> {
+        self.has_other_consumers().await
+    }
+
     fn has_single_consumer(&self) -> bool {
         let tenure = self.lock().as_ref().map(|open| open.reading.tenure);
         !matches!(tenure, Some(Tenure::Free | Tenure::Anchored)) && self.setup().profile.may_be_single()

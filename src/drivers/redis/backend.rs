@@ -12,8 +12,10 @@ use super::message::GROUP_HEADER;
 use super::names::{DEFAULT_GROUP, Stream, dead_letters_of};
 use super::publisher::Publisher;
 use super::queue::Queue;
-use super::{LOG, browse, retention, scripts};
-use crate::broker::{Broker, Change, Hold, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
+use super::{LOG, browse, limits, retention, scripts};
+use crate::broker::{
+    Broker, Change, Grant, Hold, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor,
+};
 use crate::clock::SystemClock;
 use crate::drivers::connecting::dialer::log_events;
 use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
@@ -36,12 +38,15 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     let registry =
         RedisRegistry { connection: Connection::new(&servers, "claim"), in_cluster: profile.in_cluster };
     let owners = Owners::new(registry, Arc::new(SystemClock), servers.options.lease);
-    Ok(RedisBackend { servers, connection, publisher, profile, owners }.into_broker())
+    let limits = Connection::new(&servers, "limit");
+    Ok(RedisBackend { servers, connection, limits, publisher, profile, owners }.into_broker())
 }
 
 struct RedisBackend {
     servers: Arc<Servers>,
     connection: Arc<Connection>,
+    /// A slot is valid only briefly, so its request must not wait behind a publish.
+    limits: Arc<Connection>,
     publisher: Publisher,
     profile: Profile,
     owners: Arc<Owners<RedisRegistry>>,
@@ -171,6 +176,22 @@ impl BuiltinBackend for RedisBackend {
         self.own(queue).create().await
     }
 
+    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
+        self.own(queue).create_keyed(max_per_key).await
+    }
+
+    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
+        self.own(queue).convert(max_per_key).await
+    }
+
+    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
+        self.own(queue).max_per_key().await
+    }
+
+    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
+        limits::reserve(&self.limits, limit, request).await
+    }
+
     async fn delete_queue(&self, queue: &str) -> Result<()> {
         self.own(queue).delete().await
     }
@@ -226,6 +247,7 @@ impl BuiltinBackend for RedisBackend {
     async fn close(&self) {
         self.owners.close().await;
         self.owners.registry().connection.close();
+        self.limits.close();
         self.connection.close()
     }
 }

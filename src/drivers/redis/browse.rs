@@ -10,6 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use redis::cmd;
 use redis::streams::StreamInfoGroupsReply;
 
+use super::keyed::browse::ticket_of;
 use super::message::{self, Entry, Fields};
 use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
@@ -74,9 +75,12 @@ impl Queue {
 
     pub(super) async fn survey(&self) -> Result<Survey> {
         let stats = self.stats().await?;
-        let activity =
-            self.run::<(Option<u64>, String, Vec<String>)>("stats", &self.script(&scripts::ACTIVITY)).await;
-        let Some((oldest, presence, mut others)) = optional(activity)? else { return Ok(stats.into()) };
+        let activity = self
+            .run::<(Option<u64>, String, Vec<String>, bool)>("stats", &self.script(&scripts::ACTIVITY))
+            .await;
+        let Some((oldest, presence, mut others, is_keyed)) = optional(activity)? else {
+            return Ok(stats.into());
+        };
         let presence = match &*presence {
             "present" => Presence::Present,
             "silent" => Presence::Silent,
@@ -85,7 +89,9 @@ impl Queue {
         others.sort();
         others.truncate(5);
         let remark = (!others.is_empty()).then_some(Remark::NewGroup(others));
-        Ok(Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis), remark })
+        let survey =
+            Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis), remark, keys: None };
+        if is_keyed { self.survey_keys(survey).await } else { Ok(survey) }
     }
 
     /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
@@ -112,12 +118,15 @@ impl Queue {
     pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
         let is_delayed = visitor.part() == Part::Delayed;
         let returning = if is_delayed { 1 } else { visitor.left().min(MAX_RETURNING) };
-        let (is_exclusive, main, retries): (bool, Lane, Lane) =
+        let (is_exclusive, main, retries, is_keyed): (bool, Lane, Lane, bool) =
             self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
         let key = |place: char, position: &str| match place {
             's' | 'd' if !is_exclusive => SHARED,
             _ => format!("{place} {position}").into(),
         };
+        if is_keyed {
+            self.scan_tickets(&mut visitor).await?;
+        }
         if !is_delayed {
             self.scan_stream(&self.stream.key, main.0, |id| key('s', id), &mut visitor).await?;
             self.scan_stream(&self.stream.retries(&self.group), retries.0, |id| key('r', id), &mut visitor)
@@ -179,8 +188,11 @@ impl Queue {
     pub(super) async fn change(&self, change: Change, keys: &[Key]) -> Result<u64> {
         let mut script = self.script(&scripts::CHANGE);
         script.arg(change == Change::RunNow);
-        keys.iter().filter_map(Key::text).for_each(|key| _ = script.arg(key));
-        self.run("change messages", &script).await
+        keys.iter()
+            .filter(|key| ticket_of(key).is_none())
+            .filter_map(Key::text)
+            .for_each(|key| _ = script.arg(key));
+        Ok(self.run::<u64>("change messages", &script).await? + self.change_tickets(change, keys).await?)
     }
 
     pub(super) async fn hold(&self, step: Hold, key: &Key) -> Result<bool> {

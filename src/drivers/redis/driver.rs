@@ -16,7 +16,7 @@ use super::message::{self, Entry, GROUP_HEADER};
 use super::names::dead_letters_of;
 use super::queue::Queue;
 use super::token::Token;
-use super::{LOG, scripts};
+use super::{LOG, keyed, scripts};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::drivers::redis_client::connection::Connection;
@@ -28,12 +28,14 @@ use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
-use crate::source::Capabilities;
+use crate::source::{Capabilities, KeyFacts, LastKeyFacts};
 
 /// The number of deliveries that one script settles. The server does nothing else meanwhile.
 const BATCH: usize = 1_000;
 
 type Step = (Arc<Token>, Action);
+
+type Deliveries = Vec<(Message, Arc<Token>)>;
 
 /// The reply of `fetch.lua`.
 type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<Reported>, Option<Dropped>);
@@ -53,6 +55,7 @@ pub(super) struct RedisDriver {
     /// Changes with each fetch, so that neither retries nor new entries hold up the others.
     starts_with_retries: AtomicBool,
     missing_body: Once,
+    keys: LastKeyFacts,
 }
 
 impl RedisDriver {
@@ -81,6 +84,7 @@ impl RedisDriver {
             is_quiet: AtomicBool::new(false),
             starts_with_retries: AtomicBool::new(false),
             missing_body: Once::new(),
+            keys: LastKeyFacts::default(),
         }
     }
 
@@ -88,7 +92,50 @@ impl RedisDriver {
         self.outlook.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn read(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Arc<Token>)>> {
+    /// Tries the kind of queue that the last fetch has found, and then the other one.
+    async fn read(&self, max: usize, bytes: usize) -> Result<Deliveries> {
+        let was_keyed = self.keys.get().max_per_key.is_some();
+        for is_keyed in [was_keyed, !was_keyed] {
+            let fetched =
+                if is_keyed { self.read_keyed(max, bytes).await } else { self.read_plain(max, bytes).await };
+            if let Some(messages) = fetched? {
+                return Ok(messages);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns `None` if the queue is plain.
+    async fn read_keyed(&self, max: usize, bytes: usize) -> Result<Option<Deliveries>> {
+        let script = self
+            .queue
+            .script(&scripts::KEYED_FETCH)
+            .arg(max)
+            .arg(bytes)
+            .arg(false)
+            .arg(self.queue.is_owner)
+            .take();
+        let fetched: Option<keyed::Fetched> =
+            self.queue.run("receive", &script).await.map_err(keyed::explain)?;
+        let Some((limit, has_waiting, entries, leases, outlook)) = fetched else {
+            self.keys.set(KeyFacts::default());
+            return Ok(None);
+        };
+        self.keys.set(KeyFacts { max_per_key: Some(limit), has_waiting });
+        *self.outlook() = outlook.map(|reported| Outlook::new(reported, &self.queue));
+        let entries = self.unpack(&entries)?.into_iter().zip(leases);
+        Ok(Some(entries.map(|(entry, lease)| self.deliver(entry, false, Some(lease))).collect()))
+    }
+
+    fn unpack(&self, part: &[u8]) -> Result<Vec<Entry>> {
+        message::unpack(part).ok_or_else(|| {
+            let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
+            self.queue.explain(Error::new(ErrorKind::Other, "receive").with_message(text))
+        })
+    }
+
+    /// Returns `None` if the queue is keyed.
+    async fn read_plain(&self, max: usize, bytes: usize) -> Result<Option<Deliveries>> {
         let starts_with_retries = self.starts_with_retries.fetch_not(Ordering::Relaxed);
         let fetch = |script: &str| {
             self.queue
@@ -99,35 +146,33 @@ impl RedisDriver {
                 .arg(self.queue.is_owner)
                 .take()
         };
-        let mut quick = None;
+        let mut fetched: Option<Fetched> = None;
         if self.is_quiet.load(Ordering::Relaxed) {
-            quick = self.queue.run("receive", &fetch(&scripts::QUICK_FETCH)).await?;
+            fetched = self.queue.run("receive", &fetch(&scripts::QUICK_FETCH)).await?;
         }
-        let (is_exclusive, is_quiet, new, retries, outlook, dropped): Fetched = match quick {
-            Some(fetched) => fetched,
-            None => self.queue.run("receive", &fetch(&scripts::FETCH)).await?,
-        };
+        if fetched.is_none() {
+            fetched = self.queue.run("receive", &fetch(&scripts::FETCH)).await?;
+        }
+        let Some((is_exclusive, is_quiet, new, retries, outlook, dropped)) = fetched else { return Ok(None) };
         self.is_quiet.store(is_quiet, Ordering::Relaxed);
         if let Some(dropped) = dropped {
             dropped::report(&self.queue, dropped);
         }
         let mut messages = Vec::new();
         for (index, part) in retries.iter().chain(&new).enumerate() {
-            let entries = message::unpack(part).ok_or_else(|| {
-                let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
-                self.queue.explain(Error::new(ErrorKind::Other, "receive").with_message(text))
-            })?;
-            messages.extend(entries.into_iter().map(|entry| self.deliver(entry, index < retries.len())));
+            let entries = self.unpack(part)?;
+            messages
+                .extend(entries.into_iter().map(|entry| self.deliver(entry, index < retries.len(), None)));
         }
         let last =
             messages.last().filter(|(_, token)| !token.is_retry).map(|(_, token)| token.entry.as_str());
         let outlook = outlook.map(|reported| Outlook::new(reported, &self.queue));
         self.group.advance(is_exclusive, last.or(outlook.as_ref().map(Outlook::last_delivered)));
         *self.outlook() = outlook;
-        Ok(messages)
+        Ok(Some(messages))
     }
 
-    fn deliver(&self, (entry, fields): Entry, is_retry: bool) -> (Message, Arc<Token>) {
+    fn deliver(&self, (entry, fields): Entry, is_retry: bool, lease: Option<Bytes>) -> (Message, Arc<Token>) {
         let Queue { name, body, .. } = &self.queue;
         if message::lacks_body(&fields, body) {
             self.missing_body.call_once(|| {
@@ -140,12 +185,15 @@ impl RedisDriver {
             });
         }
         let message = message::read(&entry, fields, body, name).with_returns(0);
-        (message.clone(), Arc::new(Token::new(entry, is_retry, message)))
+        (message.clone(), Arc::new(Token::new(entry, is_retry, lease, message)))
     }
 
     /// Settles in one script. Repeats the actions whose entry, group or dead-letter queue is gone.
     async fn settle_together(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
         steps.iter().for_each(|(token, action)| token.begin(action));
+        if is_keyed(steps) {
+            return self.act(steps, false).await;
+        }
         let are_acks =
             steps.iter().all(|(token, action)| matches!(action, Action::Remove) && !token.is_retry);
         let mut results = if are_acks { self.ack(steps).await? } else { self.act(steps, false).await? };
@@ -179,7 +227,8 @@ impl RedisDriver {
     }
 
     async fn act(&self, steps: &[&Step], with_copies: bool) -> Result<Vec<Result<()>>> {
-        let mut script = self.queue.script(&scripts::SETTLE);
+        let mut script =
+            self.queue.script(if is_keyed(steps) { &scripts::KEYED_SETTLE } else { &scripts::SETTLE });
         let mut written = Vec::with_capacity(steps.len());
         for step in steps {
             written.push(self.write(&mut script, step, with_copies).await);
@@ -224,6 +273,10 @@ impl RedisDriver {
         };
         let copy = if with_copy { copy(1)? } else { Vec::new() };
         self.queue.check_argument("settle", changes.len().max(copy.len())).await?;
+        if let Some(lease) = &token.lease {
+            script.arg(name).arg(&lease[..]).arg(delay).arg(changes);
+            return Ok(());
+        }
         script.arg(name).arg(is_retry).arg(entry).arg(delay).arg(changes).arg(copy);
         script.arg(with_copy && token.is_held(action));
         Ok(())
@@ -278,6 +331,10 @@ impl RedisDriver {
     }
 }
 
+fn is_keyed(steps: &[&Step]) -> bool {
+    steps.first().is_some_and(|(token, _)| token.lease.is_some())
+}
+
 impl BuiltinDriver for RedisDriver {
     type Token = Arc<Token>;
 
@@ -291,6 +348,7 @@ impl BuiltinDriver for RedisDriver {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
             looks: true,
+            keys: self.keys.get(),
             lost_connections: self.queue.connection.lost_connections(),
             ..SourceFacts::new("redis", capabilities)
         }
@@ -316,7 +374,9 @@ impl BuiltinDriver for RedisDriver {
             }
         }
         let mut settled = Vec::with_capacity(near.len());
-        for part in near.chunks(BATCH) {
+        // During a conversion, a source can hold deliveries of both kinds.
+        let kinds = near.chunk_by(|(one, _), (other, _)| one.lease.is_some() == other.lease.is_some());
+        for part in Vec::from_iter(kinds.flat_map(|steps| steps.chunks(BATCH))) {
             settled.extend(self.settle_together(part).await.inspect_err(|error| self.checks.note(error))?);
         }
         let (mut settled, mut moved) = (settled.into_iter(), join_all(moves).await.into_iter());
@@ -333,6 +393,13 @@ impl BuiltinDriver for RedisDriver {
         let findings = self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.group).await?;
         self.trimmer.wake();
         Ok(findings)
+    }
+
+    async fn has_rivals(&self, held: usize) -> Result<bool> {
+        let groups = self.queue.groups("check queue").await?;
+        let has_more = groups.iter().any(|group| group.name == self.queue.group && group.pending > held);
+        // In a keyed queue, waiting entries are pending, too.
+        Ok(has_more && self.queue.max_per_key().await?.is_none())
     }
 
     fn note_drop(&self, token: &Self::Token, marked: &Message) {

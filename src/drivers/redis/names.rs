@@ -13,6 +13,7 @@
 //! | `{orders}.swept`, `{orders}.swept@billing` | the consumers of a group at its last search, to notice deleted ones; it lasts 30 days, or for ever after skipped entries |
 //! | `{orders}.delayed.<uuid>` | in a cluster, a mark for each concurrent publish, which lasts 10 s, so that a repeated command adds no duplicate |
 //! | `{orders}.keys` | a sorted set with the keys of `publish_once`, and the ends of their windows; new keys remove expired ones, and the set expires with its last key |
+//! | `{orders}.keyed`, `{orders}.keyed.…` | the limit of a keyed queue, and the state of its keys; `scripts/keyed/state.lua` describes it |
 //! | `{orders}.trim` | `yes` if windlass deletes acked entries, or `no` |
 //! | `{orders}.dlq.trim.held.…` | a dead letter that a redrive by id has taken; it lasts at most a minute |
 //! | `{orders}.owner` | a random text that names the owner of a claimed queue, or of the queue of a subscriber |
@@ -84,6 +85,17 @@ impl Stream {
     /// Returns the sorted set with the keys of `publish_once`, and the ends of their windows.
     pub(super) fn keys(&self) -> String {
         format!("{}.keys", self.prefix)
+    }
+
+    /// Returns the key with the limit of a keyed queue.
+    pub(super) fn limit(&self) -> String {
+        format!("{}.keyed", self.prefix)
+    }
+
+    /// Returns that key, and then the others of a keyed queue.
+    pub(super) fn keyed(&self) -> [String; 8] {
+        ["", ".line", ".ready", ".timers", ".leases", ".sizes", ".copies", ".counter"]
+            .map(|end| self.limit() + end)
     }
 
     /// Returns the stream that wakes idle sources for a new delayed message.

@@ -50,6 +50,7 @@ impl Queue {
             stream.signal(),
             stream.expired(group),
             stream.swept(group),
+            stream.limit(),
             stream.owner(),
         ];
         let mut command = self.short_script(script, &keys);
@@ -89,6 +90,13 @@ impl Queue {
                 let is_transient = !matches!(error.operation(), "open" | "create queue");
                 return taken(error.operation(), &self.name).with_transient(is_transient);
             }
+            _ if Reply::of(&error).is_some_and(|reply| reply.text().starts_with("KEYED ")) => {
+                let text = format!(
+                    "queue {:?} is keyed, so it has only the default group; remove the option `group`",
+                    self.name
+                );
+                return Error::new(ErrorKind::Unsupported, error.operation()).with_message(text);
+            }
             _ if is_denial(&error) => error.with_context("keys", format!("{key} and {prefix}.*")),
             _ => error,
         };
@@ -104,7 +112,9 @@ impl Queue {
 
     /// Creates the queue and its dead-letter queue if they are missing.
     pub(super) async fn create(&self) -> Result<()> {
-        let create = self.short_script(&scripts::CREATE, &[self.dead_letters.clone(), self.stream.owner()]);
+        let keys =
+            [self.dead_letters.clone()].into_iter().chain(self.stream.keyed()).chain([self.stream.owner()]);
+        let create = self.short_script(&scripts::CREATE, &Vec::from_iter(keys));
         let is_foreign = match self.run("create queue", &create).await {
             Err(error) if is_denial(&error) => return self.create_unchecked().await,
             created => created?,
@@ -146,6 +156,7 @@ impl Queue {
             .arg(stream.delayed())
             .arg(stream.signal())
             .arg(stream.keys())
+            .arg(&stream.keyed())
             .arg(stream.owner());
         for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
             unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));

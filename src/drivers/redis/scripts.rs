@@ -18,11 +18,19 @@ scripts! {
     BROWSE = "stream" "now" "claimed" "ids" "queue" "browse";
     CHANGE = "stream" "now" "claimed" "ids" "queue" "signal" "change";
     COUNT = "count";
-    CREATE = "stream" "claimed" "create";
+    CREATE = "stream" "claimed" "unclaimed" "create";
     DELAYED_PAGE = "stream" "now" "claimed" "ids" "queue" "delayed_page";
     FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "sweep" "read" "outlook" "fetch";
     HOLD = "stream" "now" "claimed" "ids" "queue" "hold";
     JOIN = "stream" "now" "claimed" "ids" "queue" "join";
+    KEYED_CHANGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/change";
+    KEYED_CONVERT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/admit" "keyed/convert";
+    KEYED_COUNT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/count";
+    KEYED_CREATE = "stream" "now" "claimed" "ids" "queue" "unclaimed" "keyed/state" "keyed/create";
+    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "sweep" "outlook"
+        "keyed/state" "keyed/turns" "keyed/admit" "keyed/fetch";
+    KEYED_PAGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/page";
+    KEYED_SETTLE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/settle";
     OLDEST = "stream" "now" "claimed" "ids" "queue" "oldest";
     OWNER = "stream" "owner";
     OWNERSHIP = "now" "ownership";
@@ -33,12 +41,23 @@ scripts! {
     PUBLISH_ONCE = "now" "signal" "claimed" "postpone" "publish_once";
     QUICK_FETCH = "now" "read" "quick_fetch";
     REPUBLISH = "stream" "claimed" "ids" "queue" "republish";
+    RESERVE = "reserve";
     RETENTION = "stream" "now" "ids" "retention";
     SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "settle";
     STATS = "stream" "now" "claimed" "ids" "queue" "stats";
 }
 
 /// Returns the long scripts that run for each message or batch.
-pub(super) fn frequent() -> [&'static str; 7] {
-    [&ACK, &FETCH, &PUBLISH_AFTER, &PUBLISH_ONCE, &QUICK_FETCH, &REPUBLISH, &SETTLE]
+pub(super) fn frequent() -> [&'static str; 9] {
+    [
+        &ACK,
+        &FETCH,
+        &KEYED_FETCH,
+        &KEYED_SETTLE,
+        &PUBLISH_AFTER,
+        &PUBLISH_ONCE,
+        &QUICK_FETCH,
+        &REPUBLISH,
+        &SETTLE,
+    ]
 }

@@ -3,6 +3,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use bytes::Bytes;
+
 use crate::engine::Action;
 use crate::message::Message;
 
@@ -11,6 +13,8 @@ pub(super) struct Token {
     pub(super) entry: String,
     /// True if the entry is among the retries of the group, and not in the stream of the queue.
     pub(super) is_retry: bool,
+    /// Identifies the delivery in a keyed queue, where a message keeps its entry.
+    pub(super) lease: Option<Bytes>,
     /// Replaces the entry if the stream is trimmed.
     pub(super) message: Message,
     /// The copy with the mark of a dropped message, for its requeue.
@@ -20,8 +24,8 @@ pub(super) struct Token {
 }
 
 impl Token {
-    pub(super) fn new(entry: String, is_retry: bool, message: Message) -> Self {
-        Self { entry, is_retry, message, marked: OnceLock::new(), settlements: AtomicU32::new(0) }
+    pub(super) fn new(entry: String, is_retry: bool, lease: Option<Bytes>, message: Message) -> Self {
+        Self { entry, is_retry, lease, message, marked: OnceLock::new(), settlements: AtomicU32::new(0) }
     }
 
     /// Notes that an action is about to be sent.

@@ -10,9 +10,10 @@ use super::exclusive::SqliteRegistry;
 use super::jobs::Access;
 use super::leases::Source;
 use super::options::{Mode, Options};
-use super::{browse, changes, publisher, queues, schema};
+use super::{browse, changes, keyed, limits, publisher, queues, schema};
 use crate::broker::{
-    Broker, Change, Hold, Key, ListedQueue, Migration, Published, QueueStats, Survey, Visitor,
+    Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Published, QueueStats, Reservation, Survey,
+    Visitor,
 };
 use crate::clock::SystemClock;
 use crate::drivers::connecting::endpoint::Endpoint;
@@ -102,6 +103,22 @@ impl BuiltinBackend for SqliteBackend {
         queues::create(&self.database, queue).await
     }
 
+    async fn create_keyed_queue(&self, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
+        keyed::create(&self.database, queue, max_per_key).await
+    }
+
+    async fn convert_queue(&self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
+        keyed::convert(&self.database, queue, max_per_key).await
+    }
+
+    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
+        keyed::max_per_key(&self.database, queue).await
+    }
+
+    async fn reserve(&self, limit: &str, request: Reservation) -> Result<Grant> {
+        limits::reserve(&self.database, limit, request).await
+    }
+
     async fn delete_queue(&self, queue: &str) -> Result<()> {
         queues::delete(&self.database, queue).await
     }
@@ -138,10 +155,10 @@ impl BuiltinBackend for SqliteBackend {
         browse::age_of_oldest(&self.database, queue).await
     }
 
-    async fn migrate(&self) -> Result<Option<Migration>> {
+    async fn migrate(&self, lock_wait: Duration) -> Result<Option<Migration>> {
         let call = Call::new("migrate", Access::Create);
-        let from = self.database.run(call, |transaction| schema::create(transaction.connection)).await?;
-        Ok(Some(Migration { from, to: schema::VERSION }))
+        let call = Call { limit: call.limit.max(lock_wait), ..call };
+        self.database.run(call, |transaction| schema::migrate(transaction.connection)).await.map(Some)
     }
 
     async fn close(&self) {

@@ -10,6 +10,7 @@ use rusqlite::OptionalExtension;
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
 use super::jobs::Access;
+use super::keyed::{self, PARKING, turns};
 use super::message::{Stored, select_ready};
 use super::transaction::Transaction;
 use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
@@ -41,10 +42,12 @@ SELECT min(due_at) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED
 WHERE ends_at > ?2 AND queue = ?1";
 
 /// The messages behind the position `?3`, `?4`. With one statement, SQLite would pass all earlier ones of the same time.
-/// The second one names `?4` only so that both take the same values.
-const READY: [&str; 2] =
-    [select_ready!("due_at = ?3 AND number > ?4"), select_ready!("due_at > ?3 AND due_at <= ?2 AND ?4 = ?4")];
-const DELAYED: [&str; 2] = [READY[0], select_ready!("due_at > max(?2, ?3) AND ?4 = ?4")];
+/// They are parked by `?5`. Some values are named only so that all statements take the same ones.
+const READY: [&str; 2] = [
+    select_ready!("due_at = ?3 AND number > ?4 AND ?5 = ?5"),
+    select_ready!("due_at > ?3 AND due_at <= ?2 + ?5 AND ?4 = ?4"),
+];
+const DELAYED: [&str; 2] = [READY[0], select_ready!("due_at > max(?2 + ?5, ?3) AND ?4 = ?4")];
 
 const STATS: Call = Call::new("stats", Access::Read);
 
@@ -71,7 +74,9 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
             transaction.check_queue("stats", &queue)?;
             let end =
                 transaction.prepare(BOUNDARY)?.query_row((&*queue, start), |row| row.get(0)).optional()?;
-            let values = (&*queue, start, end.unwrap_or(i64::MAX), transaction.now);
+            // Parked messages are counted apart, against a time that is just as late.
+            let (last, shift) = if start < PARKING { (PARKING, 0) } else { (i64::MAX, PARKING) };
+            let values = (&*queue, start, end.unwrap_or(last).min(last), transaction.now + shift);
             Ok((
                 values.2,
                 transaction.prepare(COUNT)?.query_row(values, |row| <(i64, i64, i64)>::try_from(row))?,
@@ -88,13 +93,22 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
 
 pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
     let (stats, queue) = (stats(database, queue).await?, queue.to_owned());
-    let oldest = database.run(STATS, move |transaction| {
+    let survey = database.run(STATS, move |transaction| {
         let now = transaction.now;
-        let due_at: Option<i64> =
+        let in_flight: Option<i64> =
             transaction.prepare(OLDEST_IN_FLIGHT)?.query_row((&queue, now), |row| row.get(0))?;
-        Ok(due_at.map(|due_at| Duration::from_millis(now.abs_diff(due_at))))
+        let keys = keyed::count(transaction, &queue)?;
+        // Without a consumer, no message gets its turn.
+        let unattended = age(turns::next_due(transaction.connection, &queue)?, now)
+            .min(keys.as_ref().and_then(|keys| keys.oldest));
+        let oldest_other = age(in_flight, now).max(unattended);
+        Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other, remark: None, keys })
     });
-    Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other: oldest.await?, remark: None })
+    survey.await
+}
+
+fn age(time: Option<i64>, now: i64) -> Option<Duration> {
+    now.checked_sub(time?)?.try_into().ok().map(Duration::from_millis)
 }
 
 pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Option<Duration>> {
@@ -109,7 +123,14 @@ pub(super) async fn age_of_oldest(database: &Database, queue: &str) -> Result<Op
 }
 
 pub(super) async fn scan(database: &Database, queue: &str, mut visitor: Visitor<'_>) -> Result<()> {
-    let (name, mut position) = (Arc::<str>::from(queue), (i64::MIN, i64::MIN));
+    scan_from(database, queue, i64::MIN, &mut visitor).await?;
+    scan_from(database, queue, PARKING, &mut visitor).await
+}
+
+/// Visits the parked messages, or the others.
+async fn scan_from(database: &Database, queue: &str, start: i64, visitor: &mut Visitor<'_>) -> Result<()> {
+    let name = Arc::<str>::from(queue);
+    let mut position = (start, i64::MIN);
     let statements = if visitor.part() == Part::Delayed { DELAYED } else { READY };
     loop {
         let (name, wanted) = (Arc::clone(&name), visitor.wanted());
@@ -134,14 +155,18 @@ fn page(
 ) -> Outcome<Vec<Stored>> {
     transaction.check_queue("browse", queue)?;
     let (mut page, mut bytes) = (Vec::new(), 0);
+    let shift = if due_at < PARKING { 0 } else { PARKING };
     for statement in statements {
         let mut select = transaction.prepare(statement)?;
-        let mut rows = select.query((queue, transaction.now, due_at, number))?;
+        let mut rows = select.query((queue, transaction.now, due_at, number, shift))?;
         while page.len() < wanted
             && bytes < Visitor::PAGE_BYTES
             && let Some(row) = rows.next()?
         {
             let stored = Stored::read(row)?;
+            if shift == 0 && stored.due_at >= PARKING {
+                break;
+            }
             bytes += stored.size();
             page.push(stored);
         }

@@ -29,9 +29,8 @@ pub(super) async fn apply(database: &Database, queue: &str, change: Change, keys
     let changed = database.run(Call::new(operation, Access::Durable), move |transaction| {
         transaction.check_queue(operation, &queue)?;
         let now = transaction.now;
-        if change == Change::RunNow {
-            transaction.waiters.expect(&queue, now);
-        }
+        // A deletion can free a key.
+        transaction.waiters.expect(&queue, now);
         numbers.iter().map(|number| Ok(transaction.execute(statement, (number, &queue, now))? as u64)).sum()
     });
     changed.await

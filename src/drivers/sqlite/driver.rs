@@ -24,6 +24,9 @@ use crate::source::Capabilities;
 /// The number of messages for one job, which then holds the write lock for a few milliseconds.
 const LARGEST_JOB: usize = 1_000;
 
+const COUNT_LEASES: &str = "
+SELECT count(*) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number) WHERE ends_at > ?2 AND queue = ?1";
+
 pub(super) struct SqliteDriver {
     database: Arc<Database>,
     source: Arc<Source>,
@@ -59,6 +62,7 @@ impl BuiltinDriver for SqliteDriver {
             // The worker polls for all sources.
             poll_interval: LONGEST_WAIT,
             looks: true,
+            keys: self.source.keys.get(),
             ..SourceFacts::new("sqlite", Capabilities::new().with_lease(Some(self.source.lease)))
         }
     }
@@ -103,6 +107,16 @@ impl BuiltinDriver for SqliteDriver {
             self.trimmer.wake();
         }
         Ok(results)
+    }
+
+    async fn has_rivals(&self, held: usize) -> Result<bool> {
+        let source = Arc::clone(&self.source);
+        let leases = self.database.run(Call::of_source("check queue", Access::Read), move |transaction| {
+            Ok(transaction
+                .prepare(COUNT_LEASES)?
+                .query_row((&source.queue, transaction.now), |row| row.get::<_, u32>(0))?)
+        });
+        Ok(leases.await? as usize > held)
     }
 
     fn prolongs_lease(&self, end: Instant) -> bool {

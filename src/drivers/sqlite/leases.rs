@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use super::database::Database;
 use super::errors::{Failure, Outcome};
 use super::in_flight::{InFlight, Lease};
+use super::keyed::turns;
 use super::message::{Stored, Token, select_ready};
 use super::queues;
 use super::transaction::{Transaction, millis};
@@ -19,6 +20,7 @@ use crate::drivers::exclusive::Ownership;
 use crate::engine::{Action, json};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{missing, taken};
+use crate::source::LastKeyFacts;
 
 /// The delays of messages whose handler succeeded and did not commit.
 const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
@@ -50,6 +52,7 @@ pub(super) struct Source {
     is_owner: bool,
     pub(super) lease: Duration,
     pub(super) woken: Arc<Notify>,
+    pub(super) keys: LastKeyFacts,
     in_flight: Mutex<InFlight>,
 }
 
@@ -98,6 +101,7 @@ impl Source {
             is_owner: false,
             lease,
             woken: Arc::default(),
+            keys: LastKeyFacts::default(),
             in_flight: Mutex::new(InFlight::new(Arc::clone(&database.jobs), lease)),
         }
     }
@@ -163,6 +167,12 @@ impl Source {
         let (queue, now) = (&*self.queue, transaction.now);
         self.check_queue(transaction, "receive")?;
         transaction.follow_clock(queue)?;
+        let (keys, may_fetch) = turns::promote(transaction, queue)?;
+        self.keys.set(keys);
+        if !may_fetch {
+            self.woken.notify_one();
+            return Ok(Vec::new());
+        }
         let (mut found, mut bytes) = (Vec::new(), 0);
         self.in_flight().clean_up(SystemClock.now());
         let mut running = Vec::new();
@@ -230,6 +240,9 @@ impl Source {
         }
         if !matches!(change, Change::Extend) {
             self.in_flight().remove(number);
+            if self.keys.get().max_per_key.is_some() {
+                transaction.waiters.expect(&self.queue, now);
+            }
         }
         let mut move_to = |queue: &str, delay, attempt: u32, properties: Option<&Option<String>>| {
             let (delay, keeps_properties) = (millis(delay), properties.is_none());

@@ -8,6 +8,7 @@ use rusqlite::Row;
 use rusqlite::types::ValueRef;
 
 use super::errors::Outcome;
+use super::keyed::PARKING;
 use crate::engine::json;
 use crate::error::Result;
 use crate::message::Message;
@@ -110,7 +111,7 @@ impl Stored {
             .with_attempt(self.attempt)
             .with_unsettled_deliveries(self.unsettled)
             .with_returns(0)
-            .with_ready_at_millis(self.due_at.try_into().ok());
+            .with_ready_at_millis((self.due_at % PARKING).try_into().ok());
         json::received(message, self.properties.as_deref(), queue)
     }
 }

@@ -13,7 +13,11 @@ CREATE TABLE IF NOT EXISTS windlass_queues (
     lease INTEGER,
     expires_at INTEGER,
     -- The topic whose messages an exclusive queue gets.
-    topic TEXT
+    topic TEXT,
+    -- The number of messages of one key that can have their turn. NULL for a plain queue. Change it with `windlass convert`.
+    max_per_key INTEGER,
+    -- Set during a conversion, which has still to visit the messages up to this number.
+    converting INTEGER
 );
 CREATE INDEX IF NOT EXISTS windlass_queues_expiry ON windlass_queues (expires_at);
 CREATE INDEX IF NOT EXISTS windlass_queues_topic ON windlass_queues (topic);
@@ -29,7 +33,13 @@ CREATE TABLE IF NOT EXISTS windlass_messages (
     id TEXT NOT NULL,
     -- Headers and other properties, as JSON.
     properties TEXT,
-    body BLOB NOT NULL
+    body BLOB NOT NULL,
+    -- The time of the publish, which no retry changes. While it is NULL, that time is `due_at - delay`.
+    stored_at INTEGER,
+    -- These two are NULL unless the queue is keyed, and the message has a key.
+    message_key TEXT,
+    -- 0 if the message has its turn. 1 if it waits in the line of its key. 2 if it joins that line by its time.
+    turn INTEGER
 );
 CREATE INDEX IF NOT EXISTS windlass_messages_due ON windlass_messages (queue, due_at);
 
@@ -53,6 +63,9 @@ CREATE TABLE IF NOT EXISTS windlass_keys (
     PRIMARY KEY (queue, key)
 );
 CREATE INDEX IF NOT EXISTS windlass_keys_expiry ON windlass_keys (expires_at);
+
+-- The shared rate limits. `last_slot` is the time of the last reserved call, in microseconds.
+CREATE TABLE IF NOT EXISTS windlass_limits (name TEXT NOT NULL PRIMARY KEY, last_slot INTEGER NOT NULL);
 
 -- Foreign keys would apply only to the connections that turn them on.
 CREATE TRIGGER IF NOT EXISTS windlass_queue_deleted AFTER DELETE ON windlass_queues BEGIN
@@ -84,6 +97,20 @@ CREATE TRIGGER IF NOT EXISTS windlass_published INSTEAD OF INSERT ON windlass_pu
         CASE typeof(new.id) WHEN 'null' THEN lower(hex(randomblob(16))) WHEN 'blob' THEN lower(hex(new.id)) ELSE new.id END,
         new.properties, new.body
     FROM (SELECT CAST(max(0, min(coalesce(new.delay_seconds, 0) * 1000, 946080000000)) AS INTEGER) AS delay);
+END;
+
+-- If the clock was set back, earlier messages seem to come from the future, and the new one would overtake them.
+CREATE TRIGGER IF NOT EXISTS windlass_clock_followed INSTEAD OF INSERT ON windlass_publish WHEN EXISTS (
+    SELECT 1 FROM (
+        SELECT delay FROM windlass_messages
+        WHERE queue = new.queue AND due_at > round((julianday('now') - 2440587.5) * 86400000) + 20
+            AND due_at < 157680000000000
+        ORDER BY due_at LIMIT 32
+    ) WHERE delay = 0
+) BEGIN
+    UPDATE windlass_messages SET due_at = CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)
+    WHERE queue = new.queue AND due_at > round((julianday('now') - 2440587.5) * 86400000) AND delay = 0
+        AND number NOT IN (SELECT number FROM windlass_leases WHERE ends_at > 0);
 END;
 
 -- An insert into this view does the same, unless the key is in use. It also deletes a few expired keys.

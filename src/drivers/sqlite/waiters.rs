@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 
 use super::clock::TOLERANCE_MS;
 use super::errors::Outcome;
+use super::keyed::turns;
 
 const NEVER: i64 = i64::MAX;
 
@@ -19,7 +20,8 @@ WHERE queue = ?1 ORDER BY due_at, number";
 
 /// Returns the time from which a fetch finds a message, or reports that the queue is missing.
 fn next_ready(connection: &Connection, queue: &str, now: i64) -> Outcome<i64> {
-    let (mut head, mut next) = (connection.prepare_cached(HEAD)?, NEVER);
+    let mut next = turns::next_due(connection, queue)?.unwrap_or(NEVER);
+    let mut head = connection.prepare_cached(HEAD)?;
     let mut rows = head.query([queue])?;
     while let Some(row) = rows.next()? {
         let due_at: i64 = row.get(0)?;

@@ -184,6 +184,10 @@ impl BuiltinBackend for SqsBackend {
         self.create(queue).await
     }
 
+    async fn max_per_key(&self, queue: &str) -> Result<Option<u32>> {
+        Ok(Name::new(queue).is_fifo().then_some(1))
+    }
+
     async fn delete_queue(&self, queue: &str) -> Result<()> {
         self.connection.note_creation(queue, false);
         let deleted = async move {

@@ -14,7 +14,7 @@ use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::Capabilities;
+use crate::source::{Capabilities, KeyFacts};
 
 /// The number of receives that run at once. Each one needs an HTTP connection.
 const RECEIVES: usize = 64;
@@ -74,6 +74,7 @@ impl BuiltinDriver for SqsDriver {
             concurrent_fetches: if is_sorted { 1 } else { RECEIVES },
             // A standard queue promises no order, but keeps it roughly, and servers for tests keep it exactly.
             fetches_keep_order: is_fifo,
+            keys: KeyFacts { max_per_key: is_fifo.then_some(1), has_waiting: false },
             is_worth_repeating: is_brief,
             poll_interval: LONGEST_WAIT,
             prefetch_time: match checks.known().settings.policy {

@@ -194,6 +194,9 @@ impl Publisher {
         let (sent, is_fifo) = (message.metadata::<Properties>(), Name::new(queue).is_fifo());
         let foreign_group = sent.and_then(|sent| sent.group.clone()).filter(|_| message.is_copy());
         let mut message = message.clone();
+        if is_fifo && let Some(group) = group_for_key(&message) {
+            message = message.with_header(GROUP, group);
+        }
         // A stored message must not be refused for its header.
         let header = identifier(&message, GROUP).ok().flatten().filter(|_| !native.contains_key(GROUP));
         let group = header.or(foreign_group.clone());
@@ -207,10 +210,8 @@ impl Publisher {
             message::add_headers(&mut native, &message)?;
         }
         let (attributes, unique) = (message::attributes(&message, native)?, || Uuid::new_v4().to_string());
-        let is_valid =
-            |id: &String| (1..=128).contains(&id.len()) && id.bytes().all(|c| c.is_ascii_graphic());
         let group = match group {
-            group if !is_fifo => group.filter(is_valid),
+            group if !is_fifo => group.filter(|group| is_group_id(group)),
             group if is_foreign => group,
             // The module `order` has the reason. The properties keep the group.
             group if is_dead && (group.is_none() || attributes.contains_key(message::PROPERTIES)) => {
@@ -221,6 +222,21 @@ impl Publisher {
         let trace = sent.and_then(|sent| sent.trace_header.clone());
         Ok(Draft { group, trace, deduplication: is_fifo.then(unique), ..Draft::new(queue, body, attributes) })
     }
+}
+
+fn is_group_id(text: &str) -> bool {
+    (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// Returns the group for the key of a message, unless the program has set one. A key that SQS would refuse is hashed.
+fn group_for_key(message: &Message) -> Option<String> {
+    let key =
+        message.key().filter(|_| message.is_grouped_by_key() && message.headers().get(GROUP).is_none())?;
+    Some(if is_group_id(&key) {
+        key.into_owned()
+    } else {
+        Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()).to_string()
+    })
 }
 
 fn may_be_too_long(error: &Error) -> bool {

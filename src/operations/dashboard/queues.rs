@@ -12,7 +12,7 @@ use super::chart::Chart;
 use super::page::{Frame, render};
 use super::selection::{List, Selection};
 use super::text::{self, age, number};
-use crate::error::Chain;
+use crate::error::{Chain, Escaped};
 use crate::overview::monitor::Board;
 use crate::overview::{Counts, History, QueueStatus, StuckReason};
 
@@ -38,6 +38,9 @@ pub(super) struct Cards {
     /// The title and the text of the warning for a queue that does not move.
     stuck: Option<(&'static str, &'static str)>,
     remark: Option<String>,
+    max_per_key: Option<usize>,
+    /// Each with its number of messages.
+    busiest_keys: Vec<(String, String)>,
     note: String,
     cards: Vec<Card>,
 }
@@ -160,6 +163,12 @@ impl Cards {
                 ),
             });
             cards.remark = status.remark();
+            cards.max_per_key = status.max_per_key;
+            cards.busiest_keys = status
+                .busiest_keys
+                .iter()
+                .map(|(key, count)| (Escaped(key).to_string(), number(*count)))
+                .collect();
             let trend = status.trend.and_then(text::trend).map(|trend| format!("The backlog {trend}."));
             let consumers = counts.has_consumers.filter(|_| cards.stuck.is_none());
             let consumers = consumers.map(|has| {
@@ -191,6 +200,8 @@ impl Cards {
             outage,
             stuck: None,
             remark: None,
+            max_per_key: None,
+            busiest_keys: Vec::new(),
             note,
             cards: cells(counts.as_ref()).into_iter().zip(NUMBERS).map(card).collect(),
         }

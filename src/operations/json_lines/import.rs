@@ -27,6 +27,7 @@ pub struct Import {
     broker: Broker,
     queue: String,
     headers: Headers,
+    key: Option<String>,
     delay: Option<Duration>,
     max_line_bytes: usize,
     on_bad_line: Arc<dyn Fn(&Error) + Send + Sync>,
@@ -49,6 +50,7 @@ impl Import {
             broker: broker.clone(),
             queue: queue.to_owned(),
             headers: Headers::new(),
+            key: None,
             delay: None,
             max_line_bytes: 32 << 20,
             on_bad_line: Arc::new(|_| {}),
@@ -59,6 +61,11 @@ impl Import {
     pub fn header(mut self, name: impl Into<String>, value: impl Into<HeaderValue>) -> Self {
         self.headers.insert(name, value);
         self
+    }
+
+    /// Sets the [key](Message::with_key) of each message.
+    pub fn key(self, key: impl ToString) -> Self {
+        Self { key: Some(key.to_string()), ..self }
     }
 
     /// Publishes each message [with a delay](Broker::publish_after).
@@ -169,7 +176,8 @@ impl Import {
         }
         let add =
             |message: Message, (name, value): (&str, &HeaderValue)| message.with_header(name, value.clone());
-        Ok(self.headers.iter().fold(read(line.text())?, add))
+        let message = self.headers.iter().fold(read(line.text())?, add);
+        Ok(self.key.iter().fold(message, Message::with_key))
     }
 
     fn report(&self, error: Error, number: u64, in_a_row: &mut u64) -> Result<()> {

@@ -20,6 +20,9 @@ const BATCH: usize = 1_000;
 /// The number of keys that emptying a queue holds at once.
 const ROUND: usize = 10_000;
 
+const GAP: &str =
+    "the queue keeps the order of each key, and the later messages of these keys will run without them";
+
 /// A change of a live queue that has counted its messages, and has changed nothing yet.
 ///
 /// ```
@@ -88,7 +91,10 @@ impl WaitingMessages {
             let Found { keys, fixed, reason } = self.find_some(operation).await?;
             let caveat =
                 reason.map(|reason| format!("{fixed} of the matches cannot be changed, because {reason}"));
-            Ok(Plan::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveat))
+            let leaves_gap =
+                change == Change::Delete && !keys.is_empty() && self.broker.keeps_order(&self.queue).await;
+            let caveats = caveat.into_iter().chain(leaves_gap.then(|| GAP.to_owned()));
+            Ok(Plan::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveats))
         })
     }
 

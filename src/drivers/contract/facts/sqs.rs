@@ -27,6 +27,10 @@ fn native(queue: &str) -> (String, &'static str) {
     (format!("{start}{dead}"), end)
 }
 
+pub(super) fn is_fifo(queue: &str) -> bool {
+    native(queue).1 == FIFO
+}
+
 pub(super) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
     let (start, end) = native(queue);
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
@@ -53,7 +57,7 @@ pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()>
 pub(super) fn check_delay(queue: &str, delay: Duration) -> Result<()> {
     let (kind, text) = if delay > LONGEST_DELAY {
         (ErrorKind::Invalid, "SQS delays a message by at most 15 minutes; publish it later")
-    } else if !delay.is_zero() && native(queue).1 == FIFO {
+    } else if !delay.is_zero() && is_fifo(queue) {
         (ErrorKind::Unsupported, "SQS cannot delay single messages of a FIFO queue")
     } else {
         return Ok(());
@@ -62,7 +66,7 @@ pub(super) fn check_delay(queue: &str, delay: Duration) -> Result<()> {
 }
 
 pub(super) fn check_window(queue: &str, window: Duration) -> Result<()> {
-    let error = if native(queue).1 != FIFO {
+    let error = if !is_fifo(queue) {
         Error::new(ErrorKind::Unsupported, "publish once").with_message(
             "a standard queue of SQS cannot recognize a duplicate; use a FIFO queue, or skip duplicates in the handler \
              with `windlass::inbox`",

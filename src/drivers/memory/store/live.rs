@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{Delayed, Queue};
+use super::{Delayed, Queue, Stored};
 use crate::broker::{Change, Key, Part, Presence, QueueStats, Survey};
 use crate::message::Message;
 
@@ -13,9 +13,27 @@ fn key(number: u64) -> Key {
 }
 
 impl Queue {
-    /// Returns the ready messages.
+    /// Returns the ready messages, and those that wait for their keys.
     pub(crate) fn messages(&self) -> Vec<Message> {
-        self.ready.iter().map(|stored| stored.message.clone()).collect()
+        self.backlog_after(None, usize::MAX).into_iter().map(|stored| stored.message.clone()).collect()
+    }
+
+    /// Returns the place of a message in a listing. In a keyed queue, its position changes when it gets its turn.
+    fn place_of(&self, stored: &Stored) -> u64 {
+        if self.max_per_key().is_some() { stored.number } else { stored.position }
+    }
+
+    fn backlog_after(&self, last: Option<u64>, limit: usize) -> Vec<&Stored> {
+        if self.max_per_key().is_none() {
+            let first = self.ready.partition_point(|stored| Some(stored.position) <= last);
+            return self.ready.range(first..).take(limit).collect();
+        }
+        let waiting = self.turns.waiting.range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
+        let ready = self.ready.iter().filter(|stored| Some(stored.number) > last);
+        let mut backlog = Vec::from_iter(ready.chain(waiting.map(|(_, stored)| stored)));
+        backlog.sort_by_key(|stored| stored.number);
+        backlog.truncate(limit);
+        backlog
     }
 
     /// Returns the messages behind the place `last`, and moves `last` past them.
@@ -34,17 +52,15 @@ impl Queue {
             };
             return page.map(read).collect();
         }
-        let first =
-            self.ready.partition_point(|stored| last.is_some_and(|(_, last)| stored.position <= last));
-        let page =
-            self.ready.range(first..).take(limit).inspect(|stored| *last = Some((now, stored.position)));
-        page.map(|stored| (stored.message_at(now, wall), key(stored.position))).collect()
+        let page = self.backlog_after(last.map(|(_, last)| last), limit);
+        *last = page.last().map(|stored| (now, self.place_of(stored))).or(*last);
+        page.into_iter().map(|stored| (stored.message_at(now, wall), key(stored.number))).collect()
     }
 
     /// Returns the number of changed messages.
     pub(crate) fn change(&mut self, change: Change, keys: &[Key], now: Instant) -> u64 {
         let numbers: HashSet<_> = keys.iter().filter_map(Key::number).map(i64::cast_unsigned).collect();
-        let (delayed, ready) = (Vec::from_iter(self.delayed.keys().copied()), self.ready.len());
+        let delayed = Vec::from_iter(self.delayed.keys().copied());
         let chosen = delayed.into_iter().filter(|(_, number)| numbers.contains(number));
         let taken = Vec::from_iter(chosen.filter_map(|place| self.delayed.remove(&place)));
         let count = taken.len();
@@ -52,14 +68,22 @@ impl Queue {
             taken.into_iter().for_each(|delayed| self.make_ready(delayed, now));
             return count as u64;
         }
-        self.ready.retain(|stored| !numbers.contains(&stored.position));
-        (count + ready - self.ready.len()) as u64
+        // Waiting messages go first, so that none of them gets the turn of another deleted one.
+        let mut deleted =
+            Vec::from_iter(numbers.iter().copied().filter(|number| self.turns.waiting.contains_key(number)));
+        deleted
+            .extend(self.ready.iter().map(|stored| stored.number).filter(|number| numbers.contains(number)));
+        self.ready.retain(|stored| !numbers.contains(&stored.number));
+        let retries = taken.iter().filter_map(|delayed| delayed.number);
+        deleted.iter().copied().chain(retries).for_each(|number| self.leave_line(number));
+        (count + deleted.len()) as u64
     }
 
     /// Deletes the ready messages, or all.
     pub(crate) fn empty(&mut self, takes_all: bool) {
         self.ready.clear();
         if takes_all {
+            self.turns.clear();
             self.delayed.clear();
             self.in_flight.clear();
             self.lease_ends.clear();
@@ -73,7 +97,7 @@ impl Queue {
 
     pub(crate) fn stats(&self) -> QueueStats {
         QueueStats {
-            ready: self.ready.len() as u64,
+            ready: (self.ready.len() + self.turns.waiting.len()) as u64,
             delayed: Some(self.delayed.len() as u64),
             in_flight: Some(self.in_flight.len() as u64),
         }
@@ -86,6 +110,7 @@ impl Queue {
             presence: Presence::known(!self.received_before.is_empty()),
             oldest_other: oldest.map(|time| now.saturating_duration_since(time)),
             remark: None,
+            keys: self.turns.count(now),
         }
     }
 }

@@ -117,6 +117,17 @@ impl RabbitDriver {
         }))
     }
 
+    /// Returns true if the queue delivers to more consumers than those of this source.
+    pub(super) async fn has_other_consumers(&self) -> Result<bool> {
+        if !matches!(self.access, Access::Shared) || self.setup().profile.may_be_single() {
+            return Ok(false);
+        }
+        // Without a channel, the broker may still count the consumers of a lost one.
+        let Some(before) = self.lock().as_ref().map(|open| open.consumers()) else { return Ok(false) };
+        let all = self.client.look_up("check queue", &self.queue).await?.consumer_count() as usize;
+        Ok(self.lock().as_ref().is_some_and(|open| all > open.consumers().max(before)))
+    }
+
     /// Inspects the queue if it may have been replaced. A new consumer must suit it, or could delete it.
     pub(super) async fn inspect_if_outdated(&self) -> Result<()> {
         if matches!(self.access, Access::Shared) && self.is_outdated.load(Ordering::Relaxed) {

@@ -1,5 +1,5 @@
 -- Returns `is_exclusive`. For the stream and for the retries, also returns the last delivered entry, and up to `ARGV[4]`
--- entries whose lease is over. Changes nothing.
+-- entries whose lease is over. Last, returns true for a keyed queue. Changes nothing.
 if not exists(stream) then return NO_STREAM end
 local found = { { '0-0', {} }, { '0-0', {} } }
 for index, key in ipairs(lanes()) do
@@ -10,4 +10,4 @@ for index, key in ipairs(lanes()) do
   end
   found[index] = { state and state.last or '0-0', returning }
 end
-return { is_exclusive, found[1], found[2] }
+return { is_exclusive, found[1], found[2], exists(limit_key) }

@@ -2,15 +2,8 @@
 
 if is_claimed(stream) then return CLAIMED end
 
--- A publisher that starts first creates the stream. Then it has no group, and entries of the standard format.
-local function is_unclaimed()
-  if next(groups) then return false end
-  local entry = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
-  for i = 1, entry and #entry[2] or 0, 2 do
-    if entry[2][i] == 'body' then return true end
-  end
-  return not entry
-end
+-- An earlier release deletes a keyed queue without these keys. `KEYS[4]` has the limit.
+if not exists(stream) and exists(KEYS[4]) then redis.call('UNLINK', unpack(KEYS, 4, #KEYS - 1)) end
 
 local is_foreign = exists(stream) and not trim and not is_own and not is_unclaimed()
 if is_foreign then redis.call('SET', trim_key, 'no') end

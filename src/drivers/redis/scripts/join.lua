@@ -7,6 +7,7 @@
 -- trimming, the dead-letter queue is missing, and the group is ahead of its stream.
 if not exists(stream) then return NO_STREAM end
 if ARGV[7] ~= '1' and is_claimed(stream) then return CLAIMED end
+if group ~= DEFAULT_GROUP and exists(limit_key) then return KEYED end
 
 -- Returns false if the stream has never reached this id, because it has replaced an earlier one.
 local function has_reached(id)

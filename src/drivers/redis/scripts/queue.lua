@@ -1,7 +1,7 @@
 -- Shared by the scripts that move messages. They see a message as a table of its fields. They add a copy before they
 -- remove the original, because an error does not undo the earlier commands.
 local retries, delayed, own_delayed, default_delayed, expiring, dead_letters, default_dead_letters = unpack(KEYS, 3)
-local signal, expired_key = KEYS[10], KEYS[11]
+local signal, expired_key, limit_key = KEYS[10], KEYS[11], KEYS[13]
 local lease, has_standard_body = ARGV[2], ARGV[3] == '1'
 
 -- The name of a consumer has its lease, so that all consumers know the lease of each delivery. In other groups than the
@@ -9,6 +9,11 @@ local lease, has_standard_body = ARGV[2], ARGV[3] == '1'
 local prefix = group == DEFAULT_GROUP and '' or 'windlass:'
 local consumer = prefix .. lease
 
+-- The consumer for which the admitted entries of a keyed queue are pending. Its name is a lease that never ends, so earlier
+-- releases neither deliver nor trim them.
+local HOLDER = '9999999999999'
+
+local KEYED = { err = 'KEYED the queue has only the default group' }
 local NO_STREAM = { err = 'NOGROUP no such stream or group' }
 local OWN_FIELDS = { id = true, body = true, properties = true, attempt = true, unsettled = true }
 
@@ -75,7 +80,7 @@ local function expired(key, state, count)
   local ids = {}
   for _, info in ipairs(redis.call('XINFO', 'CONSUMERS', key, group)) do
     local name, pending = info[2], info[4]
-    if pending > 0 then
+    if pending > 0 and name ~= HOLDER then
       for _, entry in ipairs(redis.call('XPENDING', key, group, 'IDLE', lease_of(name), '-', '+', count, name)) do
         ids[#ids + 1] = entry[1]
       end

@@ -12,6 +12,15 @@ for _, key in ipairs({ delayed, own_delayed }) do
   ready, waiting = ready + due, waiting + redis.call('ZCARD', key) - due
 end
 
+-- All admitted entries of a keyed queue are pending. `keyed/state.lua` describes these sets.
+if in_flight > 0 and group == DEFAULT_GROUP then
+  local micros = now * 1000 + 999
+  local later = redis.call('ZCOUNT', limit_key .. '.timers', micros + 1, '+inf')
+  local idle = redis.call('ZCARD', limit_key .. '.line') + redis.call('ZCARD', limit_key .. '.ready')
+    + redis.call('ZCOUNT', limit_key .. '.timers', '-inf', micros) + redis.call('ZCOUNT', limit_key .. '.leases', '-inf', micros)
+  ready, waiting, in_flight = ready + idle, waiting + later, math.max(0, in_flight - idle - later)
+end
+
 local length = redis.call('XLEN', stream)
 if is_exclusive and not trim then
   return { ready + math.max(0, length - state.pending), waiting, in_flight, false, false }

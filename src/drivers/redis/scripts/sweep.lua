@@ -44,7 +44,8 @@ end
 
 -- XPENDING walks through all unsettled deliveries. So one consumer calls it for its group, once a second.
 local sweeps = redis.call('SET', expiring, 1, 'NX', 'PX', 1000)
-if sweeps or groups[group].consumers == 0 then attempt(inspect) end
+local is_keyed = exists(limit_key)
+if not is_keyed and (sweeps or groups[group].consumers == 0) then attempt(inspect) end
 if sweeps then
   for _, key in ipairs(lanes()) do
     local ids = expired(key, (key == stream and groups or groups_of(key))[group], 100)

@@ -1,0 +1,133 @@
+//! Creates and converts keyed queues.
+
+use std::time::Duration;
+
+use super::Broker;
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::{check_name, is_dead_letter_queue};
+
+const CREATE: &str = "create keyed queue";
+const CONVERT: &str = "convert queue";
+
+/// A broker counts the running messages of a key at each settlement, so their number needs a bound.
+const HIGHEST_LIMIT: u32 = 10_000;
+
+/// The state of the keys of a keyed queue.
+pub(crate) struct KeyCounts {
+    pub(crate) max_per_key: u32,
+    /// Up to [`BUSIEST`](Self::BUSIEST) keys with their numbers of unfinished messages, the largest first.
+    pub(crate) busiest: Vec<(String, u64)>,
+    /// The age of the oldest message that waits for its key.
+    pub(crate) oldest: Option<Duration>,
+}
+
+impl KeyCounts {
+    pub(crate) const BUSIEST: u8 = 5;
+}
+
+impl Broker {
+    /// Creates a [keyed queue](crate::guide::keyed_queues) and its dead-letter queue. Succeeds if they exist.
+    ///
+    /// At most `max_per_key` messages with the same [key](crate::Message::with_key) are in flight at once, in all processes
+    /// together. A limit of 1 keeps the order of each key. A higher limit shares the workers among the keys.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// use windlass::Message;
+    ///
+    /// let broker = windlass::open("memory:").await?;
+    /// broker.create_keyed_queue("bookings", 1).await?;
+    /// broker.publish("bookings", Message::new("deposit").with_key("account-7")).await?;
+    /// broker.publish("bookings", Message::new("withdraw").with_key("account-7")).await?;
+    ///
+    /// let source = broker.source("bookings").await?;
+    /// assert_eq!(source.receive_batch(10).await?.len(), 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// An existing queue keeps its limit, which an operator may have [changed](Self::convert_queue). A difference is logged.
+    ///
+    /// # Errors
+    ///
+    /// - `Invalid` if the limit is not between 1 and 10,000, if a plain queue has this name, or if you ask for order and the
+    ///   queue has a higher limit.
+    /// - `Unsupported` on RabbitMQ, NATS, BullMQ and standard SQS queues, for a limit above 1 on Kafka and SQS, and on
+    ///   PostgreSQL and SQLite until an old schema is [migrated](Self::migrate).
+    pub async fn create_keyed_queue(&self, queue: &str, max_per_key: usize) -> Result<()> {
+        let wanted = check(CREATE, queue, max_per_key)?;
+        let found = self.only_builtin(CREATE)?.create_keyed_queue(queue, wanted).await?;
+        compare_limits(queue, found, wanted)?;
+        self.0.sources.expect_keys(queue);
+        Ok(())
+    }
+
+    /// Converts an existing queue with its backlog to a [keyed queue](crate::guide::keyed_queues#convert-a-queue), changes
+    /// its limit, or with `None` converts it back to a plain queue.
+    ///
+    /// **A keyed queue needs consumers of windlass 0.1.3 or later.** Convert it back before you roll back to an earlier
+    /// version.
+    ///
+    /// Publishers and consumers can keep running, but consumers get no new messages until the conversion has ended. If the
+    /// call is interrupted, nothing is lost: repeat it.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Invalid` for a limit that is not between 1 and 10,000. `Unsupported` except
+    /// on PostgreSQL, SQLite, Redis and in memory, and for a Redis stream that other groups read.
+    pub async fn convert_queue(&self, queue: &str, max_per_key: Option<usize>) -> Result<()> {
+        check_name(CONVERT, queue)?;
+        let limit = max_per_key.map(|limit| check(CONVERT, queue, limit)).transpose()?;
+        self.only_builtin(CONVERT)?.convert_queue(queue, limit).await?;
+        if limit.is_some() {
+            let caveat = format!(
+                "queue \"{queue}\" now needs consumers of windlass 0.1.3 or later; before a rollback, run `windlass convert \
+                 {queue} --plain`, or call `convert_queue` with `None`"
+            );
+            self.warn_of(vec![caveat], queue);
+        }
+        Ok(())
+    }
+
+    /// Returns true if a queue keeps the order of each key. The command that asks reports an error by itself.
+    pub(crate) async fn keeps_order(&self, queue: &str) -> bool {
+        let Ok(Some(backend)) = self.builtin("find queue") else { return false };
+        matches!(backend.max_per_key(queue).await, Ok(Some(1)))
+    }
+}
+
+fn check(operation: &'static str, queue: &str, max_per_key: usize) -> Result<u32> {
+    check_name(operation, queue)?;
+    let text = match u32::try_from(max_per_key) {
+        _ if is_dead_letter_queue(queue) => {
+            format!(
+                "{queue:?} is a dead-letter queue, whose keys would hide messages from a redrive; name its queue"
+            )
+        }
+        Ok(limit @ 1..=HIGHEST_LIMIT) => return Ok(limit),
+        _ => {
+            format!("`max_per_key` is {max_per_key}; use 1 for order, or up to {HIGHEST_LIMIT} for fairness")
+        }
+    };
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
+}
+
+/// Refuses an existing queue that cannot keep the promise on which the program relies.
+fn compare_limits(queue: &str, found: Option<u32>, wanted: u32) -> Result<()> {
+    let cause = match found {
+        Some(found) if found == wanted => return Ok(()),
+        Some(found) if wanted > 1 => {
+            tracing::warn!(
+                target: "windlass::broker", queue, found, wanted,
+                "the queue keeps its own `max_per_key`; change it with `windlass convert` or `convert_queue`"
+            );
+            return Ok(());
+        }
+        Some(found) => format!("runs {found} messages of a key at once, so it keeps no order"),
+        None => "exists as a plain queue".to_owned(),
+    };
+    Err(Error::new(ErrorKind::Invalid, CREATE).with_message(format!(
+        "queue {queue:?} {cause}; run `windlass convert {queue} --max-per-key {wanted}`, or call `convert_queue`"
+    )))
+}

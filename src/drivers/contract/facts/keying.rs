@@ -1,0 +1,66 @@
+//! The ways in which brokers provide keyed queues, and the advice where they do not.
+
+use super::sqs;
+use crate::error::{Error, ErrorKind, Result};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keying {
+    /// windlass keeps the state of the keys in the broker. Such a broker can store a shared limit, too.
+    Stored,
+    /// Each key belongs to a partition, whose consumer keeps its order.
+    Partitions,
+    /// Each key is a group of an SQS FIFO queue.
+    Groups,
+    /// There are no keyed queues, but a queue can have a single active consumer.
+    SingleConsumer,
+    None,
+}
+
+impl Keying {
+    /// Refuses a keyed queue that the broker cannot provide.
+    pub(crate) fn check(self, operation: &'static str, queue: &str, max_per_key: u32) -> Result<()> {
+        let text = match self {
+            Self::Groups if !sqs::is_fifo(queue) => {
+                "a standard SQS queue keeps no order; use a FIFO queue, whose name ends with `.fifo`"
+            }
+            Self::Partitions | Self::Groups if max_per_key > 1 => {
+                "this broker runs one message of a key at a time; use a limit of 1, or PostgreSQL, SQLite or Redis"
+            }
+            Self::Stored | Self::Partitions | Self::Groups => return Ok(()),
+            Self::SingleConsumer => {
+                "RabbitMQ has no keyed queues; declare a single active consumer (`x-single-active-consumer`), and consume \
+                 with `ordered_by` and `retry_in_place`, which keeps the order but does not scale out"
+            }
+            Self::None => {
+                "this broker has no keyed queues; run one process with `ordered_by`, or use PostgreSQL, SQLite, Redis, \
+                 Kafka or an SQS FIFO queue"
+            }
+        };
+        Err(unsupported(operation, text).with_context("queue", queue))
+    }
+
+    pub(crate) fn check_conversion(self, queue: &str, max_per_key: Option<u32>) -> Result<()> {
+        const OPERATION: &str = "convert queue";
+        self.check(OPERATION, queue, max_per_key.unwrap_or(1))?;
+        let text = match self {
+            Self::Partitions => {
+                "each Kafka topic already has keys; consume it with or without `ordered_by_key`"
+            }
+            Self::Groups => {
+                "an SQS FIFO queue is always keyed; for a plain queue, move its messages to a standard one"
+            }
+            _ => return Ok(()),
+        };
+        Err(unsupported(OPERATION, text).with_context("queue", queue))
+    }
+
+    pub(crate) fn check_shared_limit(self, operation: &'static str) -> Result<()> {
+        let text = "this broker cannot store a rate limit; open the limit on PostgreSQL, SQLite or Redis, and pass it to \
+                    the consumers of any broker";
+        if self == Self::Stored { Ok(()) } else { Err(unsupported(operation, text)) }
+    }
+}
+
+fn unsupported(operation: &'static str, text: &'static str) -> Error {
+    Error::new(ErrorKind::Unsupported, operation).with_message(text)
+}

@@ -1,0 +1,137 @@
+//! Decides which messages of a keyed queue have their turn.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::time::Instant;
+
+use super::{Queue, Stored, next_number};
+use crate::broker::KeyCounts;
+use crate::drivers::contract::facts::Keying;
+use crate::source::KeyFacts;
+
+/// The lines of a queue's keys, by the numbers of their messages. Empty for a plain queue.
+///
+/// A message that has its turn is ready, in flight, or waits for a retry. A line has waiting messages only while all its
+/// turns are taken.
+#[derive(Default)]
+pub(super) struct Turns {
+    limit: Option<u32>,
+    /// False if the imitated broker leaves the order of retries to the consumer.
+    covers_retries: bool,
+    lines: BTreeMap<String, Line>,
+    /// The key of each message in a line.
+    keys: BTreeMap<u64, String>,
+    pub(super) waiting: BTreeMap<u64, Stored>,
+}
+
+#[derive(Default)]
+struct Line {
+    active: BTreeSet<u64>,
+    waiting: BTreeSet<u64>,
+}
+
+impl Turns {
+    fn has_room(&self, line: &Line) -> bool {
+        self.limit.is_none_or(|limit| line.active.len() < limit as usize)
+    }
+
+    /// Returns true if a retry of this message keeps its turn.
+    pub(super) fn keeps_place(&self, number: u64) -> bool {
+        self.limit == Some(1) && self.covers_retries && self.keys.contains_key(&number)
+    }
+
+    /// Adds a message to the line of its key, and returns the key.
+    fn register(&mut self, stored: &Stored) -> Option<String> {
+        let key = self.limit.and_then(|_| stored.message.key_in_queue())?;
+        self.keys.insert(stored.number, key.clone());
+        Some(key)
+    }
+
+    /// Takes a new or a returning message, and returns the one that is ready now.
+    ///
+    /// A returning message usually keeps its turn. But a conversion can leave too many in flight, or the wrong ones.
+    pub(super) fn admit(&mut self, stored: Stored) -> Option<Stored> {
+        let Some(key) = self.register(&stored) else { return Some(stored) };
+        let line = self.lines.entry(key.clone()).or_default();
+        line.active.remove(&stored.number);
+        line.waiting.insert(stored.number);
+        self.waiting.insert(stored.number, stored);
+        self.promote(&key)
+    }
+
+    /// Removes a message from its line, and returns the one that gets its turn.
+    fn remove(&mut self, number: u64) -> Option<Stored> {
+        let key = self.keys.remove(&number)?;
+        let line = self.lines.get_mut(&key)?;
+        line.active.remove(&number);
+        line.waiting.remove(&number);
+        self.waiting.remove(&number);
+        if line.active.is_empty() && line.waiting.is_empty() {
+            self.lines.remove(&key);
+        }
+        self.promote(&key)
+    }
+
+    fn promote(&mut self, key: &str) -> Option<Stored> {
+        let has_room = self.has_room(self.lines.get(key)?);
+        let line = self.lines.get_mut(key).filter(|_| has_room)?;
+        let number = line.waiting.pop_first()?;
+        line.active.insert(number);
+        self.waiting.remove(&number)
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self { limit: self.limit, covers_retries: self.covers_retries, ..Self::default() };
+    }
+
+    pub(super) fn count(&self, now: Instant) -> Option<KeyCounts> {
+        let max_per_key = self.limit?;
+        let sizes = self
+            .lines
+            .iter()
+            .map(|(key, line)| (key.clone(), (line.active.len() + line.waiting.len()) as u64));
+        let mut busiest = Vec::from_iter(sizes);
+        busiest.sort_by_key(|(_, size)| Reverse(*size));
+        busiest.truncate(KeyCounts::BUSIEST.into());
+        let oldest =
+            self.waiting.values().next().map(|stored| now.saturating_duration_since(stored.ready_at));
+        Some(KeyCounts { max_per_key, busiest, oldest })
+    }
+}
+
+impl Queue {
+    pub(crate) fn max_per_key(&self) -> Option<u32> {
+        self.turns.limit
+    }
+
+    pub(crate) fn key_facts(&self) -> KeyFacts {
+        let max_per_key = self.turns.limit.filter(|_| self.turns.covers_retries);
+        KeyFacts { max_per_key, has_waiting: !self.turns.waiting.is_empty() }
+    }
+
+    /// Ends the turn or the wait of a message. Its successor goes to the end of the queue, so that keys take turns.
+    pub(super) fn leave_line(&mut self, number: u64) {
+        if let Some(next) = self.turns.remove(number) {
+            self.ready.push_back(Stored { position: next_number(), ..next });
+        }
+    }
+
+    /// Changes the limit for each key, and sorts the messages into their lines again.
+    pub(crate) fn convert(&mut self, limit: Option<u32>, keying: Keying) {
+        if limit == self.turns.limit {
+            return;
+        }
+        let mut backlog =
+            Vec::from_iter(take(&mut self.turns.waiting).into_values().chain(take(&mut self.ready)));
+        backlog.sort_by_key(|stored| stored.number);
+        self.turns = Turns { limit, covers_retries: keying != Keying::Partitions, ..Turns::default() };
+        for entry in self.in_flight.values_mut() {
+            entry.stored.position = entry.stored.number;
+            if let Some(key) = self.turns.register(&entry.stored) {
+                self.turns.lines.entry(key).or_default().active.insert(entry.stored.number);
+            }
+        }
+        backlog.into_iter().for_each(|stored| self.insert(Stored { position: stored.number, ..stored }));
+    }
+}

@@ -1,0 +1,160 @@
+//! Creates, converts and counts keyed queues, and gives their messages their turns. `schema/keyed.sql` has the design.
+
+use std::time::Duration;
+
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::connection::{Connection, LIMIT};
+use super::pool::FETCHING;
+use super::queues::{self, live_queues, name_missing};
+use super::schema;
+use super::session::Profile;
+use crate::broker::KeyCounts;
+use crate::clock::{Clock, SystemClock};
+use crate::error::{Error, ErrorKind, Result};
+use crate::queue::{dead_letter_queue, missing};
+
+/// The time by which the `due_at` of a parked message is late.
+pub(super) const PARKING: Duration = Duration::from_secs(43_800_000 * 3_600);
+
+/// The pause while a conversion waits for a locked row, and the number of pauses after which it gives up.
+const PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSES: u32 = 1_200;
+
+const FEATURE: &str = "keyed queues";
+
+const SETTINGS: &str = concat!("SELECT max_per_key, is_converting FROM ", live_queues!(), " WHERE name = $1");
+const CREATE: &str = "INSERT INTO windlass.queues (name, max_per_key) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+const CONVERT: &str = "UPDATE windlass.queues SET max_per_key = $2 WHERE name = $1";
+const PROMOTE: &str = "SELECT has_more, has_waiting FROM windlass.promote($1, $2)";
+
+const BUSIEST: &str = "
+SELECT message_key, count(*) FROM windlass.messages WHERE queue = $1 AND message_key IS NOT NULL
+GROUP BY message_key ORDER BY count(*) DESC, message_key LIMIT $2";
+
+const UNATTENDED: &str = "SELECT date_part('epoch', now()) - date_part('epoch', windlass.noted_since($1))";
+
+/// The kind of a queue.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) struct Settings {
+    pub(super) max_per_key: Option<u32>,
+    is_converting: bool,
+}
+
+impl Settings {
+    pub(super) fn of(row: &Row) -> Self {
+        let max_per_key = row.get::<_, Option<i32>>("max_per_key").map(i32::unsigned_abs);
+        Self { max_per_key, is_converting: row.get("is_converting") }
+    }
+
+    pub(super) async fn read(connection: &Connection, operation: &'static str, queue: &str) -> Result<Self> {
+        let rows = connection
+            .query(operation, SETTINGS, &[(&queue, Type::TEXT)])
+            .await
+            .map_err(name_missing(queue))?;
+        rows.first().map(Self::of).ok_or_else(|| missing(operation, queue))
+    }
+
+    pub(super) fn needs_promotion(self) -> bool {
+        self.max_per_key.is_some() || self.is_converting
+    }
+}
+
+/// The result of `windlass.promote`.
+#[derive(Default)]
+pub(super) struct Promotion {
+    /// True if another call has work to do at once.
+    pub(super) has_more: bool,
+    pub(super) has_waiting: bool,
+}
+
+pub(super) async fn promote(
+    connection: &Connection,
+    operation: &'static str,
+    queue: &str,
+    rechecks: bool,
+) -> Result<Promotion> {
+    let values = [(&queue as _, Type::TEXT), (&rechecks as _, Type::BOOL)];
+    let rows = connection.query_frequent(operation, &FETCHING, PROMOTE, &values).await?;
+    Ok(rows
+        .first()
+        .map(|row| Promotion { has_more: row.get(0), has_waiting: row.get(1) })
+        .unwrap_or_default())
+}
+
+/// If both queues exist, the permission to read them is enough.
+pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
+    const OPERATION: &str = "create keyed queue";
+    schema::require_current(connection, OPERATION, FEATURE).await?;
+    queues::insert(connection, &[&dead_letter_queue(queue)]).await?;
+    let found = match Settings::read(connection, OPERATION, queue).await {
+        Err(error) if queues::is_missing(&error) => {
+            connection
+                .query(OPERATION, CREATE, &[(&queue, Type::TEXT), (&max_per_key.cast_signed(), Type::INT4)])
+                .await?;
+            Settings::read(connection, OPERATION, queue).await?
+        }
+        found => found?,
+    };
+    Ok(found.max_per_key)
+}
+
+pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: Option<u32>) -> Result<()> {
+    const OPERATION: &str = "convert queue";
+    if Settings::read(connection, OPERATION, queue).await?.max_per_key != max_per_key {
+        schema::require_current(connection, OPERATION, FEATURE).await?;
+        let limit = max_per_key.map(u32::cast_signed);
+        let values = [(&queue as _, Type::TEXT), (&limit as _, Type::INT4)];
+        // The short time limit ends the wait before it would hold up other publishers.
+        let begun = connection.query_with(OPERATION, &Profile::new(LIMIT), CONVERT, &values).await;
+        begun.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => error.with_message(format!(
+                "open transactions may have published to queue {queue:?}; convert it again when they have ended"
+            )),
+            _ => error,
+        })?;
+    }
+    let mut pauses = 0;
+    while Settings::read(connection, OPERATION, queue).await?.is_converting {
+        if promote(connection, OPERATION, queue, false).await?.has_more {
+            pauses = 0;
+        } else if pauses < MAX_PAUSES {
+            pauses += 1;
+            SystemClock.sleep(PAUSE).await;
+        } else {
+            return Err(Error::new(ErrorKind::Timeout, OPERATION).with_message(locked(queue)));
+        }
+    }
+    Ok(())
+}
+
+fn locked(queue: &str) -> String {
+    format!(
+        "an open transaction has locked a message of queue {queue:?}, so the conversion and the consumers wait; find it in \
+         `pg_stat_activity`, and end it"
+    )
+}
+
+/// Repairs keys that have lost their notes. Returns the cause if a conversion cannot go on.
+pub(super) async fn recheck(
+    connection: &Connection,
+    operation: &'static str,
+    queue: &str,
+) -> Result<Option<String>> {
+    let has_moved = promote(connection, operation, queue, true).await?.has_more;
+    let is_stuck = !has_moved && Settings::read(connection, operation, queue).await?.is_converting;
+    Ok(is_stuck.then(|| locked(queue)))
+}
+
+pub(super) async fn busiest(connection: &Connection, queue: &str) -> Result<Vec<(String, u64)>> {
+    let limit = i64::from(KeyCounts::BUSIEST);
+    let rows = connection.query("stats", BUSIEST, &[(&queue, Type::TEXT), (&limit, Type::INT8)]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).unsigned_abs())).collect())
+}
+
+/// Returns the time for which no consumer has looked at the notes of a queue.
+pub(super) async fn unattended_for(connection: &Connection, queue: &str) -> Result<Option<Duration>> {
+    let rows = connection.query("stats", UNATTENDED, &[(&queue, Type::TEXT)]).await?;
+    Ok(rows.first().and_then(|row| Duration::try_from_secs_f64(row.get::<_, Option<f64>>(0)?).ok()))
+}

@@ -1,0 +1,207 @@
+-- In a keyed queue, a message with a key is parked until its turn: its `due_at` is about 5,000 years late, so no fetch of
+-- any version sees it. Each change to a key leaves a note in the same transaction, and `promote` reads the notes. The
+-- messages that have their turn are the only lock on their key, so no lock can leak, and publishers take none.
+
+CREATE OR REPLACE FUNCTION windlass.parked(due_at timestamptz) RETURNS timestamptz LANGUAGE sql STABLE
+AS $$ SELECT greatest(due_at, 'epoch') + interval '43800000 h' $$;
+
+CREATE OR REPLACE FUNCTION windlass.unparked(due_at timestamptz) RETURNS timestamptz LANGUAGE sql STABLE
+AS $$ SELECT due_at - interval '43800000 h' $$;
+
+-- Returns the key in the properties of a message. In an outbox, each destination has its own keys.
+CREATE OR REPLACE FUNCTION windlass.key_of(properties json) RETURNS text LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    headers json;
+    destination text;
+    key text;
+BEGIN
+    IF strpos(properties::text, E'\\u') > 0 THEN
+        -- The operators for JSON fail at a character that the database cannot store, in any header.
+        BEGIN
+            properties := replace(properties::text, E'\\u0000', E'\\u0001');
+            headers := properties -> 'headers';
+        EXCEPTION WHEN data_exception OR feature_not_supported THEN
+            properties := replace(properties::text, E'\\u', E'\\/');
+        END;
+    END IF;
+    IF strpos(properties::text, '"windlass-to-') > 0 THEN
+        headers := properties -> 'headers';
+        destination := coalesce(
+            headers ->> 'windlass-to-queue', headers ->> 'windlass-to-topic', headers ->> 'windlass-to-exchange'
+        );
+    END IF;
+    key := CASE WHEN destination IS NULL THEN properties #>> '{headers,windlass-key}' ELSE destination || '/' || coalesce(
+        headers ->> 'windlass-order-key', headers ->> 'windlass-key', headers ->> 'MessageGroupId'
+    ) END;
+    -- An index has no room for a long key.
+    IF octet_length(key) > 512 THEN
+        RETURN left(key, 64) || encode(sha256(convert_to(key, getdatabaseencoding())), 'hex');
+    END IF;
+    RETURN key;
+END
+$$;
+
+-- Parks a new message if its queue is keyed.
+CREATE OR REPLACE FUNCTION windlass.join_key() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF 'windlass.messages'::regclass <> coalesce(pg_partition_root(TG_RELID), TG_RELID) THEN
+        RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
+    END IF;
+    -- The row can be a copy of a parked one.
+    IF NEW.turn > 0 AND NEW.due_at >= windlass.parked('epoch') THEN
+        NEW.due_at := windlass.unparked(NEW.due_at);
+    END IF;
+    -- The lock keeps a conversion out, and must come before the look at the queue.
+    PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(NEW.queue) & 1023);
+    PERFORM FROM windlass.queues WHERE name = NEW.queue AND max_per_key IS NOT NULL;
+    NEW.message_key := CASE WHEN FOUND THEN windlass.key_of(NEW.properties) END;
+    NEW.turn := CASE WHEN NEW.message_key IS NULL THEN NULL WHEN NEW.due_at > clock_timestamp() THEN 2 ELSE 1 END;
+    IF NEW.turn IS NOT NULL THEN
+        NEW.due_at := windlass.parked(NEW.due_at);
+    END IF;
+    RETURN NEW;
+END
+$$;
+
+-- Follows a message that is deleted, moved or delayed, by any version of windlass or by hand.
+CREATE OR REPLACE FUNCTION windlass.follow_key() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+DECLARE
+    queue_limit int;
+    new_key text;
+    new_turn int;
+    due timestamptz;
+BEGIN
+    IF 'windlass.messages'::regclass <> coalesce(pg_partition_root(TG_RELID), TG_RELID) THEN
+        RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
+    END IF;
+    IF OLD.turn = 0 THEN
+        INSERT INTO windlass.notes VALUES (OLD.queue, clock_timestamp(), OLD.number, OLD.message_key) ON CONFLICT DO NOTHING;
+    END IF;
+    IF TG_OP = 'DELETE' THEN
+        RETURN NULL;
+    END IF;
+
+    due := CASE WHEN OLD.turn > 0 AND NEW.due_at = OLD.due_at THEN windlass.unparked(NEW.due_at) ELSE NEW.due_at END;
+    SELECT max_per_key INTO queue_limit FROM windlass.queues WHERE name = NEW.queue;
+    IF NEW.queue <> OLD.queue THEN
+        new_key := CASE WHEN queue_limit IS NOT NULL THEN windlass.key_of(NEW.properties) END;
+        IF new_key IS NOT NULL THEN
+            -- Its number is old, so it joins the end by its time.
+            new_turn := 2;
+            due := greatest(due, statement_timestamp());
+        ELSIF OLD.turn IS NULL THEN
+            RETURN NULL;
+        END IF;
+    ELSIF OLD.turn > 0 OR queue_limit > 1 AND due > OLD.due_at THEN
+        -- A new time gives no message its turn. Without an order, a retry gives up its turn.
+        new_key := OLD.message_key;
+        new_turn := CASE OLD.turn WHEN 0 THEN 2 ELSE OLD.turn END;
+    ELSE
+        RETURN NULL;
+    END IF;
+    UPDATE windlass.messages
+    SET message_key = new_key, turn = new_turn, due_at = CASE WHEN new_key IS NULL THEN due ELSE windlass.parked(due) END
+    WHERE ctid = NEW.ctid AND tableoid = TG_RELID;
+    IF new_key IS NOT NULL THEN
+        INSERT INTO windlass.notes VALUES (NEW.queue, due, NEW.number, new_key) ON CONFLICT DO NOTHING;
+    END IF;
+    RETURN NULL;
+END
+$$;
+
+-- Returns the time of the first note of a queue that is due.
+CREATE OR REPLACE FUNCTION windlass.noted_since(wanted text) RETURNS timestamptz LANGUAGE plpgsql STABLE SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
+SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN (SELECT due_at FROM windlass.notes WHERE queue = wanted AND due_at <= now() ORDER BY due_at LIMIT 1);
+END
+$$;
+
+-- Gives the free turns of the noted keys to their next messages, or continues a conversion. Consumers call it before each
+-- fetch. `rechecks` adds the keys that have waited longest, in case a partial restore has lost their notes.
+--
+-- Each scan has an order that only one index provides, because the statistics of a queue are always stale.
+CREATE OR REPLACE FUNCTION windlass.promote(wanted text, rechecks bool, OUT has_more bool, OUT has_waiting bool)
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
+SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    settings record;
+    moment timestamptz;
+    keys text[];
+BEGIN
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+        RAISE feature_not_supported USING
+            MESSAGE = 'this transaction cannot see all messages; use BEGIN ISOLATION LEVEL READ COMMITTED';
+    END IF;
+    PERFORM pg_advisory_xact_lock(hashtext('windlass.promote'), hashtext(wanted));
+    moment := clock_timestamp();
+    SELECT max_per_key, is_converting INTO settings FROM windlass.queues WHERE name = wanted;
+    IF settings.is_converting THEN
+        has_more := windlass.continue_conversion(wanted, settings.max_per_key IS NOT NULL);
+        has_waiting := false;
+        RETURN;
+    END IF;
+
+    WITH taken AS (
+        DELETE FROM windlass.notes WHERE ctid = ANY(ARRAY(
+            SELECT ctid FROM windlass.notes WHERE queue = wanted AND due_at <= moment ORDER BY due_at, number LIMIT 2000
+        )) RETURNING message_key
+    )
+    SELECT array_agg(DISTINCT message_key), count(*) = 2000 INTO keys, has_more FROM taken;
+    IF has_more THEN
+        -- A new key must not wait for the notes of a long backlog.
+        keys := keys || ARRAY(
+            SELECT message_key FROM windlass.notes WHERE queue = wanted AND due_at <= moment
+            ORDER BY due_at DESC, number DESC LIMIT 200
+        );
+    END IF;
+    IF rechecks THEN
+        keys := keys || ARRAY(
+            SELECT message_key FROM windlass.messages WHERE queue = wanted AND due_at >= windlass.parked('epoch')
+            ORDER BY due_at, number LIMIT 1000
+        );
+    END IF;
+
+    IF keys IS NOT NULL AND settings.max_per_key IS NOT NULL THEN
+        WITH room AS MATERIALIZED (
+            SELECT key, settings.max_per_key - (SELECT count(*) FROM (
+                SELECT FROM windlass.messages WHERE queue = wanted AND message_key = key AND turn = 0
+                ORDER BY CASE turn WHEN 2 THEN due_at END, number LIMIT settings.max_per_key
+            ) AS active) AS free
+            FROM (SELECT DISTINCT unnest(keys) AS key) AS noted
+        ), chosen AS MATERIALIZED (
+            -- Numbers order the line. Times decide only where a delayed message joins it.
+            SELECT key, next.*, (
+                SELECT true FROM windlass.messages WHERE ctid = next.place AND tableoid = next.part FOR UPDATE SKIP LOCKED
+            ) AS is_ours
+            FROM room, LATERAL (
+                (
+                    SELECT ctid AS place, tableoid AS part, number, due_at FROM windlass.messages
+                    WHERE queue = wanted AND message_key = key AND turn = 1
+                    ORDER BY CASE turn WHEN 2 THEN due_at END, number LIMIT free
+                ) UNION ALL (
+                    SELECT ctid, tableoid, number, due_at FROM windlass.messages
+                    WHERE queue = wanted AND message_key = key AND turn = 2
+                        AND CASE turn WHEN 2 THEN due_at END <= windlass.parked(moment)
+                    ORDER BY CASE turn WHEN 2 THEN due_at END, number LIMIT free
+                ) ORDER BY due_at, number LIMIT free
+            ) AS next WHERE free > 0
+        ), promoted AS (
+            -- At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
+            UPDATE windlass.messages AS message
+            SET turn = 0, due_at = greatest(moment, CASE WHEN delivery <> 0 THEN windlass.unparked(message.due_at) END)
+            FROM chosen WHERE message.ctid = place AND message.tableoid = part AND is_ours
+        )
+        INSERT INTO windlass.notes SELECT wanted, moment + interval '50 ms', number, key FROM chosen WHERE is_ours IS NULL
+        ON CONFLICT DO NOTHING;
+    END IF;
+
+    PERFORM FROM windlass.messages WHERE queue = wanted AND due_at BETWEEN windlass.parked('epoch') AND windlass.parked(moment)
+    ORDER BY due_at DESC, number DESC LIMIT 1;
+    has_waiting := FOUND;
+END
+$$;

@@ -1,0 +1,114 @@
+//! Migrates the schema while services keep running.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::script::{QUEUE_COLUMNS, WHOLE};
+use super::{Found, VERSION};
+use crate::broker::Migration;
+use crate::clock::{Clock, SystemClock, within};
+use crate::error::{Error, ErrorKind, Result};
+use crate::postgres::connection::Connection;
+use crate::postgres::server::Server;
+use crate::postgres::session::Profile;
+
+const MIGRATE: &str = "migrate";
+
+/// The time limit for building the index, and the longest lock wait.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+const BUILDERS: &str = "SELECT FROM pg_stat_progress_create_index WHERE relid = 'windlass.messages'::regclass
+    AND datname = current_database()";
+
+/// An interrupted build leaves an invalid index.
+const DROP_INDEX: &str = "DROP INDEX CONCURRENTLY IF EXISTS windlass.messages_turn";
+
+const CREATE_INDEX: &str = "CREATE INDEX CONCURRENTLY IF NOT EXISTS messages_turn ON windlass.messages
+    (queue, message_key, turn, (CASE turn WHEN 2 THEN due_at END), number) WHERE message_key IS NOT NULL";
+
+/// Returns each publication of the messages, with the tables that it lacks.
+const PUBLICATIONS: &str = "
+SELECT quote_ident(pubname), (
+    SELECT string_agg('windlass.' || name, ', ') FROM unnest('{keys, limits, notes}'::text[]) AS name
+    WHERE name <> ALL(tables)
+) FROM (
+    SELECT pubname, array_agg(tablename::text) AS tables FROM pg_publication_tables WHERE schemaname = 'windlass'
+    GROUP BY pubname
+) AS published WHERE 'messages' = ANY(tables)";
+
+/// Any user may call this if the schema is up to date. Has its own connection, because it can wait for long.
+pub(in crate::drivers::postgres) async fn migrate(
+    server: &Arc<Server>,
+    lock_wait: Duration,
+) -> Result<Migration> {
+    let lock_wait = lock_wait.min(HOUR);
+    // Each of six tries waits twice.
+    let connection = Connection::new(server, MIGRATE, Profile::new(Duration::from_secs(60) + lock_wait * 13));
+    let migration = run(&connection, lock_wait).await;
+    connection.close().await;
+    migration
+}
+
+async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> {
+    let found = Found::inspect(connection, MIGRATE).await?;
+    let (from, scripts): (_, &[_]) = match found {
+        Found::Current(version) => (version, &[]),
+        Found::Unindexed => (VERSION, &[]),
+        Found::Missing => (0, &[WHOLE]),
+        Found::Old(1) | Found::Replaced => (1, &[WHOLE]),
+        Found::Old(version) => (version, &[QUEUE_COLUMNS, WHOLE]),
+    };
+    for script in scripts {
+        let script = format!("SET LOCAL windlass.lock_wait = '{} ms';\n{script}", lock_wait.as_millis());
+        connection.execute(MIGRATE, &script).await?;
+    }
+    let built = within(&SystemClock, HOUR, Box::pin(build_index(connection))).await;
+    built.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, MIGRATE))).map_err(|error| {
+        error.with_context(
+            "step",
+            "building the index for keyed queues; plain queues work, so migrate again later",
+        )
+    })?;
+    let has_changed = !matches!(found, Found::Current(_));
+    let remaining_steps = remaining_steps(connection, has_changed).await?;
+    Ok(Migration { from, to: from.max(VERSION), has_changed, remaining_steps })
+}
+
+/// Builds the index that the script leaves out on a large table, or waits for another process that does.
+async fn build_index(connection: &Connection) -> Result<()> {
+    while Found::inspect(connection, MIGRATE).await? == Found::Unindexed {
+        if connection.query(MIGRATE, BUILDERS, &[]).await?.is_empty() {
+            tracing::info!(
+                target: "windlass::postgres",
+                "building the index for keyed queues, which waits for all open transactions, and holds up none"
+            );
+            for statement in [DROP_INDEX, CREATE_INDEX] {
+                connection.query_with(MIGRATE, &Profile::bare(HOUR), statement, &[]).await?;
+            }
+        } else {
+            SystemClock.sleep(Duration::from_millis(500)).await;
+        }
+    }
+    Ok(())
+}
+
+async fn remaining_steps(connection: &Connection, has_changed: bool) -> Result<Vec<String>> {
+    let mut steps = Vec::new();
+    for row in connection.query(MIGRATE, PUBLICATIONS, &[]).await? {
+        let name: &str = row.get(0);
+        let missing: Option<&str> = row.get(1);
+        if has_changed {
+            steps.push(format!(
+                "migrate each subscriber of publication {name}, which cannot apply changes until then"
+            ));
+        }
+        if let Some(tables) = missing {
+            steps.push(format!("run `ALTER PUBLICATION {name} ADD TABLE {tables}`"));
+        }
+        if has_changed || missing.is_some() {
+            steps
+                .push(format!("run `ALTER SUBSCRIPTION … REFRESH PUBLICATION` on each subscriber of {name}"));
+        }
+    }
+    Ok(steps)
+}

@@ -1,0 +1,56 @@
+-- Creates only the missing triggers, because dropping one would need a stronger lock.
+IF 'windlass_insert' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_insert AFTER INSERT ON windlass.messages REFERENCING NEW TABLE AS added
+        FOR EACH STATEMENT EXECUTE FUNCTION windlass.require_queue();
+END IF;
+IF 'windlass_move' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_move AFTER UPDATE OF queue ON windlass.messages
+        FOR EACH ROW WHEN (OLD.queue <> NEW.queue) EXECUTE FUNCTION windlass.require_queue();
+END IF;
+
+-- The insert of `require_queue` only looks for a name.
+IF 'windlass_before_insert' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_before_insert BEFORE INSERT ON windlass.queues
+        FOR EACH ROW WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION windlass.free_name();
+END IF;
+IF 'windlass_before_delete' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_before_delete BEFORE DELETE ON windlass.queues
+        FOR EACH ROW EXECUTE FUNCTION windlass.remove_queue();
+END IF;
+IF 'windlass_delete' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_delete AFTER DELETE ON windlass.queues
+        FOR EACH ROW EXECUTE FUNCTION windlass.remove_queue();
+END IF;
+IF 'windlass_before_rename' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_before_rename BEFORE UPDATE ON windlass.queues
+        FOR EACH ROW WHEN (OLD.name <> NEW.name) EXECUTE FUNCTION windlass.remove_queue();
+END IF;
+IF 'windlass_rename' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_rename AFTER UPDATE ON windlass.queues
+        FOR EACH ROW WHEN (OLD.name <> NEW.name) EXECUTE FUNCTION windlass.remove_queue();
+END IF;
+IF 'windlass_truncate' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_truncate AFTER TRUNCATE ON windlass.queues
+        FOR EACH STATEMENT EXECUTE FUNCTION windlass.remove_all_queues();
+END IF;
+
+IF 'windlass_convert' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_convert BEFORE UPDATE OF max_per_key ON windlass.queues
+        FOR EACH ROW WHEN (OLD.max_per_key IS DISTINCT FROM NEW.max_per_key) EXECUTE FUNCTION windlass.begin_conversion();
+END IF;
+IF 'windlass_turn_insert' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_turn_insert BEFORE INSERT ON windlass.messages
+        FOR EACH ROW WHEN (NEW.properties::text LIKE '%"windlass-key"%' OR NEW.properties::text LIKE '%"windlass-to-%')
+        EXECUTE FUNCTION windlass.join_key();
+END IF;
+IF 'windlass_turn_delete' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages
+        FOR EACH ROW WHEN (OLD.turn = 0) EXECUTE FUNCTION windlass.follow_key();
+END IF;
+-- Its name lets it run after `windlass_move`, which locks the new queue. The date is before all parked ones.
+IF 'windlass_turn_update' <> ALL(triggers) THEN
+    CREATE TRIGGER windlass_turn_update AFTER UPDATE OF queue, due_at ON windlass.messages
+        FOR EACH ROW WHEN (
+            OLD.queue <> NEW.queue OR OLD.turn = NEW.turn AND OLD.due_at <> NEW.due_at AND NEW.due_at < '6900-01-01Z'
+        ) EXECUTE FUNCTION windlass.follow_key();
+END IF;

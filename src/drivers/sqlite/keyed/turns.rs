@@ -1,0 +1,90 @@
+//! Gives the free turns of the noted keys to their next messages.
+
+use rusqlite::{Connection, OptionalExtension};
+
+use super::{PARKING, Settings, conversion, oldest_in_line};
+use crate::source::KeyFacts;
+use crate::sqlite::errors::Outcome;
+use crate::sqlite::transaction::Transaction;
+
+/// Reads twice as many as a fetch can cause.
+const NOTES: &str = "
+SELECT due_at, number, CAST(message_key AS BLOB) FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2
+ORDER BY due_at, number LIMIT 2000";
+
+const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
+const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
+
+/// The messages that have their turn, and then the line. A key is passed as bytes, because it may be no valid UTF-8.
+const LINE: &str = "
+SELECT turn, due_at, number FROM windlass_messages INDEXED BY windlass_messages_turn
+WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn < 2 ORDER BY turn, number";
+
+const JOINING: &str = "
+SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_later
+WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn = 2 AND due_at <= ?3 ORDER BY due_at, number";
+
+/// At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
+const PROMOTE: &str = "
+UPDATE windlass_messages SET turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END)
+WHERE number = ?1";
+
+/// Prepares a fetch. Returns the facts about the keys, and false if the fetch must wait for a conversion.
+pub(in crate::drivers::sqlite) fn promote(
+    transaction: &mut Transaction<'_>,
+    queue: &str,
+) -> Outcome<(KeyFacts, bool)> {
+    let Settings { max_per_key, converting } = Settings::read(transaction.connection, queue)?;
+    let is_converting = converting.is_some() && conversion::step(transaction, queue)?;
+    let Some(limit) = max_per_key.filter(|_| !is_converting) else {
+        return Ok((KeyFacts { max_per_key, has_waiting: false }, !is_converting));
+    };
+    let mut select = transaction.prepare(NOTES)?;
+    let notes: Vec<(i64, i64, Vec<u8>)> =
+        select.query_map((queue, transaction.now), |row| row.try_into())?.collect::<rusqlite::Result<_>>()?;
+    if let Some((due_at, number, _)) = notes.last() {
+        transaction.execute(DELETE_NOTES, (queue, due_at, number))?;
+    }
+    let mut update = transaction.prepare(PROMOTE)?;
+    for (.., key) in &notes {
+        for (_, number) in next_in_line(transaction, queue, key, limit as usize)? {
+            update.execute((number, transaction.now, PARKING))?;
+        }
+    }
+    Ok((KeyFacts { max_per_key, has_waiting: oldest_in_line(transaction, queue)?.is_some() }, true))
+}
+
+/// Returns the times and the numbers of the messages that get the free turns of a key.
+///
+/// Numbers order the line. Times decide only where a delayed message joins it.
+fn next_in_line(
+    transaction: &Transaction<'_>,
+    queue: &str,
+    key: &[u8],
+    limit: usize,
+) -> Outcome<Vec<(i64, i64)>> {
+    let mut free = limit;
+    let mut next = Vec::new();
+    for row in transaction.prepare(LINE)?.query_map((queue, key), |row| row.try_into())?.take(limit) {
+        match row? {
+            (0_i64, _, _) => free -= 1,
+            (_, due_at, number) => next.push((due_at, number)),
+        }
+    }
+    let values = (queue, key, transaction.now + PARKING);
+    for row in transaction.prepare(JOINING)?.query_map(values, |row| row.try_into())?.take(free) {
+        next.push(row?);
+    }
+    next.sort_unstable();
+    next.truncate(free);
+    Ok(next)
+}
+
+/// Returns the time from which a fetch has work to do for the keys of a queue.
+pub(in crate::drivers::sqlite) fn next_due(connection: &Connection, queue: &str) -> Outcome<Option<i64>> {
+    Ok(match Settings::read(connection, queue)? {
+        Settings { converting: Some(_), .. } => Some(0),
+        Settings { max_per_key: None, .. } => None,
+        _ => connection.prepare_cached(FIRST_NOTE)?.query_row([queue], |row| row.get(0)).optional()?,
+    })
+}

@@ -1,0 +1,96 @@
+//! Notices when the order of the keys is not what the program expects.
+
+use std::mem::replace;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use super::driver::Driver;
+use super::shared::{LOG, Locked, Shared};
+use crate::backoff::Backoff;
+use crate::clock::{after, within};
+use crate::error::{Chain, Escaped};
+use crate::message::Message;
+
+/// The pauses between two checks for rivals. They can grow, because the newer of two processes notices the older one.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(250)).with_max(Duration::from_secs(10));
+
+/// The longest time for which a check holds up a fetch.
+const CHECK_LIMIT: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct KeyWatch {
+    was_keyed: bool,
+    was_blocked: bool,
+    checks: u32,
+    next_check: Option<Instant>,
+}
+
+impl KeyWatch {
+    fn take_check(&mut self, now: Instant) -> bool {
+        let is_due = self.next_check.is_none_or(|next| next <= now);
+        if is_due {
+            self.checks = self.checks.saturating_add(1);
+            self.next_check = Some(after(now, PAUSES.delay(self.checks, 0)));
+        }
+        is_due
+    }
+}
+
+impl<D: Driver> Shared<D> {
+    pub(super) fn watches_rivals(&self) -> bool {
+        self.keys.watches_rivals.load(Relaxed)
+            && !self.keys.has_rivals.load(Relaxed)
+            && !self.driver.key_facts().keeps_order()
+    }
+
+    /// Asks the broker for rivals, if that is due. Must run between two fetches, when this source gains no messages.
+    pub(super) async fn check_rivals(self: &Arc<Self>) {
+        let now = self.clock.now();
+        let Some(held) = self.with(|state| state.keys.take_check(now).then(|| state.unsettled())) else {
+            return;
+        };
+        let check = self.call("check queue", || self.driver.has_rivals(held));
+        match within(&*self.clock, CHECK_LIMIT, check).await {
+            Some(Ok(true)) => self.keys.has_rivals.store(true, Relaxed),
+            Some(Ok(false)) | None => {}
+            // The fetch reports an outage, and a permission that only this check needs is optional.
+            Some(Err(error)) => tracing::debug!(
+                target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(&error)),
+                "cannot check for other consumers"
+            ),
+        }
+    }
+
+    /// Follows what a fetch has shown about the keys.
+    pub(super) fn follow_keys(&self, state: &mut Locked<'_, D>, fetched: &[(Message, D::Token)]) {
+        let facts = self.driver.key_facts();
+        let is_blocked = facts.has_waiting && fetched.is_empty();
+        if replace(&mut state.keys.was_blocked, is_blocked) != is_blocked {
+            self.keys.are_blocking.send_replace(is_blocked);
+        }
+        // Without leases, the messages of a crashed process return at once, and keep their places.
+        if self.capabilities.lease.is_some()
+            && self.watches_rivals()
+            && fetched.iter().any(|(message, _)| message.unsettled_deliveries() > 0)
+        {
+            self.keys.has_rivals.store(true, Relaxed);
+        }
+        let queue = self.driver.queue_name();
+        let is_keyed = facts.max_per_key.is_some();
+        if replace(&mut state.keys.was_keyed, is_keyed) && !is_keyed {
+            tracing::warn!(
+                target: LOG, queue,
+                "the queue is no longer keyed, so its keys have no order and no limit; if that is not intended, run \
+                 `windlass convert`"
+            );
+        }
+        if self.keys.are_expected.swap(false, Relaxed) && !is_keyed && !state.budget.limits.ordered {
+            tracing::warn!(
+                target: LOG, queue,
+                "the broker does not hold back the later messages of a key, so workers and retries can reorder them; use a \
+                 consumer with `ordered_by_key`"
+            );
+        }
+    }
+}
