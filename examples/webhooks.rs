@@ -1,5 +1,7 @@
 //! Delivers webhooks: at most 100 a second, 3 at once for each tenant, and later if the receiver asks for that.
 //!
+//! Both limits live in the broker, so they hold for any number of replicas.
+//!
 //! `tests/project/webhooks.rs` tests `serve` on a controlled clock.
 
 #![allow(clippy::print_stdout)]
@@ -45,11 +47,12 @@ pub(crate) async fn serve(
     broker: &Broker,
     client: Arc<impl Client>,
 ) -> anyhow::Result<(ConsumerHandle, axum::Router)> {
+    broker.create_keyed_queue(WEBHOOKS.name(), 3).await?;
+    let limit = broker.shared_limit("webhooks", 100, Duration::from_secs(1)).await?;
     let consumer = QueueConsumer::open(broker, &WEBHOOKS, WithState::new(client, deliver))
         .await?
         .max_concurrent(32)
-        .rate_limit(100, Duration::from_secs(1))
-        .max_per_key(3, windlass::consumer::header_key("tenant"))
+        .shared_limit(limit)
         .timeout(Duration::from_secs(10))
         .on_event(|event| println!("{event}"))
         .start()?;
@@ -74,13 +77,12 @@ impl Client for Printer {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let broker = windlass::open(&std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".into())).await?;
-    broker.create_queue(WEBHOOKS.name()).await?;
+    let (consumer, routes) = serve(&broker, Arc::new(Printer)).await?;
     let webhook = Webhook { url: "https://acme.example/hooks".into(), body: "paid".into() };
-    broker.publish(WEBHOOKS.name(), WEBHOOKS.message(&webhook)?.with_header("tenant", "acme")).await?;
+    broker.publish(WEBHOOKS.name(), WEBHOOKS.message(&webhook)?.with_key("acme")).await?;
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     println!("See http://{}/health, and press Ctrl-C to stop.", listener.local_addr()?);
-    let (consumer, routes) = serve(&broker, Arc::new(Printer)).await?;
     let reports = tokio::select! {
         reports = windlass::run([consumer]) => reports,
         served = axum::serve(listener, routes) => return Ok(served?),

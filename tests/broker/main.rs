@@ -17,6 +17,7 @@ mod decompressing;
 mod history;
 mod imitation;
 mod json_lines;
+mod keyed;
 mod live;
 mod once;
 mod options;

@@ -1,4 +1,4 @@
-//! Tests `examples/webhooks.rs` on a controlled clock.
+//! Tests three replicas of `examples/webhooks.rs` on a controlled clock.
 
 use std::collections::HashMap;
 use std::io;
@@ -60,13 +60,13 @@ impl Service {
         queue.set_lease(SECOND * 30);
         for (tenant, body, count) in traffic {
             let webhook = Webhook { url: tenant.clone(), body: body.into() };
-            (0..count).for_each(|_| {
-                queue.publish(WEBHOOKS.message(&webhook).unwrap().with_header("tenant", &*tenant))
-            });
+            (0..count).for_each(|_| queue.publish(WEBHOOKS.message(&webhook).unwrap().with_key(&tenant)));
         }
         let receivers =
             Arc::new(Receivers { start: clock.now(), clock: clock.clone(), requests: Mutex::default() });
         let (consumer, routes) = example::serve(&memory.broker(), Arc::clone(&receivers)).await.unwrap();
+        let _second = example::serve(&memory.broker(), Arc::clone(&receivers)).await.unwrap();
+        let _third = example::serve(&memory.broker(), Arc::clone(&receivers)).await.unwrap();
         clock.advance(time).await;
         Self { receivers, queue, consumer, routes }
     }
@@ -107,7 +107,7 @@ async fn a_large_tenant_does_not_hold_up_the_others() {
 async fn no_second_has_more_than_100_requests() {
     let service = Service::run(tenants(200, "quick", 10), SECOND * 10 - Duration::from_nanos(1)).await;
     let requests = service.requests(|_| true);
-    assert_eq!(requests.len(), 1_000);
+    assert_eq!(requests.len(), 962, "one each 10.4 ms");
     assert!(requests.windows(101).all(|run| run[100] - run[0] >= SECOND));
 }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
+use windlass::broker::SharedLimit;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
 use windlass::consumer::{ConsumerHandle, default_on_result, header_key};
@@ -53,9 +54,11 @@ struct Features {
     /// True if `on_result` dead-letters a message at its first failure.
     gives_up: bool,
     wraps_source: bool,
+    /// True if the queue has the limit for each key, where it can, and the consumers share their rate limit.
+    is_shared: bool,
 }
 
-fn choose<T: Copy>(random: &mut Random, options: &[T]) -> T {
+pub(crate) fn choose<T: Copy>(random: &mut Random, options: &[T]) -> T {
     options[random.below(options.len() as u64) as usize]
 }
 
@@ -77,7 +80,12 @@ impl Features {
             has_breaker: random.percent(25),
             gives_up: random.percent(20),
             wraps_source: random.percent(30),
+            is_shared: random.percent(35),
         }
+    }
+
+    fn limit_of_queue(&self) -> Option<usize> {
+        self.per_key.filter(|_| self.is_shared && self.broker == "postgres")
     }
 
     fn has_router(&self) -> bool {
@@ -94,6 +102,7 @@ struct Service {
     features: Features,
     clock: ControlledClock,
     queue: MemoryQueue,
+    limit: SharedLimit,
     /// The healthy messages of each key that have not ended, with the time since which the key is free for the first.
     waiting: Mutex<BTreeMap<String, (Vec<String>, Instant)>>,
 }
@@ -105,7 +114,7 @@ async fn handle(service: Arc<Service>, _: Bytes, context: Context) -> Result<(),
         return Err(HandlerError::failed("down"));
     }
     let mut waiting = service.waiting.lock().unwrap();
-    let (ids, free_since) = waiting.get_mut(&header_key("key")(message).unwrap()).unwrap();
+    let (ids, free_since) = waiting.get_mut(&header_key("windlass-key")(message).unwrap()).unwrap();
     if ids.first().is_some_and(|first| first == message.id()) {
         *free_since = service.clock.now();
     }
@@ -183,10 +192,12 @@ impl Service {
                     .max_concurrent(features.workers)
                     .max_prefetch(features.max_prefetch)
                     .on_result(move |result, _| settlement(gives_up, result));
-                if let Some(max) = features.per_key {
-                    consumer = consumer.max_per_key(max, header_key("key"));
+                if let Some(max) = features.per_key.filter(|_| features.limit_of_queue().is_none()) {
+                    consumer = consumer.max_per_key(max, header_key("windlass-key"));
                 }
-                if features.has_rate_limit {
+                if features.has_rate_limit && features.is_shared {
+                    consumer = consumer.shared_limit(self.limit.clone());
+                } else if features.has_rate_limit {
                     consumer = consumer.rate_limit(features.rate(), SECOND);
                 }
                 if features.has_breaker && !features.has_router() {
@@ -212,9 +223,7 @@ impl Service {
         for kind in ["failing", "healthy"] {
             let id = format!("{kind}-{number}");
             let key = format!("{kind}-{}", number / 2);
-            self.queue.publish(
-                Message::new("").with_id(id.clone()).with_kind(kind).with_header("key", key.clone()),
-            );
+            self.queue.publish(Message::new("").with_id(id.clone()).with_kind(kind).with_key(&key));
             if kind == "healthy" {
                 let mut waiting = self.waiting.lock().unwrap();
                 waiting.entry(key).or_insert((Vec::new(), self.clock.now())).0.push(id);
@@ -239,8 +248,15 @@ pub(crate) fn simulate(seed: u64, verbose: bool) {
             println!("{features:?}");
         }
         let clock = ControlledClock::new();
-        let queue = MemoryBroker::with_clock(clock.clone()).like(features.broker).unwrap().queue("work");
-        let service = Arc::new(Service { features, clock, queue, waiting: Mutex::default() });
+        let memory = MemoryBroker::with_clock(clock.clone()).like(features.broker).unwrap();
+        if let Some(limit) = features.limit_of_queue() {
+            memory.broker().create_keyed_queue("work", limit).await.unwrap();
+        }
+        let queue = memory.queue("work");
+        let store = MemoryBroker::with_clock(clock.clone()).broker();
+        let limit =
+            store.shared_limit("api", features.rate() * features.consumers as u32, SECOND).await.unwrap();
+        let service = Arc::new(Service { features, clock, queue, limit, waiting: Mutex::default() });
         let Features { consumers, traffic, .. } = service.features;
         let mut handles = Vec::from_iter((0..consumers).map(|_| service.start()));
         for tick in 1..=TICKS {

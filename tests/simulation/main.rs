@@ -9,6 +9,7 @@ mod combinations;
 mod decisions;
 mod faulty;
 mod handler;
+mod keyed;
 mod progress;
 mod shape;
 mod stalls;
@@ -38,6 +39,11 @@ fn healthy_messages_finish_in_time_whatever_is_mixed_in() {
 #[test]
 fn no_combination_of_features_holds_up_a_healthy_message() {
     for_each_seed("no_combination", 50, combinations::simulate);
+}
+
+#[test]
+fn a_keyed_queue_keeps_its_limit_and_its_order() {
+    for_each_seed("a_keyed_queue", 25, keyed::simulate);
 }
 
 #[test]

@@ -37,10 +37,20 @@ async fn the_lease_and_the_claim_of_a_crashed_process_end_in_time() {
     broker.publish("orders", "lamp").await.unwrap();
     file.execute(
         "INSERT INTO windlass_leases SELECT number, 1, due_at + 1000, 1 FROM windlass_messages;
-        INSERT INTO windlass_queues SELECT 'shard', 'crashed', 1000, due_at + 1000, NULL FROM windlass_messages",
+        INSERT INTO windlass_queues (name, owner, lease, expires_at)
+        SELECT 'shard', 'crashed', 1000, due_at + 1000 FROM windlass_messages",
     );
     file.execute(STEP);
     let restarted = file.open("lease_ms=1000").await;
     assert_eq!(receive(&restarted.source("orders").await.unwrap()).await.message.body(), "lamp");
     until("the name is free", async || restarted.claim("shard").await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn inserts_into_the_view_keep_their_order() {
+    let (file, broker) = set_up().await;
+    file.execute("INSERT INTO windlass_publish (queue, body, id) VALUES ('orders', '', '1')");
+    file.execute(STEP);
+    file.execute("INSERT INTO windlass_publish (queue, body, id) VALUES ('orders', '', '2')");
+    assert_eq!(ids(&broker, "orders").await, ["1", "2"]);
 }

@@ -12,6 +12,7 @@ mod exit;
 mod files;
 mod guide;
 mod inbox;
+mod keyed;
 mod locks;
 mod mixed;
 mod once;

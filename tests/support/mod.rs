@@ -17,6 +17,7 @@ mod folders;
 pub mod handler_cases;
 mod http;
 pub mod imitation_cases;
+pub mod keyed_cases;
 pub mod ledger;
 mod logs;
 mod memory;

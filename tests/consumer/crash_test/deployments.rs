@@ -42,6 +42,22 @@ async fn a_single_instance_or_an_ordered_queue_loses_no_update() {
 }
 
 #[tokio::test]
+async fn a_keyed_queue_protects_the_updates_of_one_key_and_no_others() {
+    for (second_key, max_per_key, is_safe) in [("a", 1, true), ("b", 1, false), ("a", 2, false)] {
+        let start = async |broker: Broker, database: Database| {
+            let handler = move |amount, context| read_change_write(database.clone(), amount, context);
+            QueueConsumer::new(broker.source("orders").await?, handler).max_concurrent(4).start()
+        };
+        let test = CrashTest::new(async || Database::default(), start)
+            .keyed_queue("orders", max_per_key)
+            .publish("orders", Message::new("1").with_key("a"))
+            .publish("orders", Message::new("2").with_key(second_key));
+        let result = check_total(test.seeds(30)).await;
+        assert_eq!(result.is_ok(), is_safe, "{result:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_handler_that_returns_ok_when_it_is_cancelled_is_found() {
     let test = |when_cancelled: fn() -> Handled| {
         handled_by(move |database, amount, context| async move {

@@ -11,6 +11,7 @@ mod existing;
 mod functions;
 mod idle;
 mod inbox;
+mod keyed;
 mod ledger;
 mod messages;
 mod migration;
@@ -28,6 +29,7 @@ mod stalls;
 mod stored;
 mod topics;
 mod transactions;
+mod upgrade;
 mod work;
 
 use std::sync::atomic::{AtomicU32, Ordering};

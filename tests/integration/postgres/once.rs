@@ -175,3 +175,42 @@ async fn an_old_schema_names_the_migration_which_gives_the_keys_to_the_owner_of_
         broker.delete_queue("orders").await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn serializable_transactions_with_distinct_keys_all_commit() {
+    let (_, url) = new_database("serializable_keys").await;
+    let clients = [migrate(&url).await, connect(&url).await];
+    for statement in [
+        "BEGIN ISOLATION LEVEL SERIALIZABLE",
+        "SELECT windlass.publish_once('orders', 'a' || pg_backend_pid(), 60, '')",
+        "SELECT windlass.publish_once('orders', 'a' || pg_backend_pid(), 60, '')",
+        "SELECT windlass.publish_once('orders', 'b' || pg_backend_pid(), 60, '')",
+        "COMMIT",
+    ] {
+        for client in &clients {
+            client.batch_execute(statement).await.unwrap();
+        }
+    }
+    assert_eq!(clients[0].query("SELECT FROM windlass.messages", &[]).await.unwrap().len(), 4);
+}
+
+#[tokio::test]
+async fn an_open_transaction_holds_up_only_its_own_keys_and_cleans_up_nothing() {
+    let (_, url) = new_database("independent_keys").await;
+    let client = migrate(&url).await;
+    client
+        .batch_execute("INSERT INTO windlass.keys VALUES ('orders', 'expired', '2000-01-01')")
+        .await
+        .unwrap();
+    let batch =
+        "BEGIN; SELECT windlass.publish_once('orders', n::text, 600, '') FROM generate_series(1, 500) AS n";
+    client.batch_execute(batch).await.unwrap();
+    let broker = windlass::open(&url).await.unwrap();
+    let others = async {
+        for key in ["expired", "new"] {
+            assert_eq!(publish(&broker, key).await.unwrap(), Published::New);
+        }
+        client.batch_execute("COMMIT").await.unwrap();
+    };
+    assert_eq!(tokio::join!(publish(&broker, "1"), others).0.unwrap(), Published::Duplicate);
+}

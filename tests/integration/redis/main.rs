@@ -12,6 +12,7 @@ mod faults;
 mod fields;
 mod groups;
 mod idle;
+mod keyed;
 mod ledger;
 mod messages;
 mod mixed;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lapin::types::FieldTable;
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
@@ -69,6 +70,17 @@ impl Site {
         for queue in QUEUES {
             raw.declare(queue, QueueType::Classic, Default::default()).await;
         }
+        raw.close().await;
+        site
+    }
+
+    pub(super) async fn single_active_consumer() -> Self {
+        let site = Self::rabbitmq("amqp").await;
+        let raw = Raw::connect(&site.url).await;
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-single-active-consumer".into(), true.into());
+        arguments.insert("x-delivery-limit".into(), 1_000_i64.into());
+        raw.declare(QUEUES[0], QueueType::Quorum, arguments).await;
         raw.close().await;
         site
     }

@@ -1,0 +1,118 @@
+//! Keyed queues beside the transactions of other programs.
+
+use std::time::Duration;
+
+use tokio_postgres::error::SqlState;
+use windlass::ErrorKind;
+use windlass::source::Prefetch;
+
+use crate::support::keyed_cases::{Trial, keyed_tests};
+use crate::support::receive;
+use crate::{assert_fails, connect, migrate, new_database, set_up, shared_server, start_server, url};
+
+keyed_tests!(async { windlass::open(&url(shared_server().await)).await.unwrap() });
+
+fn publish(queue: &str, id: &str) -> String {
+    format!(r#"SELECT windlass.publish('{queue}', '', '{id}', '{{"headers": {{"windlass-key": "a"}}}}')"#)
+}
+
+#[tokio::test]
+async fn no_change_by_another_program_breaks_the_order_or_blocks_a_key() {
+    let (broker, client, queue) = set_up("by-hand").await;
+    broker.convert_queue(&queue, Some(1)).await.unwrap();
+    let trial = Trial::open(&broker, &queue).await;
+    trial.publish(&["a1", "a2", "a3"]).await;
+    let _first = trial.expect(["a1"]).await;
+    let changes = [
+        // The release takes these messages for delayed ones, and can run them now.
+        format!("UPDATE windlass.messages SET due_at = now() WHERE queue = '{queue}' AND due_at > now()"),
+        format!("UPDATE windlass.messages SET queue = '{queue}.dlq' WHERE queue = '{queue}' AND id = 'a2'"),
+        format!(
+            "UPDATE windlass.messages SET queue = '{queue}' WHERE queue = '{queue}.dlq' AND due_at <= now()"
+        ),
+    ];
+    for change in changes {
+        assert!(client.execute(&change, &[]).await.unwrap() > 0);
+        trial.expect([]).await;
+    }
+    client.execute("DELETE FROM windlass.messages WHERE queue = $1 AND id = 'a1'", &[&queue]).await.unwrap();
+    trial.drain(&["a3", "a2"]).await;
+}
+
+#[tokio::test]
+async fn open_transactions_hold_up_no_other_key_and_their_end_is_noticed() {
+    let (broker, client, queue) = set_up("slow-commit").await;
+    broker.convert_queue(&queue, Some(1)).await.unwrap();
+    let trial = Trial::open(&broker, &queue).await;
+    trial.publish(&["a1", "b1", "b2"]).await;
+    let held = trial.expect(["a1", "b1"]).await;
+    let lock = format!("SELECT FROM windlass.messages WHERE queue = '{queue}' AND id = 'b2' FOR UPDATE");
+    client.batch_execute(&format!("BEGIN; {}; {lock}", publish(&queue, "a2"))).await.unwrap();
+    for receipt in held {
+        trial.ack(receipt).await;
+    }
+    trial.expect([]).await;
+    client.batch_execute("COMMIT").await.unwrap();
+    let _held = trial.expect(["a2", "b2"]).await;
+}
+
+#[tokio::test]
+async fn a_consumer_finishes_a_conversion_that_was_killed_and_an_older_snapshot_cannot_miss_it() {
+    let (broker, client, queue) = set_up("killed").await;
+    let trial = Trial::open(&broker, &queue).await;
+    trial.publish(&["a1", "a2", "a3"]).await;
+    let held = trial.expect(["a1", "a2", "a3"]).await;
+    let old = connect(&url(shared_server().await)).await;
+    old.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT").await.unwrap();
+    let begin = "UPDATE windlass.queues SET max_per_key = $2 WHERE name = $1";
+    client.execute(begin, &[&queue, &1]).await.unwrap();
+    let refused = old.batch_execute(&publish(&queue, "a4")).await.unwrap_err();
+    assert_eq!(refused.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE));
+    trial.expect([]).await;
+    trial.source.release_with(held.into()).await.unwrap();
+    let _first = trial.expect(["a1"]).await;
+    client.execute(begin, &[&queue, &None::<i32>]).await.unwrap();
+    let _rest = trial.expect(["a2", "a3"]).await;
+}
+
+#[tokio::test]
+async fn a_keyed_queue_needs_no_further_grant_and_a_limit_names_its_own() {
+    let (user, url) = new_database("keyed_grants").await;
+    let grants = "UPDATE windlass.queues SET max_per_key = 1 WHERE name = 'orders';
+        GRANT USAGE ON SCHEMA windlass TO keyed_grants; GRANT SELECT ON windlass.queues TO keyed_grants;
+        GRANT SELECT, INSERT, UPDATE, DELETE ON windlass.messages TO keyed_grants";
+    migrate(&url).await.batch_execute(grants).await.unwrap();
+    let broker = windlass::open(&user).await.unwrap();
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.publish(&["a1", "a2"]).await;
+    trial.drain(&["a1", "a2"]).await;
+    assert_fails(
+        broker.shared_limit("api", 1, Duration::from_secs(1)).await,
+        ErrorKind::Refused,
+        "ON windlass.limits",
+    );
+    assert_fails(broker.convert_queue("orders", None).await, ErrorKind::Refused, "UPDATE ON windlass.queues");
+}
+
+#[tokio::test]
+async fn an_ordered_source_of_a_plain_queue_skips_no_slow_commit_behind_an_old_snapshot() {
+    let server = start_server().await;
+    let client = migrate(&url(&server)).await;
+    let backup = connect(&url(&server)).await;
+    backup.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT").await.unwrap();
+    let dead_rows = "INSERT INTO windlass.messages (queue, body, due_at)
+        SELECT 'orders', '', now() - interval '1 h' FROM generate_series(1, 5000)";
+    client.batch_execute(dead_rows).await.unwrap();
+    client.batch_execute("DELETE FROM windlass.messages").await.unwrap();
+    let broker = windlass::open(&url(&server)).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.source.set_prefetch(Prefetch::default().with_ordered(true));
+    trial.expect([]).await;
+    client
+        .batch_execute("SELECT windlass.publish('orders', '', 'slow', delay_seconds => -30)")
+        .await
+        .unwrap();
+    trial.publish(&["quick"]).await;
+    assert_eq!(receive(&trial.source).await.message.id(), "slow");
+}

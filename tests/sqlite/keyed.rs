@@ -1,0 +1,83 @@
+//! Keyed queues in a file that SQL and earlier releases use, too.
+
+use windlass::ErrorKind;
+use windlass::source::Nack;
+
+use crate::support::keyed_cases::{Trial, keyed_tests};
+use crate::support::sqlite::File;
+use crate::{assert_fails, ids, set_up};
+
+keyed_tests!(File::of_thread().open(""));
+
+const RELEASED_SCHEMA: &str = include_str!("format-4.sql");
+
+fn publish(file: &File, id: &str) {
+    file.execute(&format!(
+        "INSERT INTO windlass_publish (queue, body, id, properties)
+        VALUES ('keyed', '', '{id}', json_object('headers', json_object('windlass-key', 'a')))"
+    ));
+}
+
+#[tokio::test]
+async fn only_a_migration_alters_the_tables_of_a_release_and_it_keeps_their_version() {
+    let file = File::new();
+    file.execute(RELEASED_SCHEMA);
+    let broker = file.open("").await;
+    broker.create_queue("keyed").await.unwrap();
+    publish(&file, "a1");
+    publish(&file, "a2");
+    assert_fails(broker.convert_queue("keyed", Some(1)).await, ErrorKind::Unsupported, "windlass migrate");
+    assert_fails(broker.create_keyed_queue("new", 1).await, ErrorKind::Unsupported, "windlass migrate");
+    let trial = Trial::open(&broker, "keyed").await;
+    for has_changed in [true, false] {
+        let migration = broker.migrate().await.unwrap().unwrap();
+        assert_eq!((migration.from, migration.to, migration.has_changed), (1, 1, has_changed));
+    }
+    broker.convert_queue("keyed", Some(1)).await.unwrap();
+    publish(&file, "a3");
+    trial.drain(&["a1", "a2", "a3"]).await;
+}
+
+#[tokio::test]
+async fn no_change_by_another_program_breaks_the_order_or_blocks_a_key() {
+    let (file, broker) = set_up().await;
+    broker.create_keyed_queue("keyed", 1).await.unwrap();
+    ["a1", "a2", "a3"].into_iter().for_each(|id| publish(&file, id));
+    file.execute("INSERT INTO windlass_publish (queue, body, properties) VALUES ('keyed', '', '{no json')");
+    let trial = Trial::open(&broker, "keyed").await;
+    let _first = trial.expect(["a1"]).await;
+    // The release takes these messages for delayed ones, and can run them now.
+    file.execute("UPDATE windlass_messages SET due_at = 1, delay = 0 WHERE id = 'a3'");
+    trial.expect([]).await;
+    file.execute("UPDATE windlass_messages SET queue = 'orders' WHERE id = 'a2'");
+    assert_eq!(ids(&broker, "orders").await, ["a2"]);
+    file.execute("UPDATE windlass_messages SET queue = 'keyed' WHERE id = 'a2'");
+    file.execute("DELETE FROM windlass_messages WHERE id = 'a1'");
+    trial.drain(&["a3", "a2"]).await;
+}
+
+#[tokio::test]
+async fn a_consumer_finishes_a_conversion_that_was_killed() {
+    let (file, broker) = set_up().await;
+    broker.create_keyed_queue("keyed", 1).await.unwrap();
+    let trial = Trial::open(&broker, "keyed").await;
+    trial.publish(&["a1", "a2"]).await;
+    file.execute("UPDATE windlass_queues SET max_per_key = NULL, converting = 1000 WHERE name = 'keyed'");
+    let held = trial.expect(["a1", "a2"]).await;
+    file.execute("UPDATE windlass_queues SET max_per_key = 1, converting = 1000 WHERE name = 'keyed'");
+    trial.expect([]).await;
+    trial.source.release_with(held.into()).await.unwrap();
+    trial.drain(&["a1", "a2"]).await;
+}
+
+#[tokio::test]
+async fn a_retry_keeps_the_time_at_which_its_message_was_stored() {
+    let (file, broker) = set_up().await;
+    file.execute("INSERT INTO windlass_messages (queue, due_at, delay, id, body) VALUES ('orders', 1500, 500, 'old', '')");
+    let trial = Trial::open(&broker, "orders").await;
+    for _ in 0..2 {
+        let [receipt] = trial.expect(["old"]).await;
+        trial.source.nack(receipt, Nack::retry_after(Default::default(), "test")).await.unwrap();
+    }
+    assert_eq!(file.select::<i64>("SELECT stored_at FROM windlass_messages"), 1_000);
+}
