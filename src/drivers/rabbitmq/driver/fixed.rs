@@ -7,7 +7,7 @@
 //! workers need, and takes more as they prove fast: up to 250 of any size, or `max_prefetch` if that is lower. To do so, it
 //! replaces its consumer with one that has the priority 1, or the highest priority in a classic queue. Handlers that become
 //! slow later can exceed the timeout once. On a quorum queue before RabbitMQ 4.0, and on a classic queue before 3.10.13 and
-//! 3.11.5, the source takes all 250 at once.
+//! 3.11.5, the source takes all 250 at once. So does a consumer with keys on any quorum queue.
 //!
 //! Closing a single active consumer of a quorum queue counts towards the limit for its prefetched messages. After at most 5
 //! such stops, they are requeued instead, and the next consumer can receive later messages first.
@@ -33,14 +33,21 @@ const SHORTAGE: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_secs(5);
 
 impl RabbitDriver {
+    /// Returns false if the source must keep one consumer. After a crash, a quorum queue returns the messages of each consumer
+    /// in order, but takes the consumers in any order.
+    fn may_grow(&self, limits: Prefetch) -> bool {
+        let profile = &self.setup().profile;
+        profile.can_hand_over() && (profile.kind == Kind::Classic || !limits.ordered)
+    }
+
     /// Returns the prefetch of the first consumer.
     pub(super) fn first_fixed_limit(&self, wanted: usize, limits: Prefetch) -> usize {
-        if self.setup().profile.can_hand_over() { wanted } else { largest(limits).max(wanted) }
+        if self.may_grow(limits) { wanted } else { largest(limits).max(wanted) }
     }
 
     pub(super) async fn raise_fixed_limit(&self, wanted: usize, limits: Prefetch) -> Result<()> {
         // Only a consumer that gets messages is known to be the active one.
-        if !self.setup().profile.can_hand_over() || !self.on_open(|open| open.has_received())? {
+        if !self.may_grow(limits) || !self.on_open(|open| open.has_received())? {
             return Ok(());
         }
         if !self.on_open(|open| std::mem::replace(&mut open.has_sought_returns, true))? {
