@@ -39,7 +39,7 @@ async fn ship(client: Arc<Mutex<Client>>, item: String, context: Context) -> any
 async fn main() -> anyhow::Result<()> {
     let url = std::env::var("DATABASE_URL")?;
     let database = windlass::open(&url).await?;
-    database.create_queue(OUTBOX.name()).await?;
+    database.create_keyed_queue(OUTBOX.name(), 1).await?;
     let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
     tokio::spawn(connection);
     client.batch_execute(Inbox::POSTGRES_SCHEMA).await?;

@@ -9,7 +9,7 @@
 //!
 //! | then, for | read |
 //! |---|---|
-//! | handlers | [`prefetch`] (concurrency and order), [`limits`], [`batches`], [`once`], [`http`], [`testing`] |
+//! | handlers | [`prefetch`] (concurrency), [`keyed_queues`] (order and fairness), [`limits`], [`batches`], [`once`], [`http`], [`testing`] |
 //! | brokers | [`brokers`], [`connecting`], [`existing_queues`], [`producers`], [`from_a_client_loop`] |
 //! | operation | [`on_call`], [`monitoring`], [`outages`], [`poison_messages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
 //! | windlass itself | [`architecture`], [`writing_a_source`], [`writing_a_driver`] |
@@ -36,6 +36,8 @@ pub mod first_consumer {}
 pub mod from_a_client_loop {}
 #[doc = include_str!("guide/http.md")]
 pub mod http {}
+#[doc = include_str!("guide/keyed_queues.md")]
+pub mod keyed_queues {}
 #[doc = include_str!("guide/limits.md")]
 pub mod limits {}
 #[doc = include_str!("guide/monitoring.md")]

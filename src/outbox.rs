@@ -1,7 +1,7 @@
 //! An outbox: your transaction stores a message, and a relay publishes it to any broker.
 //!
-//! So the message is sent if the transaction commits, and only then. The outbox is an ordinary queue of the `postgres` or
-//! `sqlite` broker in your database. Create it with [`create_queue`](crate::Broker::create_queue).
+//! So the message is sent if the transaction commits, and only then. The outbox is a queue of the `postgres` or
+//! `sqlite` broker in your database. Create it with [`create_keyed_queue`](crate::Broker::create_keyed_queue).
 //!
 //! ```no_run
 //! # #[cfg(feature = "postgres")]
@@ -21,7 +21,7 @@
 //! async fn relay() -> windlass::Result<()> {
 //!     let database = windlass::open("postgres://localhost/shop").await?;
 //!     let kafka = windlass::open("kafka://localhost").await?;
-//!     database.create_queue(OUTBOX.name()).await?;
+//!     database.create_keyed_queue(OUTBOX.name(), 1).await?;
 //!     outbox::relay(database.source(OUTBOX.name()).await?, kafka).run(windlass::shutdown_signal()).await?;
 //!     Ok(())
 //! }
@@ -35,20 +35,17 @@
 //!
 //! # Order
 //!
-//! Messages have no order, unless they have a key: that of [`Destination::ordered_by`], the key of a record on Kafka, or the
+//! Messages have no order, unless they have a key: that of [`Destination::ordered_by`], that of [`Message::with_key`], or the
 //! `MessageGroupId` on SQS. Messages with the same key and destination are published one by one, in the order in which they
-//! were stored, also if the destination fails or the relay is restarted. A duplicate can arrive after a later message.
+//! were stored, and a failing message holds up only its key. The transactions for one key must not overlap when they store
+//! their messages. For example, each updates the same row first.
 //!
-//! The order holds under three conditions:
+//! In a [keyed queue](crate::guide::keyed_queues) with a limit of 1, that order holds with any number of relays, and through
+//! their crashes. Only a duplicate can arrive after a later message.
 //!
-//! - Only one relay runs, because several do not wait for each other.
-//! - The relay neither crashes nor loses its connection to the database. Otherwise, the messages that it has held return when
-//!   their lease ends, so later ones can overtake them. The relay then logs a warning. If that must do no harm, give the
-//!   messages of each key a version, and let the receiver ignore older ones.
-//! - The transactions for one key do not overlap when they store their messages. For example, each updates the same row first.
-//!
-//! A failing message holds up only its key. But the relay reads at most 2,000 messages
-//! ([`max_prefetch`](crate::QueueConsumer::max_prefetch)) past those that wait, so give an unreliable destination its own outbox.
+//! In a plain queue, it holds only while a single relay runs without a crash, and the relay warns when it sees another. It
+//! also reads at most 2,000 messages past those that wait. To convert such an outbox, run
+//! `windlass convert outbox --max-per-key 1`.
 //!
 //! # Stored format
 //!
@@ -63,6 +60,7 @@
 //! | `windlass-to-queue`, `windlass-to-topic` or `windlass-to-exchange` | the name of the destination |
 //! | `windlass-to-key` | the routing key for an exchange |
 //! | `windlass-order-key` | the key of [`Destination::ordered_by`] |
+//! | `windlass-group-by-key` | `true` if `windlass-key` is also the group on an SQS FIFO queue |
 //! | `windlass-amqp` | a table with the properties that only RabbitMQ has |
 
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]

@@ -23,7 +23,7 @@ pub const TABLE: &str = "CREATE TABLE IF NOT EXISTS orders (item TEXT NOT NULL)"
 /// Connects windlass to the database, and creates the outbox there.
 pub async fn create_outbox(url: &str) -> windlass::Result<Broker> {
     let database = windlass::open(url).await?;
-    database.create_queue(OUTBOX.name()).await?;
+    database.create_keyed_queue(OUTBOX.name(), 1).await?;
     Ok(database)
 }
 

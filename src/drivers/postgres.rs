@@ -79,7 +79,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
 /// The options of a connection to PostgreSQL.
 ///
 /// The broker opens up to [4 connections](Self::source_connections) for its sources on each tokio runtime, one for counting
-/// messages, one for [`publish_once`](Broker::publish_once), and one for everything else.
+/// messages, one for [`publish_once`](Broker::publish_once), one for shared limits, and one for everything else.
 #[must_use]
 pub struct Postgres {
     /// Has no functions of the user if it comes from a public constructor.
