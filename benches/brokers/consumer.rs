@@ -79,7 +79,7 @@ pub(crate) fn start(
     };
     let mut consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(traffic.workers);
     consumer = match traffic.order {
-        Order::None | Order::Fifo => consumer,
+        Order::None | Order::Fifo | Order::KeyedQueue | Order::KeysIgnored => consumer,
         Order::ByKey => consumer.ordered_by(key),
         Order::Strict => consumer.ordered_by(key).retry_in_place(),
     };

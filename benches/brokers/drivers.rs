@@ -23,9 +23,10 @@ use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use windlass::Broker;
 
+use crate::recent_api;
 use crate::support::until;
 use crate::tally::Tally;
-use crate::traffic::Traffic;
+use crate::traffic::{Order, Traffic};
 
 /// Starts a server. The argument is the port of its delay line.
 type Start = fn(u16) -> LocalBoxFuture<'static, Box<dyn Server>>;
@@ -118,8 +119,12 @@ pub(crate) trait Server {
     }
 }
 
-async fn create(broker: &Broker, queue: &str, traffic: Traffic) {
-    broker.create_queue(queue).await.unwrap();
+pub(crate) async fn create(broker: &Broker, queue: &str, traffic: Traffic) {
+    if traffic.order == Order::KeyedQueue {
+        recent_api::create_keyed_queue(broker, queue, 1).await;
+    } else {
+        broker.create_queue(queue).await.unwrap();
+    }
     traffic.publish(broker, queue, traffic.backlog()).await;
 }
 

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use windlass::Broker;
 
 use crate::consumer;
-use crate::drivers::{Address, DRIVERS, Driver, Plain};
+use crate::drivers::{self, Address, DRIVERS, Driver, Plain};
 use crate::meter::Measurement;
 use crate::traffic::Traffic;
 #[cfg(feature = "postgres")]
 use crate::workloads::aging;
 use crate::workloads::publish::Publishing;
-use crate::workloads::{idle, latency, publish};
+use crate::workloads::{idle, keyed, latency, publish, shared_limit};
 
 /// The argument that turns the bench into a client. The next one is a [`Job`] as JSON.
 pub(crate) const FLAG: &str = "--job";
@@ -22,11 +22,19 @@ pub(crate) const FLAG: &str = "--job";
 pub(crate) enum Task {
     Consume(Traffic),
     Publish(Publishing, Duration),
+    /// Publishes with the keys of the traffic, to its kind of queue.
+    PublishWithKeys(Publishing, Duration, Traffic),
     /// Publishes this many messages at once.
     Burst(usize),
     Latency(latency::Pace),
     /// Publishes for the task `Latency` of another process.
     PublishOnDemand,
+    /// Times the gaps between the messages of one key, for at most this long.
+    KeyLatency(Traffic, Duration),
+    /// Publishes new keys behind the backlog, and times their start.
+    KeyBacklog(Traffic),
+    /// Consumes under a shared limit, until the input ends.
+    SharedLimit(Traffic),
     /// Waits for one message on each of this many queues.
     Idle(usize),
     /// Opens several queues, one after the other.
@@ -67,7 +75,7 @@ impl Task {
     /// Returns true if the measured messages end up in the queue.
     pub(crate) fn fills_queue(&self) -> bool {
         match self {
-            Self::Publish(..) | Self::Burst(_) => true,
+            Self::Publish(..) | Self::PublishWithKeys(..) | Self::Burst(_) => true,
             #[cfg(feature = "postgres")]
             Self::Relay { .. } => true,
             _ => false,
@@ -77,7 +85,11 @@ impl Task {
     /// Returns the traffic for which the queue is prepared.
     pub(crate) fn traffic(&self) -> Traffic {
         match self {
-            Self::Consume(traffic) => *traffic,
+            Self::Consume(traffic)
+            | Self::PublishWithKeys(_, _, traffic)
+            | Self::KeyLatency(traffic, _)
+            | Self::KeyBacklog(traffic)
+            | Self::SharedLimit(traffic) => *traffic,
             #[cfg(feature = "postgres")]
             Self::Insert { traffic, .. } => *traffic,
             _ => Traffic::EMPTY,
@@ -98,10 +110,15 @@ impl Job {
     pub(crate) async fn run(&self) -> Measurement {
         let measurement = match self.task {
             Task::Consume(traffic) => consumer::run(self, traffic).boxed_local(),
-            Task::Publish(publishing, time) => publish::run(self, publishing, time).boxed_local(),
+            Task::Publish(publishing, time) | Task::PublishWithKeys(publishing, time, _) => {
+                publish::run(self, publishing, time).boxed_local()
+            }
             Task::Burst(count) => publish::run_burst(self, count).boxed_local(),
             Task::Latency(pace) => latency::run(self, pace).boxed_local(),
             Task::PublishOnDemand => latency::publish_on_demand(self).boxed_local(),
+            Task::KeyLatency(traffic, time) => keyed::run_latency(self, traffic, time).boxed_local(),
+            Task::KeyBacklog(traffic) => keyed::run_backlog(self, traffic).boxed_local(),
+            Task::SharedLimit(traffic) => shared_limit::run(self, traffic).boxed_local(),
             Task::Idle(queues) => idle::run(self, queues).boxed_local(),
             #[cfg(feature = "kafka")]
             Task::Start => crate::workloads::clients::run_start(self).boxed_local(),
@@ -130,9 +147,7 @@ impl Job {
     pub(crate) async fn open(&self) -> Broker {
         let broker = windlass::open(&self.address.url).await.unwrap();
         if self.driver().start.is_none() {
-            let traffic = self.task.traffic();
-            broker.create_queue(&self.queue).await.unwrap();
-            traffic.publish(&broker, &self.queue, traffic.backlog()).await;
+            drivers::create(&broker, &self.queue, self.task.traffic()).await;
         }
         broker
     }

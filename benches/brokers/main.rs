@@ -20,6 +20,7 @@ mod free_queue;
 mod job;
 mod meter;
 mod options;
+mod recent_api;
 mod report;
 mod side;
 mod stage;
@@ -81,9 +82,7 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    if options.has_peers {
-        side::install_peers(&options.drivers).await;
-    }
+    side::install_peers(&options).await;
     let at_once = if options.is_together { options.drivers.len() } else { 1 };
     let runs = stream::iter(&options.drivers).map(|driver| measure(driver, &options).boxed_local());
     let failures: Vec<_> = runs.buffer_unordered(at_once).collect().await;

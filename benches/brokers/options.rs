@@ -16,7 +16,7 @@ const FLAGS: &str = "flags:
   --quick         runs one small turn, to check that the bench works
   --alone         omits the plain client
   --peers         adds apalis on sqlite, postgres and redis, graphile-worker and River on postgres, and
-                  BullMQ on redis and bullmq
+                  BullMQ on redis and bullmq; for `keyed`, pg-boss on postgres and GroupMQ on redis
   --together      runs all brokers at once, for workloads that mostly wait";
 
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub(crate) struct Options {
     pub(crate) is_quick: bool,
     pub(crate) is_alone: bool,
     pub(crate) is_together: bool,
-    pub(crate) has_peers: bool,
+    has_peers: bool,
     /// This bench as built from another commit. `benches/compare` sets it.
     pub(crate) baseline: Option<PathBuf>,
 }
@@ -77,6 +77,17 @@ impl Options {
             Ok(())
         } else {
             Err("none of these workloads runs on these brokers at this distance".into())
+        }
+    }
+
+    /// Returns the other libraries that take part in a workload.
+    pub(crate) fn peers(&self, driver: &Driver, workload: &str) -> &'static [&'static str] {
+        match (workload, driver.name) {
+            _ if !self.has_peers => &[],
+            ("drain" | "publish" | "latency", _) => driver.peers,
+            ("keyed", "postgres") => &["pg-boss"],
+            ("keyed", "redis") => &["groupmq"],
+            _ => &[],
         }
     }
 

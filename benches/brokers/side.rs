@@ -1,5 +1,6 @@
 //! The programs that are compared, and their processes.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -9,9 +10,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use windlass::clock::{SystemClock, within};
 
-use crate::drivers::Driver;
 use crate::job::{self, Job, Task};
 use crate::meter::Measurement;
+use crate::options::Options;
 use crate::workloads::latency::Pace;
 use crate::workloads::publish::Publishing;
 
@@ -74,13 +75,18 @@ fn peer_task(task: Task) -> (&'static str, u128, u128) {
         Task::Publish(Publishing::Single, time) => ("single", time.as_millis(), 0),
         Task::Publish(Publishing::Concurrent, time) => ("concurrent", time.as_millis(), 0),
         Task::Publish(Publishing::Bulk, time) => ("bulk", time.as_millis(), 0),
+        Task::PublishWithKeys(publishing, time, _) => peer_task(Task::Publish(publishing, time)),
         Task::Latency(Pace { time, rest, .. }) => ("latency", time.as_millis(), rest.as_millis()),
         _ => panic!("peers do not have this task"),
     }
 }
 
-pub(crate) async fn install_peers(drivers: &[&Driver]) {
-    for peer in drivers.iter().flat_map(|driver| driver.peers) {
+pub(crate) async fn install_peers(options: &Options) {
+    let mut peers = BTreeSet::<&str>::new();
+    for driver in &options.drivers {
+        peers.extend(options.workloads.iter().flat_map(|workload| options.peers(driver, workload.name)));
+    }
+    for peer in peers {
         let status = Command::new(PEERS).arg(peer).status().await.unwrap();
         assert!(status.success(), "cannot install {peer}; see benches/peers/run");
     }

@@ -34,6 +34,13 @@ impl Host {
         let url = self.server.url(self.server.port(), queue);
         until_some("the server is ready", async || windlass::open(&url).await.ok()).await
     }
+
+    /// Deletes the queue of a turn whose clients have ended.
+    pub(crate) async fn tear_down(&self, broker: Broker, queue: &str) {
+        self.server.delete(&broker, queue).await;
+        broker.close().await.unwrap();
+        self.server.clean_up();
+    }
 }
 
 pub(crate) struct Stage<'a> {
@@ -70,8 +77,11 @@ impl<'a> Stage<'a> {
     }
 
     pub(crate) fn sides_and_peers(&self) -> Vec<Side> {
-        let peers = self.driver.peers.iter().filter(|_| self.options.has_peers);
-        self.sides().into_iter().chain(peers.copied().map(Side::Peer)).collect()
+        self.sides().into_iter().chain(self.peers()).collect()
+    }
+
+    pub(crate) fn peers(&self) -> impl Iterator<Item = Side> {
+        self.options.peers(self.driver, self.workload).iter().copied().map(Side::Peer)
     }
 
     /// Runs each entry in alternating turns. Returns the measurements of each entry.
@@ -109,9 +119,7 @@ impl<'a> Stage<'a> {
             let has_all = async || broker.stats(&job.queue).await.unwrap().ready == published;
             until("the queue has all published messages", has_all).await;
         }
-        host.server.delete(&broker, &job.queue).await;
-        broker.close().await.unwrap();
-        host.server.clean_up();
+        host.tear_down(broker, &job.queue).await;
         measurement
     }
 

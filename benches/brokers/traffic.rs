@@ -7,6 +7,8 @@ use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use windlass::{Broker, Message};
 
+use crate::recent_api;
+
 const SMALL_BYTES: usize = 200;
 const LARGE_BYTES: usize = 1_000_000;
 const DIGITS: usize = 8;
@@ -37,6 +39,10 @@ pub(crate) enum Order {
     Strict,
     /// By the groups of a FIFO queue of SQS.
     Fifo,
+    /// By a keyed queue with a limit of 1.
+    KeyedQueue,
+    /// A plain queue with the same messages as `KeyedQueue`.
+    KeysIgnored,
 }
 
 /// The work of the handler for a small message. A large one always takes 20 ms.
@@ -45,6 +51,8 @@ pub(crate) enum Handler {
     Empty,
     Millis(u64),
     UpToMillis(u64),
+    /// Only the messages of the large tenant take time.
+    CrowdMillis(u64),
     /// Each message is retried in 10 minutes.
     Failing,
 }
@@ -118,15 +126,23 @@ impl Traffic {
 
     pub(crate) fn healthy_messages(self) -> impl Iterator<Item = (Option<String>, Vec<u8>)> {
         (0..self.healthy()).map(move |number| {
-            let key = match self.keys {
-                Keys::None => None,
-                Keys::Cycle(keys) => Some(number % keys),
-                Keys::Random(keys) => Some((scramble(number) >> 40) as usize % keys),
-                Keys::Bursts(length) => Some(number / length),
-            };
             let bytes = if number < self.small { SMALL_BYTES } else { LARGE_BYTES };
-            (key.map(|key| key.to_string()), sized_body(number, bytes))
+            (self.keys.of(number), sized_body(number, bytes))
         })
+    }
+
+    pub(crate) fn small_message(&self, number: usize) -> Message {
+        self.message(self.keys.of(number), body(number))
+    }
+
+    fn message(&self, key: Option<String>, body: Vec<u8>) -> Message {
+        let message = Message::new(body);
+        let Some(key) = key else { return message };
+        match self.order {
+            Order::None | Order::ByKey | Order::Strict => message.with_header(KEY, key),
+            Order::Fifo => message.with_header("MessageGroupId", key),
+            Order::KeyedQueue | Order::KeysIgnored => recent_api::with_key(message, key),
+        }
     }
 
     pub(crate) async fn publish(
@@ -135,12 +151,21 @@ impl Traffic {
         queue: &str,
         messages: impl Iterator<Item = (Option<String>, Vec<u8>)>,
     ) {
-        let header = if self.order == Order::Fifo { "MessageGroupId" } else { KEY };
-        let messages = messages.map(|(key, body)| match key {
-            Some(key) => Message::new(body).with_header(header, key),
-            None => Message::new(body),
-        });
+        let messages = messages.map(|(key, body)| self.message(key, body));
         broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+    }
+}
+
+impl Keys {
+    /// Returns the key of the message with this number.
+    fn of(self, number: usize) -> Option<String> {
+        let key = match self {
+            Self::None => return None,
+            Self::Cycle(keys) => number % keys,
+            Self::Random(keys) => (scramble(number) >> 40) as usize % keys,
+            Self::Bursts(length) => number / length,
+        };
+        Some(key.to_string())
     }
 }
 
@@ -151,6 +176,8 @@ impl Handler {
             _ if body.len() > SMALL_BYTES => 20,
             Self::Empty | Self::Failing => 0,
             Self::Millis(millis) => millis,
+            Self::CrowdMillis(millis) if body == CROWD.as_bytes() => millis,
+            Self::CrowdMillis(_) => 0,
             Self::UpToMillis(millis) => (scramble(number(body)) >> 16) % (millis + 1),
         })
     }

@@ -12,6 +12,7 @@ mod dead_letters;
 mod drain;
 pub(crate) mod idle;
 mod inbox;
+pub(crate) mod keyed;
 pub(crate) mod latency;
 mod limits;
 mod mixed;
@@ -21,6 +22,7 @@ pub(crate) mod overhead;
 pub(crate) mod publish;
 #[cfg(feature = "postgres")]
 pub(crate) mod relay;
+pub(crate) mod shared_limit;
 
 use futures::future::LocalBoxFuture;
 
@@ -32,6 +34,11 @@ pub(crate) struct Workload {
     /// Returns true for the names of the brokers on which the workload makes sense.
     pub(crate) runs_on: fn(&str) -> bool,
     pub(crate) measure: for<'a> fn(&'a Stage<'a>) -> LocalBoxFuture<'a, ()>,
+}
+
+/// Returns true for the brokers on which windlass implements keyed queues and shared limits.
+fn coordinates_consumers(broker: &str) -> bool {
+    matches!(broker, "memory" | "postgres" | "redis" | "sqlite")
 }
 
 pub(crate) const WORKLOADS: &[Workload] = &[
@@ -144,6 +151,30 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         summary: "calls under a limit of 10, 100 and 1,000 a second",
         runs_on: |_| true,
         measure: |stage| Box::pin(limits::measure_rate(stage)),
+    },
+    Workload {
+        name: "keyed",
+        summary: "drain and publish with 1,000 keys, on a keyed queue and on a plain one",
+        runs_on: coordinates_consumers,
+        measure: |stage| Box::pin(keyed::measure(stage)),
+    },
+    Workload {
+        name: "key-latency",
+        summary: "from the end of a handler, through its ack, to the next message of its key",
+        runs_on: coordinates_consumers,
+        measure: |stage| Box::pin(keyed::measure_latency(stage)),
+    },
+    Workload {
+        name: "key-backlog",
+        summary: "time until a new key starts behind 10,000 and 1 million of another, and peak memory",
+        runs_on: coordinates_consumers,
+        measure: |stage| Box::pin(keyed::measure_backlog(stage)),
+    },
+    Workload {
+        name: "shared-limit",
+        summary: "calls of 1, 3 and 10 processes that share a limit of 100 a second",
+        runs_on: coordinates_consumers,
+        measure: |stage| Box::pin(shared_limit::measure(stage)),
     },
     #[cfg(feature = "postgres")]
     Workload {

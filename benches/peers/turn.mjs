@@ -29,9 +29,17 @@ const TEXT = 'x'.repeat(174);
 /** @type {(first: number, count: number) => Payload[]} */
 const payloads = (first, count) => Array.from({ length: count }, (_, index) => ({ number: first + index, text: TEXT }));
 
+/**
+ * Returns one of 1,000 keys, which take turns as in the workload `keyed`.
+ * @type {(payload: Payload) => string}
+ */
+const keyOf = ({ number }) => String(number % 1000);
+
 /** @type {(port: number) => Promise<Queue>} */
 async function open(port) {
   if (peer === 'graphile-worker') return (await import('./graphile-worker.mjs')).open(port);
+  if (peer === 'groupmq') return (await import('./groupmq.mjs')).open(port, keyOf);
+  if (peer === 'pg-boss') return (await import('./pg-boss.mjs')).open(port, keyOf);
   return (await import('./bullmq.mjs')).open(port, peer === 'bullmq-16' ? 16 : undefined);
 }
 

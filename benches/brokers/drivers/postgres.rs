@@ -92,10 +92,10 @@ impl Server for Postgres {
         })
     }
 
-    /// Empties the table of all queues, because deleted rows would slow down later turns.
+    /// Empties the tables of all queues, because deleted rows would slow down later turns.
     fn delete<'a>(&'a self, broker: &'a Broker, queue: &'a str) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            self.client.batch_execute("TRUNCATE windlass.messages").await.unwrap();
+            self.client.batch_execute("TRUNCATE windlass.messages, windlass.notes").await.unwrap();
             super::delete(broker, queue).await;
         })
     }

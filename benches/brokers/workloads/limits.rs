@@ -38,7 +38,7 @@ pub(super) async fn measure_rate(stage: &Stage<'_>) {
 }
 
 /// Returns the number of calls in the window that starts with each call.
-fn calls_within(turn: &Measurement, seconds: f64) -> impl Iterator<Item = usize> {
+pub(super) fn calls_within(turn: &Measurement, seconds: f64) -> impl Iterator<Item = usize> {
     let mut starts = turn.samples.clone();
     starts.sort_by(f64::total_cmp);
     (0..starts.len()).map(move |first| starts[first..].partition_point(|at| at - starts[first] < seconds))

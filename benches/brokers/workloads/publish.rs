@@ -66,12 +66,14 @@ pub(crate) async fn run(job: &Job, publishing: Publishing, time: Duration) -> Me
     }
 
     let broker = job.open().await;
+    let traffic = job.task.traffic();
     let publish = async |time| {
-        let (bodies, count) = (numbers(time).map(body), async |count: usize, ()| Ok(count + 1));
+        let messages = numbers(time).map(|number| traffic.small_message(number));
+        let count = async |count: usize, ()| Ok(count + 1);
         let count = if publishing == Publishing::Bulk {
-            broker.publish_all(queue, bodies).try_fold(0, count).await
+            broker.publish_all(queue, messages).try_fold(0, count).await
         } else {
-            let publishes = stream::iter(bodies).map(|body| broker.publish(queue, body));
+            let publishes = stream::iter(messages).map(|message| broker.publish(queue, message));
             publishes.buffer_unordered(in_flight).try_fold(0, count).await
         };
         count.unwrap()
