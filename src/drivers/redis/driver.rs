@@ -117,6 +117,7 @@ impl RedisDriver {
             .take();
         let fetched: Option<keyed::Fetched> =
             self.queue.run("receive", &script).await.map_err(keyed::explain)?;
+        self.group.note_limit(fetched.as_ref().map(|(limit, ..)| *limit));
         let Some((limit, has_waiting, entries, leases, outlook)) = fetched else {
             self.keys.set(KeyFacts::default());
             return Ok(None);

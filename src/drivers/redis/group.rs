@@ -33,6 +33,7 @@ struct State {
     delivered: Option<String>,
     /// An entry up to which the group has acked or skipped all.
     settled: Option<String>,
+    max_per_key: Option<u32>,
 }
 
 impl Group {
@@ -53,6 +54,10 @@ impl Group {
         }
     }
 
+    pub(super) fn note_limit(&self, max_per_key: Option<u32>) {
+        self.state().max_per_key = max_per_key;
+    }
+
     /// Creates the group and its dead-letter queue if they are missing, also after the server has lost its data.
     pub(super) async fn join(&self, operation: &'static str, queue: &Queue) -> Result<Joined> {
         let mut join = queue.script(&scripts::JOIN);
@@ -63,7 +68,8 @@ impl Group {
             join.arg(state.is_exclusive)
                 .arg(self.creates_dead_letters)
                 .arg(start.as_deref().unwrap_or("0-0"))
-                .arg(queue.is_owner);
+                .arg(queue.is_owner)
+                .arg(state.max_per_key.unwrap_or(0));
         }
         let joining = queue.run::<Joining>(operation, &join).await;
         let mut state = self.state();

@@ -9,12 +9,17 @@ use redis::cmd;
 
 use super::idle::Reported;
 use super::queue::Queue;
-use super::{LOG, scripts};
+use super::scripts;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::redis_client::errors::is_denial;
 use crate::error::{Error, ErrorKind, Result};
 
 const CONVERT: &str = "convert queue";
+
+const SHARED: &str = "the stream has other groups than `windlass`, or belongs to another program; create a keyed queue, \
+    and move the messages to it";
+const BUSY: &str = "messages are still in flight after a whole lease, so nothing has changed; stop the consumers, or convert \
+    the queue with a longer `lease_ms` in the URL";
 
 /// The pause while a conversion waits for the messages in flight.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -26,7 +31,7 @@ pub(super) type Fetched = (u32, bool, Bytes, Vec<Bytes>, Option<Reported>);
 /// Names the further access rules of a keyed queue. A server may not say which command a script was denied.
 pub(super) fn explain(error: Error) -> Error {
     match is_denial(&error) {
-        true => error.with_context("keyed queues also need", "+hdel +hget +hset +zrangebylex"),
+        true => error.with_context("keyed queues also need", "+hdel +hget +hset +zrange +zrangebylex"),
         false => error,
     }
 }
@@ -40,33 +45,18 @@ impl Queue {
         self.run("find queue", cmd("GET").arg(self.stream.limit())).await
     }
 
-    /// A keyed queue first gets one lease for its messages in flight, which would otherwise be delivered again.
+    /// Waits for up to one lease while a keyed queue has messages in flight, because they would be delivered again.
     pub(super) async fn convert(&self, max_per_key: Option<u32>) -> Result<()> {
-        let end = after(SystemClock.now(), self.lease);
-        while !self.try_convert(max_per_key, false).await? {
-            if SystemClock.now() >= end {
-                tracing::warn!(
-                    target: LOG, queue = self.name,
-                    "some messages are still in flight after a whole lease, so the conversion delivers them again"
-                );
-                return self.try_convert(max_per_key, true).await.map(drop);
+        let end = after(SystemClock.now(), self.lease + PAUSE);
+        let script = self.script(&scripts::KEYED_CONVERT).arg(max_per_key.unwrap_or(0)).take();
+        let (kind, text) = loop {
+            match &*self.run::<String>(CONVERT, &script).await.map_err(explain)? {
+                "done" => return Ok(()),
+                "shared" => break (ErrorKind::Unsupported, SHARED),
+                _ if SystemClock.now() >= end => break (ErrorKind::Timeout, BUSY),
+                _ => SystemClock.sleep(PAUSE).await,
             }
-            SystemClock.sleep(PAUSE).await;
-        }
-        Ok(())
-    }
-
-    /// Returns false if messages in flight prevent it.
-    async fn try_convert(&self, max_per_key: Option<u32>, ends_deliveries: bool) -> Result<bool> {
-        let script =
-            self.script(&scripts::KEYED_CONVERT).arg(max_per_key.unwrap_or(0)).arg(ends_deliveries).take();
-        match &*self.run::<String>(CONVERT, &script).await.map_err(explain)? {
-            "shared" => Err(Error::new(ErrorKind::Unsupported, CONVERT).with_message(format!(
-                "stream {:?} has other groups than `windlass`, or belongs to another program; create a keyed queue, and \
-                 move the messages to it",
-                self.name
-            ))),
-            reply => Ok(reply == "done"),
-        }
+        };
+        Err(Error::new(kind, CONVERT).with_message(text).with_context("queue", &self.name))
     }
 }

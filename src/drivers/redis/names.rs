@@ -93,8 +93,8 @@ impl Stream {
     }
 
     /// Returns that key, and then the others of a keyed queue.
-    pub(super) fn keyed(&self) -> [String; 8] {
-        ["", ".line", ".ready", ".timers", ".leases", ".sizes", ".copies", ".counter"]
+    pub(super) fn keyed(&self) -> [String; 9] {
+        ["", ".line", ".ready", ".timers", ".leases", ".sizes", ".copies", ".counter", ".early"]
             .map(|end| self.limit() + end)
     }
 

@@ -78,3 +78,29 @@ async fn a_missing_permission_changes_nothing_and_a_full_server_still_drains() {
         trial.ack(delivery.receipt).await;
     }
 }
+
+#[tokio::test]
+async fn a_conversion_does_not_deliver_a_running_message_again() {
+    let (server, _, broker) = after(&[]).await;
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.publish(&["a1", "a2"]).await;
+    let [first] = trial.expect(["a1"]).await;
+    let operator = windlass::open(&format!("{}?lease_ms=1000", url(&server))).await.unwrap();
+    assert_eq!(operator.convert_queue("orders", None).await.unwrap_err().kind(), ErrorKind::Timeout);
+    trial.ack(first).await;
+    trial.drain(&["a2"]).await;
+}
+
+#[tokio::test]
+async fn a_source_restores_the_limit_after_the_server_has_lost_its_data() {
+    let (_server, redis, broker) = after(&[]).await;
+    broker.create_keyed_queue("orders", 1).await.unwrap();
+    let trial = Trial::open(&broker, "orders").await;
+    trial.expect([]).await;
+    trial.source.release().await.unwrap();
+    run::<()>(&redis, "FLUSHALL").await;
+    run::<()>(&redis, "XADD orders * body x id a1 windlass-key a").await;
+    trial.publish(&["a2"]).await;
+    trial.drain(&["a1", "a2"]).await;
+}

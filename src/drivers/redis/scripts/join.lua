@@ -1,6 +1,6 @@
 -- Creates the group on an existing stream. `ARGV[4]` is 1 if the stream was exclusive before it was lost. `ARGV[5]` is
 -- 1 if the dead-letter queue may be created. A new group starts after the entry `ARGV[6]`. `ARGV[7]` is 1 for the
--- owner of an exclusive queue.
+-- owner of an exclusive queue. `ARGV[8]` is the limit that the queue had for each key, or 0.
 --
 -- Returns `is_exclusive`, the start of the group if it is new, its last delivered entry and its number of pending ones,
 -- and the reasons for a warning: the stream turns out to be another program's, an unused default group prevents
@@ -24,6 +24,7 @@ local was_known, is_restored = trim, not trim and not next(groups) and ARGV[4] =
 if not groups[group] then
   allow_writes()
   if is_restored then
+    if ARGV[8] ~= '0' then redis.call('SET', limit_key, ARGV[8]) end
     if group ~= DEFAULT_GROUP then redis.call('SET', trim_key, 'yes') end
   elseif not trim then
     record_owner()

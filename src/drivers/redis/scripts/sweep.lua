@@ -5,8 +5,10 @@ if ARGV[7] ~= '1' and is_claimed(stream) then return CLAIMED end
 allow_writes()
 if not trim and not is_exclusive then record_owner() end
 
+-- A keyed queue admits its delayed messages itself, among the unread entries.
+local is_keyed = exists(limit_key)
 local had_due = false
-for _, key in ipairs({ delayed, own_delayed }) do
+for _, key in ipairs(is_keyed and { own_delayed } or { delayed, own_delayed }) do
   local due = redis.call('ZRANGEBYSCORE', key, '-inf', now, 'LIMIT', 0, 100)
   had_due = had_due or #due > 0
   -- Fails before the first copy if the user may not remove the original.
@@ -44,7 +46,6 @@ end
 
 -- XPENDING walks through all unsettled deliveries. So one consumer calls it for its group, once a second.
 local sweeps = redis.call('SET', expiring, 1, 'NX', 'PX', 1000)
-local is_keyed = exists(limit_key)
 if not is_keyed and (sweeps or groups[group].consumers == 0) then attempt(inspect) end
 if sweeps then
   for _, key in ipairs(lanes()) do

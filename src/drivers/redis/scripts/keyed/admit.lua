@@ -42,19 +42,47 @@ local function size_of(entry)
   return size
 end
 
--- Admits a part of the unread entries of a stream, because the server does nothing else meanwhile. Returns true if more
--- may be left.
-local function admit_unread(key)
-  local left, budget, count = 1000, 4000000, 2
-  while left > 0 and budget > 0 do
-    local reply = redis.call('XREADGROUP', 'GROUP', group, HOLDER, 'COUNT', count, 'STREAMS', key, '>')
-    local entries = reply and reply[1][2] or {}
-    for _, entry in ipairs(entries) do
-      admit(key == stream and 's' or 'r', entry)
-      budget = budget - size_of(entry)
-    end
-    if #entries < count then return false end
-    left, count = left - count, math.min(count * 2, 32)
+-- The limits for one script, because the server does nothing else meanwhile.
+local entries_left, bytes_left = 1000, 4000000
+local function is_spent() return entries_left <= 0 or bytes_left <= 0 end
+
+local last_read = groups[group] and groups[group].last
+
+-- Admits up to `count` unread entries of a stream, and returns their number.
+local function admit_next(key, count)
+  local reply = redis.call('XREADGROUP', 'GROUP', group, HOLDER, 'COUNT', count, 'STREAMS', key, '>')
+  local entries, lane = reply and reply[1][2] or {}, key == stream and 's' or 'r'
+  for _, entry in ipairs(entries) do
+    if not has_early or redis.call('ZREM', early, lane .. entry[1]) == 0 then admit(lane, entry) end
+    if key == stream then last_read = entry[1] end
+    entries_left, bytes_left = entries_left - 1, bytes_left - size_of(entry)
   end
-  return true
+  return #entries
+end
+
+-- The copy of a delayed message is the last entry of the stream, but its ticket comes before those of the unread ones.
+local function admit_delayed(packed)
+  local message = cmsgpack.unpack(packed)[2]
+  local id = add(stream, message)
+  redis.call('ZREM', delayed, packed)
+  redis.call('XCLAIM', stream, group, HOLDER, 0, id, 'FORCE', 'JUSTID')
+  redis.call('ZADD', early, 0, 's' .. id)
+  has_early = true
+  admit('s', { id, fields_of(message) })
+  entries_left, bytes_left = entries_left - 1, bytes_left - #packed
+end
+
+-- Admits unread entries, and each delayed message at the place where its delay has ended. Returns true if more may be left.
+local function admit_some()
+  while not is_spent() do
+    local due = redis.call('ZRANGEBYSCORE', delayed, '-inf', now, 'WITHSCORES', 'LIMIT', 0, 1)
+    if not due[1] then break end
+    local earlier = #redis.call('XRANGE', stream, '(' .. last_read, string.format('%.0f', due[2]), 'COUNT', 16)
+    if earlier == 0 or admit_next(stream, earlier) == 0 then admit_delayed(due[1]) end
+  end
+  for _, key in ipairs(lanes()) do
+    local count = 2
+    while not is_spent() and admit_next(key, count) == count do count = math.min(count * 2, 32) end
+  end
+  return is_spent()
 end

@@ -2,7 +2,7 @@
 -- drops the tickets, and lets the group read them again.
 --
 -- Returns `done`, `shared`, or `busy` while messages are in flight. Deliveries then pause for a moment, so that a later call
--- finds none. If `ARGV[5]` is 1, it does not wait for them.
+-- finds none.
 if not exists(stream) then return NO_STREAM end
 if is_claimed(stream) then return CLAIMED end
 local wanted = tonumber(ARGV[4])
@@ -13,20 +13,23 @@ check_permissions()
 local function read_again(key)
   local oldest = redis.call('XPENDING', key, group, '-', '+', 1, HOLDER)[1]
   if not oldest then return end
+  -- An early copy can be ahead of unread entries, which the group must not skip.
+  local is_read = sortable(oldest[1]) <= sortable(groups_of(key)[group].last)
   local before = redis.call('XREVRANGE', key, '(' .. oldest[1], '-', 'COUNT', 1)[1]
-  redis.call('XGROUP', 'SETID', key, group, before and before[1] or 0)
+  if is_read then redis.call('XGROUP', 'SETID', key, group, before and before[1] or 0) end
   redis.call('XGROUP', 'DELCONSUMER', key, group, HOLDER)
 end
 
 if limit then
-  if ARGV[5] ~= '1' and redis.call('ZRANGEBYSCORE', leases, micros, '+inf', 'LIMIT', 0, 1)[1] then
+  if redis.call('ZRANGEBYSCORE', leases, micros, '+inf', 'LIMIT', 0, 1)[1] then
     redis.call('SET', closing, 1, 'PX', 2000)
     return 'busy'
   end
+  -- These two also fail for a missing permission before the group has moved. `KEYS[12]` is the memo of `dropped.lua`.
   redis.call('UNLINK', closing, KEYS[12])
   redis.call('XGROUP', 'DELCONSUMER', stream, group, '')
   for _, key in ipairs(lanes()) do read_again(key) end
-  redis.call('UNLINK', limit_key, line, ready, timers, leases, sizes)
+  redis.call('UNLINK', limit_key, line, ready, timers, leases, sizes, early)
   survey()
 end
 

@@ -4,8 +4,7 @@ if not limit then return end
 if group ~= DEFAULT_GROUP then return KEYED end
 check_permissions()
 reclaim()
-local has_unread = false
-for _, key in ipairs(lanes()) do has_unread = admit_unread(key) or has_unread end
+local has_unread = admit_some()
 survey()
 
 -- An entry that was in flight at the conversion belongs to its consumer until that settles it.

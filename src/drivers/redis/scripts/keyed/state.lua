@@ -8,6 +8,7 @@ local timers = limit_key .. '.timers' -- a retry that keeps its turn
 local leases = limit_key .. '.leases' -- in flight; the member is the number of the delivery, and then the ticket
 local sizes = limit_key .. '.sizes' -- the number of tickets for each tag; the first `limit` of them have their turn
 local copies = limit_key .. '.copies' -- a hash with the messages that differ from their entries, by lane and entry id
+local early = limit_key .. '.early' -- the copies of delayed messages that have a ticket before the group has read them
 local counter = limit_key .. '.counter'
 local closing = limit_key .. '.closing' -- exists while a conversion waits for the messages in flight
 

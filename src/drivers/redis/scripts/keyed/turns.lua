@@ -17,6 +17,7 @@ local function next_number()
   return string.format('%07x%07x', math.floor(last_number / 0x10000000), last_number % 0x10000000)
 end
 
+local has_early = exists(early)
 local has_news = false
 local function make_ready(ticket)
   redis.call('ZADD', ready, score_after(0), ticket)
@@ -36,6 +37,7 @@ local function retire(ticket, had_turn)
   local tag, place, key, id = parts_of(ticket)
   remove(key, id)
   redis.call('HDEL', copies, place)
+  if has_early then redis.call('ZREM', early, place) end
   if tag == '' then return end
   local left = tonumber(redis.call('ZADD', sizes, 'INCR', -1, tag))
   if left <= 0 then redis.call('ZREM', sizes, tag) end
