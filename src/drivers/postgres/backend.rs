@@ -116,6 +116,7 @@ impl PostgresBackend {
             trimmer,
             keys: LastKeyFacts::default(),
             promotes: false.into(),
+            is_drained: false.into(),
         }
     }
 

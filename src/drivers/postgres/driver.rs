@@ -61,6 +61,8 @@ pub(super) struct PostgresDriver {
     pub(super) keys: LastKeyFacts,
     /// True if the last fetch has found a keyed queue, or a conversion.
     pub(super) promotes: AtomicBool,
+    /// True if the last fetch has taken all that a keyed queue had to give.
+    pub(super) is_drained: AtomicBool,
 }
 
 /// The relation of a source to its queue and its dead-letter queue.
@@ -332,9 +334,17 @@ impl BuiltinDriver for PostgresDriver {
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
+        // An empty fetch would only delay the acks that free the keys. Each change ends the wait that follows.
+        if self.is_drained.swap(false, Relaxed) {
+            return Ok(Vec::new());
+        }
         self.member.begin_fetch();
         // All errors are transient here. The source had its permissions when it opened, so they may return.
         let messages = self.take(max, bytes).await.map_err(|error| error.with_transient(true))?;
+        if self.promotes.load(Relaxed) && (1..max).contains(&messages.len()) {
+            let size: usize = messages.iter().map(|(message, _)| message.size()).sum();
+            self.is_drained.store(size < bytes / 2, Relaxed);
+        }
         self.surveyor.note_fetched(messages.len());
         let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
         self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);

@@ -110,7 +110,8 @@ pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: O
         let begun = connection.query_with(OPERATION, &Profile::new(LIMIT), CONVERT, &values).await;
         begun.map_err(|error| match error.kind() {
             ErrorKind::Timeout => error.with_message(format!(
-                "open transactions may have published to queue {queue:?}; convert it again when they have ended"
+                "open transactions may have published to queue {queue:?}; find them in `pg_stat_activity`, and convert it \
+                 again when they have ended"
             )),
             _ => error,
         })?;

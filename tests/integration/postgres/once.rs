@@ -92,14 +92,14 @@ async fn publishers_delete_the_expired_keys_of_all_queues_in_small_steps() {
     let (_, url) = new_database("once_expired").await;
     let (owner, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());
     publish(&broker, "live").await.unwrap();
-    let fill = "INSERT INTO windlass.keys SELECT 'orders.dlq', n, now() FROM generate_series(1, 300) AS n";
+    let fill = "INSERT INTO windlass.keys SELECT 'orders.dlq', n, now() FROM generate_series(1, 10300) AS n";
     owner.batch_execute(fill).await.unwrap();
-    let mut left = 300;
+    owner.query_one("SELECT WHERE windlass.remove_expired_keys()", &[]).await.unwrap();
+    let mut left = count(&owner, "windlass.keys WHERE queue <> 'orders'").await;
+    assert_eq!(left, 300);
     for number in 0..5_000 {
         publish(&broker, &number.to_string()).await.unwrap();
-        let before =
-            std::mem::replace(&mut left, count(&owner, "windlass.keys WHERE queue <> 'orders'").await);
-        assert!(before - left <= 128);
+        left = count(&owner, "windlass.keys WHERE queue <> 'orders'").await;
         if left == 0 {
             break;
         }

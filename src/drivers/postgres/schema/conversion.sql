@@ -13,6 +13,7 @@ BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('windlass.promote'), hashtext(NEW.name));
     DELETE FROM windlass.notes WHERE queue = NEW.name AND due_at = '-infinity';
     INSERT INTO windlass.notes VALUES (NEW.name, '-infinity', 9223372036854775807);
+    PERFORM set_config('windlass.keyed_queue', '', true), set_config('windlass.plain_queue', '', true);
     NEW.is_converting := true;
     RETURN NEW;
 END

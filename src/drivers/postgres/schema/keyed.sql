@@ -44,18 +44,23 @@ $$;
 -- Parks a new message if its queue is keyed.
 CREATE OR REPLACE FUNCTION windlass.join_key() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    is_keyed bool := true;
 BEGIN
-    IF 'windlass.messages'::regclass <> coalesce(pg_partition_root(TG_RELID), TG_RELID) THEN
+    IF TG_RELID <> 'windlass.messages'::regclass AND pg_partition_root(TG_RELID) IS DISTINCT FROM 'windlass.messages'::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
     END IF;
     -- The row can be a copy of a parked one.
     IF NEW.turn > 0 AND NEW.due_at >= windlass.parked('epoch') THEN
         NEW.due_at := windlass.unparked(NEW.due_at);
     END IF;
-    -- The lock keeps a conversion out, and must come before the look at the queue.
-    PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(NEW.queue) & 1023);
-    PERFORM FROM windlass.queues WHERE name = NEW.queue AND max_per_key IS NOT NULL;
-    NEW.message_key := CASE WHEN FOUND THEN windlass.key_of(NEW.properties) END;
+    IF current_setting('windlass.keyed_queue', true) IS DISTINCT FROM NEW.queue THEN
+        -- The lock keeps a conversion out, so the answer holds for the further messages of this transaction.
+        PERFORM pg_advisory_xact_lock_shared(hashtext('windlass'), hashtext(NEW.queue) & 1023);
+        is_keyed := EXISTS (SELECT FROM windlass.queues WHERE name = NEW.queue AND max_per_key IS NOT NULL);
+        PERFORM set_config(CASE WHEN is_keyed THEN 'windlass.keyed_queue' ELSE 'windlass.plain_queue' END, NEW.queue, true);
+    END IF;
+    NEW.message_key := CASE WHEN is_keyed THEN windlass.key_of(NEW.properties) END;
     NEW.turn := CASE WHEN NEW.message_key IS NULL THEN NULL WHEN NEW.due_at > clock_timestamp() THEN 2 ELSE 1 END;
     IF NEW.turn IS NOT NULL THEN
         NEW.due_at := windlass.parked(NEW.due_at);
@@ -73,7 +78,7 @@ DECLARE
     new_turn int;
     due timestamptz;
 BEGIN
-    IF 'windlass.messages'::regclass <> coalesce(pg_partition_root(TG_RELID), TG_RELID) THEN
+    IF TG_RELID <> 'windlass.messages'::regclass AND pg_partition_root(TG_RELID) IS DISTINCT FROM 'windlass.messages'::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'this trigger is only for windlass.messages';
     END IF;
     IF OLD.turn = 0 THEN

@@ -40,8 +40,10 @@ IF 'windlass_convert' <> ALL(triggers) THEN
 END IF;
 IF 'windlass_turn_insert' <> ALL(triggers) THEN
     CREATE TRIGGER windlass_turn_insert BEFORE INSERT ON windlass.messages
-        FOR EACH ROW WHEN (NEW.properties::text LIKE '%"windlass-key"%' OR NEW.properties::text LIKE '%"windlass-to-%')
-        EXECUTE FUNCTION windlass.join_key();
+        FOR EACH ROW WHEN (
+            (NEW.properties::text LIKE '%"windlass-key"%' OR NEW.properties::text LIKE '%"windlass-to-%')
+            AND (NEW.turn IS NOT NULL OR NEW.queue IS DISTINCT FROM current_setting('windlass.plain_queue', true))
+        ) EXECUTE FUNCTION windlass.join_key();
 END IF;
 IF 'windlass_turn_delete' <> ALL(triggers) THEN
     CREATE TRIGGER windlass_turn_delete AFTER DELETE ON windlass.messages
