@@ -81,3 +81,15 @@ async fn a_retry_keeps_the_time_at_which_its_message_was_stored() {
     }
     assert_eq!(file.select::<i64>("SELECT stored_at FROM windlass_messages"), 1_000);
 }
+
+#[tokio::test]
+async fn a_clock_that_was_set_back_neither_blocks_nor_reorders_a_key() {
+    let (file, broker) = set_up().await;
+    broker.create_keyed_queue("keyed", 1).await.unwrap();
+    publish(&file, "a1");
+    for table in ["windlass_messages", "windlass_notes"] {
+        file.execute(&format!("UPDATE {table} SET due_at = due_at + 86400000"));
+    }
+    publish(&file, "a2");
+    Trial::open(&broker, "keyed").await.drain(&["a1", "a2"]).await;
+}

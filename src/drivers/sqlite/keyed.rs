@@ -3,6 +3,7 @@
 mod conversion;
 pub(super) mod turns;
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension};
@@ -27,12 +28,22 @@ FROM (SELECT NULL AS max_per_key, NULL AS converting)";
 const SET_LIMIT: &str = "UPDATE windlass_queues SET max_per_key = ?2, converting = ?3 WHERE name = ?1";
 
 const SIZES: &str = "
-SELECT CAST(message_key AS BLOB), count(*) FROM windlass_messages INDEXED BY windlass_messages_turn
+SELECT message_key, count(*) FROM windlass_messages INDEXED BY windlass_messages_turn
 WHERE queue = ?1 AND turn < 2 GROUP BY message_key ORDER BY count(*) DESC, message_key LIMIT ?2";
 
 const OLDEST_IN_LINE: &str = "
 SELECT due_at - ?3 FROM windlass_messages INDEXED BY windlass_messages_due
 WHERE queue = ?1 AND due_at BETWEEN ?3 AND ?2 + ?3 ORDER BY due_at LIMIT 1";
+
+/// Inserts a parked message, with the values of a plain insert. The trigger for other publishers writes each row twice.
+pub(super) static INSERT_PARKED: LazyLock<String> = LazyLock::new(|| {
+    let values =
+        expand("?1, ?2 + {PARKING}, ?3 + {PARKING}, ?4, ?5, ?6, ?2 - ?3, coalesce({KEY}, ''), 1 + (?3 > 0)");
+    format!(
+        "INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body, stored_at, message_key, turn) VALUES ({})",
+        values.replace("properties", "?5")
+    )
+});
 
 /// The kind of a queue.
 #[derive(Clone, Copy)]
@@ -131,8 +142,9 @@ pub(super) fn count(transaction: &Transaction<'_>, queue: &str) -> Outcome<Optio
     };
     let mut sizes = transaction.prepare(SIZES)?;
     let sizes = sizes.query_map((queue, KeyCounts::BUSIEST), |row| {
-        let (key, size): (Vec<u8>, i64) = row.try_into()?;
-        Ok((String::from_utf8_lossy(&key).into_owned(), size.unsigned_abs()))
+        let key = row.get_ref(0)?.as_bytes()?;
+        let size: i64 = row.get(1)?;
+        Ok((String::from_utf8_lossy(key).into_owned(), size.unsigned_abs()))
     })?;
     let busiest = sizes.collect::<rusqlite::Result<_>>()?;
     let oldest =

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
 use super::jobs::Access;
+use super::keyed::{INSERT_PARKED, Settings};
 use super::transaction::{Transaction, millis};
 use crate::broker::{Once, Published};
 use crate::drivers::contract::backend::{Publish, PublishOnce};
@@ -33,22 +34,30 @@ struct NewRow {
     message: Message,
     properties: Option<String>,
     delay: i64,
+    has_key: bool,
 }
 
 impl NewRow {
     fn new(message: Message, delay: Duration) -> Result<Self> {
-        Ok(Self { properties: json::write(&message)?, message, delay: millis(delay) })
+        Ok(Self {
+            properties: json::write(&message)?,
+            has_key: message.key().is_some(),
+            message,
+            delay: millis(delay),
+        })
     }
 
     /// Adds a copy to each queue, or to none.
     fn insert(&self, transaction: &mut Transaction<'_>, queues: &[String]) -> Outcome<()> {
-        let Self { message, properties, delay } = self;
+        let Self { message, properties, delay, has_key } = self;
         transaction.reserve(queues.len().saturating_mul(message.size() + ROW_BYTES))?;
         for queue in queues {
             transaction.follow_clock(queue)?;
             let due_at = transaction.now + delay;
+            let is_parked = *has_key && Settings::read(transaction.connection, queue)?.max_per_key.is_some();
+            let insert = if is_parked { &INSERT_PARKED } else { INSERT };
             transaction
-                .execute(INSERT, (queue, due_at, delay, message.id(), properties, &**message.body()))?;
+                .execute(insert, (queue, due_at, delay, message.id(), properties, &**message.body()))?;
             transaction.waiters.expect(queue, due_at);
         }
         Ok(())

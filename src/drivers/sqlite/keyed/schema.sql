@@ -33,6 +33,15 @@ WHEN new.turn = 2 OR new.turn = 1 AND (old.turn = 0 OR NOT EXISTS (
     VALUES (new.queue, new.due_at - CASE new.turn WHEN 2 THEN {PARKING} ELSE new.delay END, new.number, new.message_key);
 END;
 
+CREATE TRIGGER IF NOT EXISTS windlass_key_inserted AFTER INSERT ON windlass_messages
+WHEN new.turn = 2 OR new.turn = 1 AND NOT EXISTS (
+    SELECT 1 FROM windlass_messages INDEXED BY windlass_messages_turn
+    WHERE queue = new.queue AND message_key = new.message_key AND turn < 2 AND turn = 1 AND number != new.number
+) BEGIN
+    INSERT INTO windlass_notes
+    VALUES (new.queue, new.due_at - CASE new.turn WHEN 2 THEN {PARKING} ELSE new.delay END, new.number, new.message_key);
+END;
+
 CREATE TRIGGER IF NOT EXISTS windlass_key_freed AFTER DELETE ON windlass_messages WHEN old.turn = 0 BEGIN
     INSERT INTO windlass_notes VALUES (old.queue, {NOW}, old.number, old.message_key);
 END;

@@ -1,21 +1,31 @@
 //! Gives the free turns of the noted keys to their next messages.
 
-use rusqlite::{Connection, OptionalExtension};
+use rusqlite::types::Value;
+use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::{PARKING, Settings, conversion, oldest_in_line};
 use crate::source::KeyFacts;
+use crate::sqlite::clock::TOLERANCE_MS;
 use crate::sqlite::errors::Outcome;
 use crate::sqlite::transaction::Transaction;
 
 /// Reads twice as many as a fetch can cause.
 const NOTES: &str = "
-SELECT due_at, number, CAST(message_key AS BLOB) FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2
+SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2
 ORDER BY due_at, number LIMIT 2000";
 
 const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
 const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
 
-/// The messages that have their turn, and then the line. A key is passed as bytes, because it may be no valid UTF-8.
+/// Only the note of a delayed message belongs in the future. Any other shows that the clock was set back.
+const FOLLOW_CLOCK: &str = "
+UPDATE OR REPLACE windlass_notes SET due_at = ?2 WHERE queue = ?1 AND (due_at, number) IN (
+    SELECT due_at, number FROM (
+        SELECT due_at, number FROM windlass_notes WHERE queue = ?1 AND due_at > ?2 + ?3 ORDER BY due_at LIMIT 32
+    ) AS note WHERE NOT EXISTS (SELECT 1 FROM windlass_messages WHERE number = note.number AND turn = 2)
+)";
+
+/// The messages that have their turn, and then the line.
 const LINE: &str = "
 SELECT turn, due_at, number FROM windlass_messages INDEXED BY windlass_messages_turn
 WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn < 2 ORDER BY turn, number";
@@ -39,9 +49,10 @@ pub(in crate::drivers::sqlite) fn promote(
     let Some(limit) = max_per_key.filter(|_| !is_converting) else {
         return Ok((KeyFacts { max_per_key, has_waiting: false }, !is_converting));
     };
+    while transaction.execute(FOLLOW_CLOCK, (queue, transaction.now, TOLERANCE_MS))? > 0 {}
     let mut select = transaction.prepare(NOTES)?;
-    let notes: Vec<(i64, i64, Vec<u8>)> =
-        select.query_map((queue, transaction.now), |row| row.try_into())?.collect::<rusqlite::Result<_>>()?;
+    let notes: Vec<(i64, i64, Value)> =
+        select.query_map((queue, transaction.now), read_note)?.collect::<rusqlite::Result<_>>()?;
     if let Some((due_at, number, _)) = notes.last() {
         transaction.execute(DELETE_NOTES, (queue, due_at, number))?;
     }
@@ -54,13 +65,21 @@ pub(in crate::drivers::sqlite) fn promote(
     Ok((KeyFacts { max_per_key, has_waiting: oldest_in_line(transaction, queue)?.is_some() }, true))
 }
 
+/// Reads a note. Another program can store a key that is no valid UTF-8, which must not stop the queue.
+fn read_note(row: &Row<'_>) -> rusqlite::Result<(i64, i64, Value)> {
+    let bytes = row.get_ref(2)?.as_bytes()?;
+    let key =
+        str::from_utf8(bytes).map_or_else(|_| Value::Blob(bytes.into()), |text| Value::Text(text.into()));
+    Ok((row.get(0)?, row.get(1)?, key))
+}
+
 /// Returns the times and the numbers of the messages that get the free turns of a key.
 ///
 /// Numbers order the line. Times decide only where a delayed message joins it.
 fn next_in_line(
     transaction: &Transaction<'_>,
     queue: &str,
-    key: &[u8],
+    key: &Value,
     limit: usize,
 ) -> Outcome<Vec<(i64, i64)>> {
     let mut free = limit;
