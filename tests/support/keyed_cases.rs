@@ -35,6 +35,8 @@ macro_rules! keyed_tests {
                 another_source_continues_a_key: $broker,
                 a_higher_limit_frees_the_slot_of_a_waiting_retry: $broker,
                 a_delayed_message_joins_its_key_when_it_is_due: $broker,
+                a_delay_that_ends_without_a_consumer_keeps_its_place: $broker,
+                emptying_a_queue_lets_no_message_behind_a_retry_run: $broker,
                 messages_without_a_key_are_not_limited: $broker,
                 unusual_keys_are_distinct_and_keep_their_order: $broker,
                 the_tools_count_list_and_delete_the_messages_that_wait_for_their_key: $broker,
@@ -196,6 +198,35 @@ pub async fn a_delayed_message_joins_its_key_when_it_is_due(broker: &Broker) {
     trial.drain(&["a2", "a3", "a4"]).await;
 }
 
+pub async fn a_delay_that_ends_without_a_consumer_keeps_its_place(broker: &Broker) {
+    let trial = Trial::new(broker, Some(1)).await;
+    trial.publish(&["a1"]).await;
+    broker.publish_after(&trial.queue, keyed("a2"), Duration::from_millis(50)).await.unwrap();
+    broker.publish_after(&trial.queue, keyed("a3"), Duration::from_millis(60)).await.unwrap();
+    // Times have whole milliseconds. This one lets the next publish wait for a later one.
+    broker.publish_after(&trial.queue, keyed("b1"), Duration::from_millis(70)).await.unwrap();
+    until("the delays have ended", async || trial.counts().await == [4, 0, 0]).await;
+    trial.publish(&["a4"]).await;
+    for receipt in trial.expect(["a1", "b1"]).await {
+        trial.ack(receipt).await;
+    }
+    trial.drain(&["a2", "a3", "a4"]).await;
+    assert_eq!(trial.counts().await, [0, 0, 0]);
+}
+
+pub async fn emptying_a_queue_lets_no_message_behind_a_retry_run(broker: &Broker) {
+    let trial = Trial::new(broker, Some(1)).await;
+    trial.publish(&["a1", "a2", "a3"]).await;
+    let [first] = trial.expect(["a1"]).await;
+    trial.nack(first, Nack::retry_after(HOUR, "test")).await;
+    let emptying = Plan::empty_queue(broker, &trial.queue, &Default::default()).await.unwrap();
+    tokio::select! {
+        biased;
+        delivery = trial.source.receive() => panic!("{delivery:?}"),
+        deleted = emptying.run() => assert_eq!(deleted.unwrap(), 3),
+    }
+}
+
 pub async fn messages_without_a_key_are_not_limited(broker: &Broker) {
     let trial = Trial::new(broker, Some(1)).await;
     let nested = Headers::from_iter([("windlass-key", HeaderValue::from("a"))]);
@@ -311,8 +342,12 @@ pub async fn an_open_source_follows_each_conversion(broker: &Broker) {
 
 pub async fn a_new_key_passes_a_converted_backlog_that_stays_in_the_broker(broker: &Broker) {
     let trial = Trial::new(broker, None).await;
-    let backlog = (0..4_500).map(|number| Message::new("").with_id(number.to_string()).with_key("large"));
-    broker.publish_all(&trial.queue, backlog).try_collect::<()>().await.unwrap();
+    // On a machine that is short of CPU, a debug build would not confirm all of them at once within the timeout.
+    for first in (0..4_500).step_by(250) {
+        let part =
+            (first..first + 250).map(|number| Message::new("").with_id(number.to_string()).with_key("large"));
+        broker.publish_all(&trial.queue, part).try_collect::<()>().await.unwrap();
+    }
     broker.convert_queue(&trial.queue, Some(1)).await.unwrap();
     let held = trial.expect(["0"]).await;
     assert_eq!(trial.counts().await, [4_499, 0, 1]);

@@ -9,7 +9,7 @@ use windlass::error::Chain;
 use windlass::overview::{Counts, Overview, QueueStatus, Trend};
 use windlass::{Error, ErrorKind, Result};
 
-use super::terminal::{Exit, Output, age, note, printable, table};
+use super::terminal::{Exit, Output, age, note, printable, shorten, table};
 use super::views;
 
 /// Moves the cursor of a terminal to the top, and clears the screen.
@@ -82,7 +82,7 @@ fn describe(statuses: &[QueueStatus]) -> Output {
     let header = ["queue", "ready", "delayed", "in flight", "dead letters", "oldest", "consumed", "backlog"];
     let mut text =
         if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
-    if statuses.iter().any(|status| !status.busiest_keys.is_empty()) {
+    if statuses.iter().any(|status| status.max_per_key.is_some()) {
         text += "\n\n";
         text += &table(
             ["keyed queue", "max per key", "busiest keys", "messages"],
@@ -128,10 +128,15 @@ fn row(QueueStatus { queue, group, counts, stuck, trend, .. }: &QueueStatus) -> 
     ]
 }
 
-fn key_rows(status: &QueueStatus) -> impl Iterator<Item = [String; 4]> {
-    let limit = status.max_per_key.unwrap_or_default();
-    let keys = status.busiest_keys.iter();
-    keys.map(move |(key, count)| [status.queue.clone(), limit.to_string(), key.clone(), count.to_string()])
+/// Returns at least one row for a keyed queue, so that its limit always shows.
+fn key_rows(status: &QueueStatus) -> Vec<[String; 4]> {
+    let Some(limit) = status.max_per_key else { return Vec::new() };
+    let mut keys =
+        Vec::from_iter(status.busiest_keys.iter().map(|(key, count)| (shorten(key, 80), count.to_string())));
+    if keys.is_empty() {
+        keys.push(("-".into(), "-".into()));
+    }
+    keys.into_iter().map(|(key, count)| [status.queue.clone(), limit.to_string(), key, count]).collect()
 }
 
 fn describe_trend(Trend { per_second, gone_in, .. }: Trend) -> Option<String> {

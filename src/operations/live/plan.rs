@@ -169,6 +169,7 @@ impl Plan {
             let caveats = [
                 reason.map(|reason| format!("some messages stay, because {reason}")),
                 stats.in_flight.filter(|count| *count > 0).map(|count| format!("the {count} in flight stay")),
+                messages.broker.keeps_order(&messages.queue).await.then(|| GAP.to_owned()),
             ];
             let delayed = stats.delayed.unwrap_or(0);
             Ok(Self::new(
@@ -246,8 +247,12 @@ impl Plan {
             match work {
                 Work::Change(change, keys) => run.change(*change, keys).await?,
                 Work::EmptyByKeys(delayed) => {
+                    // Deleting a retry first would free its key, and the messages behind it would run.
+                    if broker.keeps_order(queue).await {
+                        run.empty(messages.clone().ready(), count - delayed).await?;
+                    }
                     // In this order, a message whose delay ends meanwhile is not missed.
-                    run.empty(messages.clone().delayed(), *delayed).await?;
+                    run.empty(messages.clone().delayed(), run.done + delayed).await?;
                     run.empty(messages.clone().ready(), count).await?;
                 }
                 Work::EmptyAtOnce => {

@@ -11,6 +11,7 @@ mod dashboard;
 mod effects_ledger;
 mod habits;
 mod inbox;
+mod keyed;
 mod kinds;
 mod listing;
 mod live;
