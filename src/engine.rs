@@ -31,6 +31,7 @@ mod holds;
     feature = "sqs"
 ))]
 pub mod json;
+mod key_watch;
 mod keys;
 mod lease;
 mod look;

@@ -38,7 +38,8 @@
 //! Messages have no order, unless they have a key: that of [`Destination::ordered_by`], that of [`Message::with_key`], or the
 //! `MessageGroupId` on SQS. Messages with the same key and destination are published one by one, in the order in which they
 //! were stored, and a failing message holds up only its key. The transactions for one key must not overlap when they store
-//! their messages. For example, each updates the same row first.
+//! their messages. For example, each updates the same row first. A keyed queue as the destination needs `with_key`, because
+//! the key of `ordered_by` stays in the outbox.
 //!
 //! In a [keyed queue](crate::guide::keyed_queues) with a limit of 1, that order holds with any number of relays, and through
 //! their crashes. Only a duplicate can arrive after a later message.

@@ -3,39 +3,16 @@
 use std::mem::replace;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::driver::Driver;
 use super::shared::{LOG, Locked, Shared};
-use crate::backoff::Backoff;
-use crate::clock::{after, within};
+use crate::clock::within;
 use crate::error::{Chain, Escaped};
 use crate::message::Message;
 
-/// The pauses between two checks for rivals. They can grow, because the newer of two processes notices the older one.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(250)).with_max(Duration::from_secs(10));
-
 /// The longest time for which a check holds up a fetch.
 const CHECK_LIMIT: Duration = Duration::from_secs(1);
-
-#[derive(Default)]
-pub(super) struct KeyWatch {
-    was_keyed: bool,
-    was_blocked: bool,
-    checks: u32,
-    next_check: Option<Instant>,
-}
-
-impl KeyWatch {
-    fn take_check(&mut self, now: Instant) -> bool {
-        let is_due = self.next_check.is_none_or(|next| next <= now);
-        if is_due {
-            self.checks = self.checks.saturating_add(1);
-            self.next_check = Some(after(now, PAUSES.delay(self.checks, 0)));
-        }
-        is_due
-    }
-}
 
 impl<D: Driver> Shared<D> {
     pub(super) fn watches_rivals(&self) -> bool {

@@ -8,7 +8,7 @@ use super::budget::Budget;
 use super::buffer::Buffer;
 use super::crashes::CrashWatch;
 use super::delayed::Delayed;
-use super::keys::KeyWatch;
+use super::key_watch::KeyWatch;
 use super::looks::Looks;
 use super::pace::Pace;
 use super::parallel::Parallel;

@@ -55,6 +55,8 @@ impl Destination {
     }
 
     /// Keeps the [order](super#order) among the messages with this key, such as the number of an order.
+    ///
+    /// The destination does not get this key. If it is a keyed queue, use [`Message::with_key`] instead.
     pub fn ordered_by(self, key: impl ToString) -> Self {
         Self { order_key: Some(key.to_string()), ..self }
     }

@@ -9,6 +9,7 @@ use windlass::outbox::{self, Destination, Outbox};
 use windlass::source::DeadLetter;
 use windlass::{ConsumerHandle, Error, ErrorKind, Message, Queue};
 
+use crate::bench::secs;
 use crate::support::{Logs, log_to, receive, until};
 
 const OUTBOX: Outbox = Outbox::new("outbox");
@@ -121,6 +122,7 @@ async fn a_relay_warns_about_the_order_only_if_a_message_with_a_key_has_returned
     let logs = Logs::default();
     let (_guard, database, remote) = (log_to(logs.clone()), MemoryBroker::new(), MemoryBroker::new());
     let (stored, _parcels) = (database.queue("outbox"), remote.queue("parcels"));
+    stored.set_lease(secs(30));
     let (plain, keyed) = (Destination::queue("parcels"), Destination::queue("parcels").ordered_by(7));
     for (destination, acked, warnings) in [(plain, 20, 0), (keyed, 40, 1)] {
         (0..20)
@@ -134,7 +136,7 @@ async fn a_relay_warns_about_the_order_only_if_a_message_with_a_key_has_returned
         stored.until(|stored| stored.acked() == acked).await.unwrap();
         relay.stop().await;
         assert_eq!(
-            (logs.count("WARN") - before, logs.count("may have overtaken")),
+            (logs.count("WARN") - before, logs.count("use a keyed queue")),
             (warnings, warnings),
             "{}",
             logs.text()

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod kafka_groups;
+mod keyed;
 mod peer;
 
 use std::process::Stdio;

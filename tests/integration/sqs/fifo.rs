@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use uuid::Uuid;
 use windlass::codec::Raw;
 use windlass::dead_letters::DeadLetters;
 use windlass::handler::Forward;
 use windlass::memory::MemoryBroker;
+use windlass::outbox::{Outbox, relay};
 use windlass::source::{Delivery, Nack};
 use windlass::{Broker, Context, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer};
 
@@ -179,4 +181,33 @@ async fn a_fifo_queue_refuses_a_delay() {
     let (broker, queue) = new_queue("refusing").await;
     let error = broker.publish_after(&queue, "{}", Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
+}
+
+#[tokio::test]
+async fn only_the_call_for_a_key_sets_the_group_also_through_an_outbox_and_a_redrive() {
+    let (broker, queue) = new_queue("keyed").await;
+    broker.create_keyed_queue(&queue, 1).await.unwrap();
+    let source = broker.source(&queue).await.unwrap();
+    let database = windlass::open("sqlite::memory:").await.unwrap();
+    database.create_keyed_queue("outbox", 1).await.unwrap();
+    let _relay = relay(database.source("outbox").await.unwrap(), broker.clone()).start().unwrap();
+    let hashed = Uuid::new_v5(&Uuid::NAMESPACE_OID, "ü ü".as_bytes()).to_string();
+    for (message, group) in [
+        (Message::new("{}").with_key("a"), "a"),
+        (Message::new("{}").with_key("ü ü"), &hashed),
+        (Message::new("{}").with_key("a").with_header("MessageGroupId", "chosen"), "chosen"),
+        (Message::new("{}").with_header("windlass-key", "released"), "windlass"),
+    ] {
+        let row = Outbox::new("outbox").row(&queue, message.clone()).unwrap();
+        database.publish("outbox", row.message().clone()).await.unwrap();
+        let mut delivery = next(&source, message.id()).await;
+        if group == "a" {
+            source.nack(delivery.receipt, Nack::dead_letter("test")).await.unwrap();
+            DeadLetters::new(&broker, &queue).redrive().await.unwrap();
+            delivery = next(&source, message.id()).await;
+        }
+        assert_eq!(delivery.message.key(), message.key());
+        assert_eq!(delivery.message.headers().get("MessageGroupId"), Some(&group.into()));
+        source.ack(delivery.receipt).await.unwrap();
+    }
 }

@@ -48,6 +48,7 @@ keyed_drills!(
     redis: 50,
     sqlite: 50,
     single_active_consumer: 10,
+    single_active_amqp10 #[ignore = "slow; see `tests/run drills`"]: 10,
     kafka #[ignore = "slow; see `tests/run drills`"]: 10,
     sqs #[ignore = "slow; see `tests/run drills`"]: 3
 );

@@ -85,6 +85,11 @@ impl Site {
         site
     }
 
+    pub(super) async fn single_active_amqp10() -> Self {
+        let site = Self::single_active_consumer().await;
+        Self { url: site.url.replacen("amqp", "amqp10", 1), ..site }
+    }
+
     pub(super) async fn kafka() -> Self {
         let kafka = Kafka::start(Ports::claim().unwrap(), &[]).await;
         for queue in QUEUES {
