@@ -13,7 +13,7 @@ mod vigil;
 
 use std::borrow::Cow;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -53,6 +53,8 @@ pub(super) struct RabbitDriver {
     queue: String,
     /// The number of names that a subscription has given up.
     renamed: AtomicU64,
+    /// The number of consumers that this source has ever started.
+    started_consumers: AtomicU32,
     access: Access,
     options: SourceOptions,
     setup: Mutex<Arc<Setup>>,
@@ -96,6 +98,7 @@ impl RabbitDriver {
             crashes: CrashCounter::default(),
             queue,
             renamed: AtomicU64::new(0),
+            started_consumers: AtomicU32::new(0),
             access,
             is_claiming,
             subscription: Arc::default(),

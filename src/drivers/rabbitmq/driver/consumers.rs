@@ -115,6 +115,7 @@ impl RabbitDriver {
         })?;
         let operation = if self.is_claiming.load(Ordering::Relaxed) { "claim" } else { "receive" };
         let start = SystemClock.now();
+        self.started_consumers.fetch_add(1, Ordering::Relaxed);
         let consumer = channel.answer(operation, self.consume(&channel, limit, priority)).await;
         let consumer = consumer.map_err(|error| {
             if error.kind() == ErrorKind::AlreadyClaimed && matches!(self.access, Access::Subscribed(_)) {

@@ -122,10 +122,9 @@ impl RabbitDriver {
         if !matches!(self.access, Access::Shared) || self.setup().profile.may_be_single() {
             return Ok(false);
         }
-        // Without a channel, the broker may still count the consumers of a lost one.
-        let Some(before) = self.lock().as_ref().map(|open| open.consumers()) else { return Ok(false) };
-        let all = self.client.look_up("check queue", &self.queue).await?.consumer_count() as usize;
-        Ok(self.lock().as_ref().is_some_and(|open| all > open.consumers().max(before)))
+        // The broker can still count a consumer that was replaced, so only the number of all started ones is a safe bound.
+        let all = self.client.look_up("check queue", &self.queue).await?.consumer_count();
+        Ok(all > self.started_consumers.load(Ordering::Relaxed))
     }
 
     /// Inspects the queue if it may have been replaced. A new consumer must suit it, or could delete it.
