@@ -32,8 +32,8 @@ const PUBLISH: &str = "SELECT windlass.publish_once($1, $2, $3, $4, $5, $6, $7)"
 /// The pauses while another transaction has the key.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
 
-/// The number of new keys after which a publisher deletes the expired ones.
-const KEYS_PER_SWEEP: u32 = 256;
+/// The number of calls after which a publisher deletes the expired keys.
+const CALLS_PER_SWEEP: u32 = 256;
 
 /// The time after which a sweep leaves the remaining keys to the next one.
 const SWEEP_LIMIT: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub(super) struct OncePublisher {
     pub(super) connection: Connection,
     profile: Profile,
     publisher: Publisher,
-    new_keys: AtomicU32,
+    calls: AtomicU32,
 }
 
 /// Deletes expired keys, unless the schema is so old that `publish_once` does that. A failure leaves them to the next sweep.
@@ -53,6 +53,12 @@ pub(super) async fn remove_expired_keys(connection: &Connection, schema: &Schema
         match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
             Ok(rows) if rows.is_empty() => return,
             Ok(_) => {}
+            Err(error) if error.is_for_missing_permission() => {
+                return tracing::warn!(
+                    target: "windlass::postgres",
+                    "expired keys of `publish_once` stay; this needs `GRANT EXECUTE ON FUNCTION windlass.remove_expired_keys`"
+                );
+            }
             Err(error) => {
                 let error = Chain(&error);
                 return tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not delete expired keys");
@@ -67,13 +73,13 @@ impl OncePublisher {
             connection: Connection::new(server, OPERATION, Profile::new(LIMIT)),
             profile: publisher.profile.clone().without_lock_waits(),
             publisher,
-            new_keys: AtomicU32::new(0),
+            calls: AtomicU32::new(0),
         }
     }
 
     /// If another transaction has the key, waits for its end without occupying the connection.
     pub(super) async fn publish(&self, request: PublishOnce<'_>) -> Result<Published> {
-        if self.new_keys.fetch_add(1, Ordering::Relaxed) % KEYS_PER_SWEEP == KEYS_PER_SWEEP - 1 {
+        if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
             self.publisher.schema.run(&self.connection).await;
             remove_expired_keys(&self.connection, &self.publisher.schema).await;
         }

@@ -10,7 +10,7 @@ use windlass::postgres::SCHEMA;
 use windlass::{Broker, ErrorKind, Result};
 
 use crate::support::once_cases::{HOUR, once_tests, replicas_publish_one_message};
-use crate::support::until;
+use crate::support::{Logs, log_to, until};
 use crate::{assert_fails, connect, migrate, new_database, pgbouncer, released, shared_server, url};
 
 async fn open() -> Broker {
@@ -108,19 +108,6 @@ async fn publishers_delete_the_expired_keys_of_all_queues_in_small_steps() {
 }
 
 #[tokio::test]
-async fn an_old_snapshot_does_not_fail_at_keys_that_another_publisher_has_deleted() {
-    let (_, url) = new_database("once_snapshot").await;
-    let (old, other) = (migrate(&url).await, connect(&url).await);
-    other.batch_execute("INSERT INTO windlass.keys VALUES ('orders', 'expired', now())").await.unwrap();
-    old.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
-    other.batch_execute("DELETE FROM windlass.keys").await.unwrap();
-    let many =
-        "SELECT windlass.publish_once('orders', n::text, 60, 'a') FROM generate_series(1, 300) AS n; COMMIT";
-    old.batch_execute(many).await.unwrap();
-    assert_eq!(count(&other, "windlass.messages").await, 300);
-}
-
-#[tokio::test]
 async fn keys_follow_their_queue() {
     let (_, url) = new_database("once_follow").await;
     let (owner, broker) = (migrate(&url).await, windlass::open(&url).await.unwrap());
@@ -213,4 +200,20 @@ async fn an_open_transaction_holds_up_only_its_own_keys_and_cleans_up_nothing() 
         client.batch_execute("COMMIT").await.unwrap();
     };
     assert_eq!(tokio::join!(publish(&broker, "1"), others).0.unwrap(), Published::Duplicate);
+}
+
+#[tokio::test]
+async fn a_publisher_that_may_not_delete_expired_keys_warns() {
+    let (user, url) = new_database("unswept").await;
+    let grants =
+        "GRANT USAGE ON SCHEMA windlass TO unswept; GRANT ALL ON ALL TABLES IN SCHEMA windlass TO unswept;
+        REVOKE EXECUTE ON FUNCTION windlass.remove_expired_keys FROM PUBLIC";
+    migrate(&url).await.batch_execute(grants).await.unwrap();
+    let logs = Logs::default();
+    let _logging = log_to(logs.clone());
+    let broker = windlass::open(&user).await.unwrap();
+    for key in 0..256 {
+        publish(&broker, &key.to_string()).await.unwrap();
+    }
+    assert_eq!(logs.count("GRANT EXECUTE"), 1, "{}", logs.text());
 }

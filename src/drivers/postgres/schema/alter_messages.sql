@@ -13,7 +13,7 @@ BEGIN
             -- 0 if the message has its turn. 1 if it waits in the line of its key. 2 if it joins that line by its time.
             ADD IF NOT EXISTS turn smallint;
         ALTER TABLE windlass.messages ALTER stored_at SET DEFAULT clock_timestamp();
-        -- A fetch reads all columns.
+        -- The fetch of an earlier release reads all columns.
         FOR reader IN
             SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_attribute, aclexplode(attacl)
             WHERE attrelid = 'windlass.messages'::regclass AND attname = 'due_at' AND privilege_type = 'SELECT'
