@@ -45,12 +45,20 @@ async fn a_duplicate_waits_for_the_transaction_that_has_its_key_and_holds_up_no_
     let (_, url) = new_database("once_waits").await;
     let (open, watching) = (migrate(&url).await, connect(&url).await);
     let broker = windlass::open(&url).await.unwrap();
+    // A duplicate waits in the client, and tries again. A sequence counts the tries, because no rollback undoes it.
+    let count_tries = "CREATE SEQUENCE tries;
+        CREATE FUNCTION count_try() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM nextval('tries'); RETURN NEW; END $$;
+        CREATE TRIGGER count_try BEFORE INSERT ON windlass.keys FOR EACH ROW EXECUTE FUNCTION count_try()";
+    open.batch_execute(count_tries).await.unwrap();
     for (end, expected) in [("COMMIT", Published::Duplicate), ("ROLLBACK", Published::New)] {
         open.batch_execute("BEGIN").await.unwrap();
         assert_eq!([publish_with_sql(&open, end).await, publish_with_sql(&open, end).await], [true, false]);
+        watching.batch_execute("SELECT setval('tries', 1, false)").await.unwrap();
         let finish = async {
-            let waits = "pg_stat_activity WHERE datname = 'once_waits' AND wait_event = 'transactionid'";
-            until("the duplicate waits", async || count(&watching, waits).await == 1).await;
+            until("the duplicate tries again", async || {
+                count(&watching, "tries WHERE last_value > 1").await == 1
+            })
+            .await;
             broker.publish("orders.dlq", "other").await.unwrap();
             open.batch_execute(end).await.unwrap();
         };
