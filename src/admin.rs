@@ -71,6 +71,7 @@ mod api;
 mod deployment;
 mod listing;
 mod plan;
+mod reports;
 
 use std::fmt;
 use std::sync::Arc;

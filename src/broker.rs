@@ -5,6 +5,7 @@ mod builtin;
 mod bulk;
 mod caveats;
 mod compression;
+mod count;
 mod creation;
 mod health;
 mod keyed;
@@ -15,6 +16,7 @@ mod once;
 mod scan;
 mod shared_limit;
 mod sources;
+mod survey;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -28,12 +30,14 @@ pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
 pub(crate) use builtin::{Builtin, PrivateMethods};
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
+pub(crate) use count::Accuracy;
+pub use count::Count;
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
 pub(crate) use keyed::KeyCounts;
-pub(crate) use listing::Catalog;
 pub use listing::ListedQueue;
-pub(crate) use live::{Change, Emptying, Hold, Key, LiveFacts, Part, Presence, Remark, Survey};
+pub(crate) use listing::{Catalog, Report, WaitQueue};
+pub(crate) use live::{Change, Emptying, Hold, Key, LiveFacts, Part, RetryPlace};
 pub use migration::Migration;
 pub(crate) use once::cannot_deduplicate;
 pub use once::{Once, Published};
@@ -41,6 +45,7 @@ pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 pub use shared_limit::SharedLimit;
 pub(crate) use shared_limit::{Grant, Permits, Reservation};
+pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, Retries, Survey, Totals};
 
 use self::caveats::Caveats;
 use self::sources::OpenSources;
@@ -78,6 +83,8 @@ struct Open<B: ?Sized> {
     sources: OpenSources,
     deploy: OnceLock<Deploy>,
     catalog: OnceLock<Catalog>,
+    /// The hosts and the database, without a login.
+    location: OnceLock<String>,
     caveats: Caveats,
     backend: B,
 }
@@ -87,7 +94,14 @@ impl Broker {
     pub fn new(backend: impl Backend) -> Self {
         let (deploy, catalog, caveats) = (OnceLock::new(), OnceLock::new(), Caveats::default());
         Self(
-            Arc::new(Open { sources: OpenSources::default(), deploy, catalog, caveats, backend }),
+            Arc::new(Open {
+                sources: OpenSources::default(),
+                deploy,
+                catalog,
+                location: OnceLock::new(),
+                caveats,
+                backend,
+            }),
             Compression::None,
         )
     }
@@ -105,6 +119,17 @@ impl Broker {
     /// Returns the OpenTelemetry name of the broker, such as `rabbitmq`.
     pub fn system(&self) -> &'static str {
         self.0.backend.system()
+    }
+
+    /// Returns the hosts and the virtual host, database or file, as the settings name them. It never contains a login.
+    ///
+    /// `None` if the broker was not opened by its settings, or if they name none of these.
+    pub fn location(&self) -> Option<&str> {
+        self.0.location.get().map(String::as_str).filter(|location| !location.is_empty())
+    }
+
+    pub(crate) fn set_location(&self, location: String) {
+        self.0.location.get_or_init(|| location);
     }
 
     /// Returns the clock of the broker: the real time, or the clock of a [`MemoryBroker`](crate::memory::MemoryBroker).

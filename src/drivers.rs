@@ -26,6 +26,8 @@ pub(crate) mod exports;
 pub(crate) mod fuzzing;
 #[cfg(any(feature = "bullmq", feature = "kafka"))]
 mod memo;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod progress;
 mod publishing;
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 mod rabbitmq_rules;

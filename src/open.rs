@@ -197,11 +197,14 @@ impl Connector {
             None => None,
         };
         let compression = endpoint.compression;
+        // Only the driver of another crate knows which parts of its URL are secret.
+        let location = feature.map(|_| endpoint.url.location());
         let connected = Box::pin(connect(endpoint)).await;
         let broker = connected.map_err(|error| explain_paused_time(clarity.conceal(error)))?;
         if let Some(deploy) = deploy {
             broker.deploy_with(deploy);
         }
+        broker.set_location(location.unwrap_or_default());
         if let Some(catalog) = catalog {
             broker.list_with(catalog);
         }

@@ -31,7 +31,7 @@
 //!
 //! The [`relay`] runs in your service, or as `windlass relay`, in any number of processes. After a crash, it can publish a
 //! message again. The id is the same each time, so an [inbox](crate::inbox) recognizes the duplicate. All messages of one
-//! outbox go to one broker.
+//! outbox go to one broker. If the relay cannot send one, `windlass status` and an [alert](crate::guide::monitoring) say so.
 //!
 //! # Order
 //!

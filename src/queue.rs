@@ -12,6 +12,10 @@ use crate::codec::{Codec, Json};
 use crate::error::{BoxError, Error, ErrorKind, Result};
 use crate::message::Message;
 
+/// The suffix of an empty RabbitMQ queue that exists while a consumer retries all its messages.
+#[cfg(any(feature = "admin", feature = "rabbitmq"))]
+pub(crate) const FAILING_MARKER: &str = ".wait.failing";
+
 /// A queue whose payloads have the type `T`. Publishers and consumers share it as a constant.
 ///
 /// ```

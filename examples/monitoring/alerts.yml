@@ -30,44 +30,70 @@ groups:
           summary: The queue {{ $labels.queue }} cannot be counted
           description: It is missing, or a permission is. The log of the job {{ $labels.job }} has the reason.
 
-      # If a broker does not know its consumers, nothing in flight stands for none.
       - alert: WindlassQueueWithoutConsumer
-        expr: |
-          max by (job, system, queue, group) (windlass_queue_backlog_messages) > 0 and (
-            max by (job, system, queue, group) (windlass_queue_has_consumers) == 0
-              or max by (job, system, queue, group) (windlass_queue_in_flight_messages) == 0
-                unless max by (job, system, queue, group) (windlass_queue_has_consumers) == 1
-          )
+        expr: max by (job, system, queue, group) (windlass_queue_verdict{verdict="no_consumer"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: Nothing consumes the queue {{ $labels.queue }}
           description: Check that its service runs, and uses this queue and group.
 
+      # Handlers hang, or nearly all calls fail. For jobs of more than 3 minutes, give `windlass metrics` a `--stuck-after`.
+      - alert: WindlassQueueStuck
+        expr: |
+          max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict=~"no_progress|failing"}[2m])) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The consumers of {{ $labels.queue }} finish no messages
+          description: Their handlers hang or fail. Their logs have the reason.
+
+      - alert: WindlassOutboxStuck
+        expr: max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict="unsent"}[2m])) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The relay cannot send some messages of {{ $labels.queue }}
+          description: Run `windlass messages list --delayed {{ $labels.queue }}` to see the errors.
+
+      # Where a broker does not count acks, as SQS, this is also the sign of handlers that hang or fail.
+      - alert: WindlassQueueFallingBehind
+        expr: max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict="growing"}[3m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The backlog of {{ $labels.queue }} keeps growing
+          description: Its consumers are too slow, hang or fail.
+
       # Set this to the longest time that your users accept.
       - alert: WindlassMessagesTooOld
-        expr: max by (job, system, queue, group) (windlass_queue_oldest_age_seconds) > 900
+        expr: |
+          max by (job, system, queue, group) (windlass_queue_oldest_age_seconds) > 900
+            unless max by (job, system, queue, group) (windlass_queue_verdict{verdict="storage"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: A message of {{ $labels.queue }} is unfinished after {{ $value | humanizeDuration }}
           description: Run `windlass status --watch {{ $labels.queue }}` to see if the backlog shrinks.
 
-      # SQS and the quorum queues of RabbitMQ report no age, so this is their sign of consumers that fall behind or hang.
+      # SQS and the quorum queues of RabbitMQ report no age, so this is their sign of consumers that cannot catch up.
       - alert: WindlassBacklogNotShrinking
         expr: |
           max by (job, system, queue, group) (min_over_time(windlass_queue_ready_messages[15m])) > 100
             and max by (job, system, queue, group) (deriv(windlass_queue_ready_messages[15m])) > -0.001
+            unless max by (job, system, queue, group) (windlass_queue_verdict{verdict="storage"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The backlog of {{ $labels.queue }} does not shrink
           description: Add consumers, or find out why they are slow.
 
+      # During a redrive, the count can rise or dip for a moment. So both sides take a value that has lasted.
       - alert: WindlassNewDeadLetters
         expr: |
           max by (job, system, queue, group) (
-            windlass_queue_dead_messages - min_over_time(windlass_queue_dead_messages[15m])
+            min_over_time(windlass_queue_dead_messages[2m])
+              - min_over_time(max_over_time(windlass_queue_dead_messages[2m])[15m:15s])
           ) > 0
         labels: {severity: warning}
         annotations:

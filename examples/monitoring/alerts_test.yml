@@ -64,31 +64,25 @@ tests:
               summary: The queue missing cannot be counted
               description: It is missing, or a permission is. The log of the job windlass has the reason.
 
-  - name: only a backlog needs a consumer
+  - name: only a verdict that lasts raises an alert
     interval: 1m
     input_series:
-      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="abandoned"}'
-        values: 3050x10
-      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="abandoned"}'
-        values: 0x10
-      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="idle"}'
-        values: 0x10
-      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="idle"}'
-        values: 0x10
-      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="limited"}'
-        values: 9x10
-      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="limited"}'
-        values: 1x10
-      - series: 'windlass_queue_in_flight_messages{job="windlass",instance="a",system="redis",queue="limited"}'
-        values: 0x10
-      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="untouched"}'
-        values: 9x10
-      - series: 'windlass_queue_in_flight_messages{job="windlass",instance="a",system="redis",queue="untouched"}'
-        values: 0x10
-      - series: 'windlass_queue_backlog_messages{job="windlass",instance="a",system="redis",queue="unknown"}'
-        values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
-      - series: 'windlass_queue_has_consumers{job="windlass",instance="a",system="redis",queue="unknown"}'
-        values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="abandoned",verdict="no_consumer"}'
+        values: 1x15
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="recovered",verdict="no_consumer"}'
+        values: 1 1 NaN NaN NaN NaN NaN
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="hung",verdict="no_progress"}'
+        values: 1x15
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="failing",verdict="failing"}'
+        values: 1 1 1 stale 1x10
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="brief",verdict="failing"}'
+        values: 1 1 stale
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="long",verdict="no_ack"}'
+        values: 1x15
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="outbox",verdict="unsent"}'
+        values: 1x15
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="behind",verdict="growing"}'
+        values: 1x15
     alert_rule_test:
       - eval_time: 4m
         alertname: WindlassQueueWithoutConsumer
@@ -100,10 +94,31 @@ tests:
             exp_annotations:
               summary: Nothing consumes the queue abandoned
               description: Check that its service runs, and uses this queue and group.
-          - exp_labels: {severity: critical, job: windlass, system: redis, queue: untouched}
+      - eval_time: 6m
+        alertname: WindlassQueueStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: hung}
             exp_annotations:
-              summary: Nothing consumes the queue untouched
-              description: Check that its service runs, and uses this queue and group.
+              summary: The consumers of hung finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: failing}
+            exp_annotations:
+              summary: The consumers of failing finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+      - eval_time: 6m
+        alertname: WindlassOutboxStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: outbox}
+            exp_annotations:
+              summary: The relay cannot send some messages of outbox
+              description: Run `windlass messages list --delayed outbox` to see the errors.
+      - eval_time: 11m
+        alertname: WindlassQueueFallingBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: behind}
+            exp_annotations:
+              summary: The backlog of behind keeps growing
+              description: Its consumers are too slow, hang or fail.
 
   - name: a message gets too old
     interval: 1m
@@ -112,6 +127,10 @@ tests:
         values: 0+60x30
       - series: 'windlass_queue_oldest_age_seconds{job="windlass",instance="a",system="redis",queue="mails"}'
         values: 600x30
+      - series: 'windlass_queue_oldest_age_seconds{job="windlass",instance="a",system="redis",queue="errors"}'
+        values: 9000x30
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="errors",verdict="storage"}'
+        values: 1x30
     alert_rule_test:
       - eval_time: 20m
         alertname: WindlassMessagesTooOld
@@ -135,6 +154,10 @@ tests:
         values: 90000-100x40
       - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="small"}'
         values: 5x40
+      - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="stream"}'
+        values: 9000x40
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="stream",verdict="storage"}'
+        values: 1x40
     alert_rule_test:
       - eval_time: 35m
         alertname: WindlassBacklogNotShrinking
@@ -153,11 +176,13 @@ tests:
     input_series:
       - series: 'windlass_queue_dead_messages{job="windlass",instance="a",system="redis",queue="orders"}'
         values: 50x9 51x30
+      - series: 'windlass_queue_dead_messages{job="windlass",instance="a",system="redis",queue="redriven"}'
+        values: 610x4 0 600x2 640 600x30
     alert_rule_test:
       - eval_time: 9m
         alertname: WindlassNewDeadLetters
         exp_alerts: []
-      - eval_time: 11m
+      - eval_time: 12m
         alertname: WindlassNewDeadLetters
         exp_alerts:
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: orders}

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::{Broker, QueueStats};
-use crate::error::Result;
+use super::{Broker, Purpose, QueueStats, Totals};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::precompiled::Precompiled;
 
 /// Lists queues by other means than the connection.
@@ -19,16 +19,37 @@ pub struct ListedQueue {
     pub name: String,
     /// The [group](crate::source::SourceOptions::group) that reads the queue, unless it is the default one.
     pub group: Option<String>,
-    /// The numbers from a [`Catalog`]. They can be several seconds old.
+    pub(crate) report: Option<Box<Report>>,
+}
+
+/// The facts that a [`Catalog`] has about a queue. Its numbers can be 10 s old.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Report {
+    /// Without the wait queues. `None` for a new queue, and if the broker collects no statistics.
     pub(crate) stats: Option<QueueStats>,
     pub(crate) oldest: Option<Duration>,
     pub(crate) has_consumers: Option<bool>,
+    pub(crate) totals: Option<Totals>,
+    pub(crate) purpose: Purpose,
+    /// The longest delay first.
+    pub(crate) wait_queues: Vec<WaitQueue>,
+    /// True if the broker moves dead letters to a place that its name does not show.
+    pub(crate) has_dead_letter_exchange: bool,
+    /// True if a reader can hold messages without counting as a consumer, as in a classic queue.
+    pub(crate) hides_readers: bool,
+}
+
+/// A queue in which windlass delays the messages of another one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WaitQueue {
+    pub(crate) name: String,
+    pub(crate) messages: u64,
 }
 
 impl ListedQueue {
     /// Creates an entry. For authors of a [`Backend`](super::Backend).
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), group: None, stats: None, oldest: None, has_consumers: None }
+        Self { name: name.into(), group: None, report: None }
     }
 
     /// Sets [`group`](Self::group).
@@ -70,7 +91,33 @@ impl Broker {
         self.0.catalog.get_or_init(|| catalog);
     }
 
+    /// Returns the queues of the catalog, for their reports. Without them, some numbers are unknown.
+    pub(crate) async fn catalog(&self) -> Vec<ListedQueue> {
+        let Some(list) = self.0.catalog.get() else { return Vec::new() };
+        list().await.unwrap_or_else(|error| {
+            tracing::warn!(
+                target: "windlass::overview", error = %Escaped(Chain(&error)),
+                "delayed messages and those in flight are unknown"
+            );
+            Vec::new()
+        })
+    }
+
+    #[cfg(feature = "dashboard")]
     pub(crate) fn has_catalog(&self) -> bool {
         self.0.catalog.get().is_some()
+    }
+
+    /// Returns the report about one queue. Counts its wait queues again, because a repair acts on these numbers.
+    pub(crate) async fn report(&self, queue: &str) -> Result<Option<Report>> {
+        let listed = self.catalog().await.into_iter().find(|listed| listed.name == queue);
+        let Some(mut report) = listed.and_then(|listed| listed.report) else { return Ok(None) };
+        for wait in &mut report.wait_queues {
+            match self.stats(&wait.name).await {
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) => {}
+                stats => wait.messages = stats?.ready,
+            }
+        }
+        Ok(Some(*report))
     }
 }

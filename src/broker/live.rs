@@ -1,11 +1,9 @@
 //! Inspects and changes the messages of a queue in their place, without a delivery.
 
-use std::fmt;
-use std::time::Duration;
+use std::time::SystemTime;
 
-use super::{Broker, KeyCounts, PrivateMethods, QueueStats};
+use super::{Broker, PrivateMethods};
 use crate::error::{Error, ErrorKind, Result};
-use crate::source::SourceOptions;
 
 /// The messages that a scan visits.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -17,6 +15,7 @@ pub(crate) enum Part {
     /// message is never ready again.
     Named,
     Delayed,
+    InFlight,
 }
 
 /// The place of a message that a scan has found.
@@ -26,6 +25,8 @@ pub(crate) enum Key {
     Text(Box<[u8]>),
     /// The message cannot be changed, for this reason.
     Fixed(&'static str),
+    /// A consumer has the message, since this time if the broker records it.
+    InFlight(Option<SystemTime>),
 }
 
 impl Key {
@@ -33,7 +34,7 @@ impl Key {
         if let Self::Number(number) = self { Some(*number) } else { None }
     }
 
-    #[cfg(any(feature = "bullmq", feature = "redis"))]
+    #[cfg(any(feature = "bullmq", feature = "rabbitmq", feature = "redis"))]
     pub(crate) fn text(&self) -> Option<&[u8]> {
         if let Self::Text(text) = self { Some(text) } else { None }
     }
@@ -67,77 +68,6 @@ impl Hold {
     pub(crate) const MILLIS: i64 = 60_000;
 }
 
-/// A fact without which the counts of a queue would mislead.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Remark {
-    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
-    Paused,
-    /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
-    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
-    NewGroup(Vec<String>),
-    /// The group has no position, and begins at the end. So its backlog stays 0 until a consumer has run.
-    NoStart,
-}
-
-impl fmt::Display for Remark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Paused => f.write_str("the queue is paused, so its workers take no jobs"),
-            Self::NewGroup(others) if others.is_empty() => {
-                f.write_str("this group has not read the queue yet; if the queue has consumers, choose their group")
-            }
-            Self::NewGroup(others) => write!(
-                f,
-                "this group has not read the queue yet; choose the group of its consumers: {}",
-                others.join(", ")
-            ),
-            Self::NoStart => f.write_str(
-                "this group has no commit, so with `auto.offset.reset=latest` it skips all records until its first \
-                 consumer starts",
-            ),
-        }
-    }
-}
-
-/// The counts of a queue, with the signs of its consumers.
-pub(crate) struct Survey {
-    pub(crate) stats: QueueStats,
-    pub(crate) presence: Presence,
-    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Backend::age_of_oldest) leaves out.
-    pub(crate) oldest_other: Option<Duration>,
-    pub(crate) remark: Option<Remark>,
-    /// `None` for a plain queue.
-    pub(crate) keys: Option<KeyCounts>,
-}
-
-impl From<QueueStats> for Survey {
-    fn from(stats: QueueStats) -> Self {
-        Self { stats, presence: Presence::Unknown, oldest_other: None, remark: None, keys: None }
-    }
-}
-
-/// The broker's knowledge about the consumers of a queue.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Presence {
-    Present,
-    Absent,
-    /// No consumer is at work. An idle one leaves no trace, so only a message that keeps waiting shows that there is none.
-    Silent,
-    Unknown,
-}
-
-impl Presence {
-    pub(crate) fn known(has_consumers: bool) -> Self {
-        if has_consumers { Self::Present } else { Self::Absent }
-    }
-
-    /// For a broker whose only trace of a consumer is a lease that has not ended.
-    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code))]
-    pub(crate) fn by_leases(stats: &QueueStats) -> Self {
-        if stats.in_flight > Some(0) { Self::Present } else { Self::Silent }
-    }
-}
-
 /// The things that a kind of broker lets an operator do with the messages of a queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LiveFacts {
@@ -152,6 +82,26 @@ pub(crate) struct LiveFacts {
     pub(crate) deletion_caveat: Option<&'static str>,
     /// True if single dead letters are [held](Hold) and deleted by their keys. Otherwise, a source takes them.
     pub(crate) has_dead_letters_in_place: bool,
+    /// False if the broker does not know which messages are in flight.
+    pub(crate) lists_in_flight: bool,
+    /// True if `stats` can miss messages, because it lags or lacks those in flight.
+    pub(crate) has_partial_stats: bool,
+    /// False if the broker has no [totals](super::Totals).
+    pub(crate) has_totals: bool,
+    pub(crate) retries: RetryPlace,
+}
+
+/// The place in which a retry waits.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum RetryPlace {
+    /// Among the delayed messages of its queue.
+    Delayed,
+    /// The same, and no other message can be delayed.
+    OnlyDelayed,
+    /// Among the messages in flight.
+    InFlight,
+    /// In further queues, which only a [`Catalog`](super::Catalog) can find.
+    WaitQueues,
 }
 
 /// The way to delete all waiting messages.
@@ -175,6 +125,10 @@ impl LiveFacts {
         removal_caveat: None,
         deletion_caveat: None,
         has_dead_letters_in_place: false,
+        lists_in_flight: true,
+        has_partial_stats: false,
+        has_totals: true,
+        retries: RetryPlace::Delayed,
     };
 
     pub(crate) const NONE: Self = {
@@ -183,6 +137,7 @@ impl LiveFacts {
             no_listing: Some(REASON),
             no_changes: Some(REASON),
             emptying: Emptying::Never(REASON),
+            lists_in_flight: false,
             ..Self::ALL
         }
     };
@@ -201,12 +156,5 @@ impl Broker {
 
     pub(crate) fn live_facts(&self) -> LiveFacts {
         self.0.backend.builtin().map_or(LiveFacts::NONE, |builtin| builtin.0.live_facts())
-    }
-
-    pub(crate) async fn survey(&self, queue: &str, options: &SourceOptions) -> Result<Survey> {
-        match self.builtin("stats")? {
-            Some(backend) => backend.survey(queue, options).await,
-            None => self.stats_with(queue, options).await.map(Survey::from),
-        }
     }
 }

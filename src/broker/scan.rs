@@ -58,6 +58,12 @@ impl<'a> Visitor<'a> {
         if self.left == 0 {
             return;
         }
+        let key = match key {
+            Key::Number(_) | Key::Text(_) | Key::Fixed(_) if self.part == Part::InFlight => {
+                Key::InFlight(None)
+            }
+            key => key,
+        };
         self.seen += 1;
         self.typical_bytes = message.size().max(self.typical_bytes - self.typical_bytes / LARGEST_PAGE);
         self.left =

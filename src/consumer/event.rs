@@ -27,7 +27,8 @@ pub struct ConsumerEvent {
     /// The time from the publish, or from the end of its delay, to the start of the handler.
     ///
     /// Only for the call of a first attempt. It compares the clock of this machine with that of the broker or the publisher.
-    /// On RabbitMQ, it needs the property `timestamp`, which has whole seconds. On SQS, it includes the delay.
+    /// On RabbitMQ, it needs the property `timestamp`, which windlass sets. Over `amqp://`, that has whole seconds, so the
+    /// wait is up to a second too long. On SQS, it includes the delay.
     pub waited: Option<Duration>,
     /// The time from receiving the message to the end of the handler. Includes the wait for its key, for the rate limit
     /// and for its batch.

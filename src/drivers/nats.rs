@@ -1,5 +1,6 @@
 #![doc = include_str!("../guide/brokers/nats.md")]
 
+mod activity;
 mod api;
 mod backend;
 mod browse;
@@ -33,6 +34,7 @@ mod settle;
 mod startup;
 mod subjects;
 mod twins;
+mod unacked;
 mod wire;
 
 #[cfg(feature = "json")]

@@ -23,6 +23,7 @@ mod options;
 mod policies;
 mod pool;
 mod prepared;
+mod progress;
 mod publisher;
 mod queues;
 mod registry;

@@ -4,6 +4,7 @@ mod acks;
 mod backend;
 mod browse;
 mod ceiling;
+mod changes;
 mod channel;
 mod checks;
 mod client;
@@ -11,6 +12,7 @@ mod config;
 mod connection;
 mod driver;
 mod errors;
+mod failing;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod guard;

@@ -20,6 +20,7 @@ mod order;
 mod origins;
 mod properties;
 mod publisher;
+mod purge;
 mod queue;
 mod receiver;
 mod sender;

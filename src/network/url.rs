@@ -123,6 +123,29 @@ impl Url {
         Ok(())
     }
 
+    /// Returns the parts that tell one system from another. Returns nothing if they may be parts of a password.
+    pub(crate) fn location(&self) -> String {
+        const NAMING: [&str; 7] = ["host", "hostaddr", "port", "dbname", "prefix", "domain", "group"];
+        if self.clarity == Clarity::Ambiguous {
+            return String::new();
+        }
+        let hosts = self.hosts.iter().map(|host| match host.port {
+            Some(port) => host.address(port).to_string(),
+            None => host.name.clone(),
+        });
+        let mut text = Vec::from_iter(hosts).join(",");
+        if !text.is_empty() && !self.path.is_empty() && self.path != "/" {
+            text.push('/');
+        }
+        text += &self.path;
+        for (name, value) in self.parameters.iter().filter(|_| !self.has_secret_parameter) {
+            if NAMING.contains(&&**name) {
+                text += &format!(" {name}={value}");
+            }
+        }
+        text.trim_start().to_owned()
+    }
+
     /// Removes a parameter, and returns its last value.
     pub(crate) fn take(&mut self, name: &str) -> Option<String> {
         self.parameters.extract_if(.., |(found, _)| found == name).last().map(|(_, value)| value)

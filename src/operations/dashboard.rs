@@ -39,6 +39,7 @@
 
 mod access;
 mod actions;
+mod advice;
 mod chart;
 mod editor;
 mod jobs;

@@ -30,8 +30,8 @@
 //! All commands use the same filter, and search the whole queue. A dead letter must meet each type of condition, with
 //! any of its values. A redrive also keeps the messages that name another queue or none.
 //!
-//! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs. On SQS, it can then miss
-//! recent ones.
+//! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs. If another run holds
+//! some, it [ends early](Summary::ended_early).
 //!
 //! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a
 //! [limit](DeadLetters::limit) can select different ones there. A [`Plan`] always acts on the dead letters that it has
@@ -45,8 +45,8 @@
 //! # Guarantees
 //!
 //! [`redrive`](DeadLetters::redrive) and [`purge`](DeadLetters::purge) look at each dead letter once, and end when they
-//! have seen as many as the queue had at the start. So a message that fails again at once is redriven only once. SQS
-//! updates its counts with a delay, so a run there can leave recent dead letters for the next one.
+//! have seen as many as the queue had at the start. So a message that fails again at once is redriven only once. The
+//! counts of SQS lag, so a run there goes on until no further dead letter from before its start arrives for 3 s.
 //!
 //! They [end early](Summary::ended_early) if no dead letter arrives for 10 s, because another consumer has the rest.
 //! While they hold dead letters that stay, they wait for at most a quarter of the lease. They can be stopped at any
@@ -68,10 +68,12 @@ mod filter;
 mod in_place;
 mod kinds;
 mod newest;
+mod overrun;
 mod pass;
 mod plan;
 mod run;
 mod scan;
+mod stock;
 
 use std::fmt;
 use std::future::pending;
@@ -89,7 +91,7 @@ pub(super) use action::Action;
 pub(super) use {breakdown::Tally, newest::Newest};
 
 use self::filter::{Filter, Selector};
-use crate::broker::{Broker, Copying};
+use crate::broker::{Accuracy, Broker, Copying, Count};
 use crate::error::Result;
 use crate::precompiled::Precompiled;
 use crate::queue::{dead_letter_queue, origin_of};
@@ -273,7 +275,7 @@ impl DeadLetters {
 
     #[inline(never)]
     fn count_boxed(&self) -> Precompiled<'_, Result<u64>> {
-        Box::pin(async move { self.count_in(&self.find().await?).await })
+        Box::pin(async move { Ok(self.count_in(&self.find().await?).await?.known) })
     }
 
     pub(super) async fn find(&self) -> Result<Location> {
@@ -282,11 +284,6 @@ impl DeadLetters {
         let options =
             SourceOptions::default().with_dead_letter_queue(&queue).with_body(self.options.body.clone());
         Ok(Location { may_be_shared: queue != dead_letter_queue(&self.queue), queue, options })
-    }
-
-    pub(super) async fn count_in(&self, location: &Location) -> Result<u64> {
-        let stats = self.broker.stats_with(&location.queue, &location.options).await?;
-        Ok(stats.ready + stats.in_flight.unwrap_or(0))
     }
 
     /// Publishes the selected dead letters to their queue again, as first attempts, and deletes them from the
@@ -369,7 +366,7 @@ pub(super) struct Location {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
-    /// Dead letters in the queue at the start.
+    /// Dead letters in the queue at the start, as far as they are known. [`total()`](Self::total()) has the accuracy.
     pub total: u64,
     /// Dead letters that were redriven or deleted. For a command that only looks, those that it has selected.
     pub done: u64,
@@ -382,9 +379,20 @@ pub struct Summary {
     pub left_behind: u64,
     /// True if the command ended before it had seen all dead letters. Start it again to continue.
     pub ended_early: bool,
+    pub(super) accuracy: Accuracy,
 }
 
 impl Summary {
+    /// Returns the dead letters in the queue at the start, including those that another run holds.
+    pub fn total(&self) -> Count {
+        self.accuracy.of(self.total)
+    }
+
+    /// Returns the dead letters that the command has not seen.
+    pub fn unseen(&self) -> Count {
+        self.accuracy.of(self.total.saturating_sub(self.seen()))
+    }
+
     /// Returns the number of dead letters that are done, kept or foreign.
     pub fn seen(&self) -> u64 {
         self.done + self.kept + self.foreign

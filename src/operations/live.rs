@@ -22,6 +22,7 @@
 //! until it runs. A broker that lacks an operation returns `Unsupported`, with the reason.
 //! [On call](crate::guide::on_call#the-live-queue) has a table.
 
+mod content;
 mod plan;
 
 use std::fmt;
@@ -31,7 +32,7 @@ use std::time::SystemTime;
 pub use plan::Plan;
 
 use super::conditions::Conditions;
-use crate::broker::{Broker, Key, Part, Visitor};
+use crate::broker::{Broker, Key, Part, RetryPlace, Visitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
@@ -64,6 +65,9 @@ pub struct WaitingMessage {
     pub due_at: Option<SystemTime>,
     /// The start of the cause of its last retry or postponement.
     pub last_error: Option<String>,
+    /// The time at which a consumer has fetched a message [in flight](WaitingMessages::in_flight). Only BullMQ and the
+    /// memory broker record it. Elsewhere, it lies after [`due_at`](Self::due_at).
+    pub fetched_at: Option<SystemTime>,
 }
 
 impl WaitingMessages {
@@ -92,6 +96,13 @@ impl WaitingMessages {
     /// Selects only the messages that wait for a retry, or were published with a delay.
     pub fn delayed(self) -> Self {
         Self { parts: &[Part::Delayed], ..self }
+    }
+
+    /// Selects only the messages that a consumer has fetched and not settled. They can be listed, but not changed.
+    ///
+    /// On NATS, these can be retries that wait. Kafka does not know them.
+    pub fn in_flight(self) -> Self {
+        Self { parts: &[Part::InFlight], ..self }
     }
 
     /// Selects the message with this id. Call it again to add another id.
@@ -169,6 +180,12 @@ impl WaitingMessages {
     ) -> Precompiled<'a, Result<()>> {
         Box::pin(async move {
             self.refuse("list messages", self.broker.live_facts().no_listing)?;
+            if self.parts.contains(&Part::InFlight) && !self.broker.live_facts().lists_in_flight {
+                self.refuse(
+                    "list messages",
+                    Some("the broker does not know which messages are in flight; list the ready ones"),
+                )?;
+            }
             let mut left = self.limit;
             for &part in self.parts {
                 let limit = if self.conditions == Conditions::default() { left } else { usize::MAX };
@@ -176,8 +193,14 @@ impl WaitingMessages {
                     if left > 0 && self.conditions.matches(&message, None, message.last_error()) {
                         let (due_at, last_error) = (message.ready_at(), message.last_error().map(Into::into));
                         let message = message.without_origin_header();
-                        let waiting =
-                            WaitingMessage { message, is_delayed: part == Part::Delayed, due_at, last_error };
+                        let fetched_at = if let Key::InFlight(since) = key { since } else { None };
+                        let waiting = WaitingMessage {
+                            message,
+                            is_delayed: part == Part::Delayed,
+                            due_at,
+                            last_error,
+                            fetched_at,
+                        };
                         left = if visit(waiting, key).is_break() { 0 } else { left - 1 };
                     }
                     if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -191,6 +214,24 @@ impl WaitingMessages {
             }
             Ok(())
         })
+    }
+
+    /// Returns a sentence if the broker counts retries that the selection may lack. Show it with a list.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist.
+    pub async fn caveat(&self) -> Result<Option<String>> {
+        if self.broker.live_facts().retries != RetryPlace::InFlight || !self.parts.contains(&Part::Delayed) {
+            return Ok(None);
+        }
+        let survey = self.broker.survey(&self.queue, &self.options).await?;
+        Ok(survey.stats.in_flight.filter(|count| survey.hides_retries && *count > 0).map(|count| {
+            format!(
+                "{count} unacked messages are left out, which are in flight or wait for a retry; the broker tells these \
+                 apart only after a whole lease without a delivery, so pause the consumers, or list the messages in flight"
+            )
+        }))
     }
 
     /// Returns `Unsupported` if there is a reason.

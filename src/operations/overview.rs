@@ -9,34 +9,45 @@
 //! broker.create_queues(["orders", "parcels"]).await?;
 //! for status in Overview::new(&broker).read().await? {
 //!     let counts = status.counts?;
-//!     println!("{}: {} ready, {:?} dead", status.queue, counts.ready, counts.dead_letters);
+//!     println!("{}: {} ready, {} dead", status.queue, counts.ready(), counts.dead_letters());
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! An overview delivers no message, so it can be read as often as the broker can count. A [`Watch`] also shows if each
-//! backlog grows or shrinks, and [`QueueMetrics`] turns the counts into gauges.
+//! An overview delivers no message, so it can be read as often as the broker can count. A [`Watch`] also measures the
+//! [`Flow`] of each queue for its [`Verdict`], and [`QueueMetrics`] turns all of this into gauges.
 
+mod counting;
+mod counts;
+mod flow;
 mod history;
 mod metrics;
 pub(super) mod monitor;
+mod tracker;
+mod verdict;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 
-pub use self::history::{StuckReason, Trend};
+pub use self::counts::Counts;
+pub use self::flow::Flow;
+pub use self::history::Trend;
 pub use self::metrics::QueueMetrics;
+pub use self::verdict::{StuckReason, Verdict};
+pub use crate::broker::Count;
 
 #[cfg(feature = "dashboard")]
 pub(super) use self::history::{HISTORY, History};
 
+use self::counting::{Entry, unless_disconnected};
 use self::history::Histories;
-use crate::broker::{Broker, KeyCounts, ListedQueue, Presence, QueueStats, Remark, Survey};
-use crate::dead_letters::{DeadLetters, Location};
-use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use self::tracker::{Signs, Tracker};
+use crate::broker::{Broker, ListedQueue, Remark};
+use crate::dead_letters::DeadLetters;
+use crate::error::{ErrorKind, Result};
 use crate::precompiled::Precompiled;
 use crate::queue::origin_of;
 use crate::source::SourceOptions;
@@ -44,8 +55,8 @@ use crate::source::SourceOptions;
 /// The number of queues that are counted at once.
 const MAX_CONCURRENT: usize = 8;
 
-/// The time within which any idle consumer takes a ready message.
-const PICKUP_LIMIT: Duration = Duration::from_secs(3);
+/// The default of [`Overview::stuck_after`].
+const STUCK_AFTER: Duration = Duration::from_secs(180);
 
 /// A choice of queues to count.
 #[derive(Debug, Clone)]
@@ -54,6 +65,7 @@ pub struct Overview {
     pub(super) broker: Broker,
     names: Vec<String>,
     options: SourceOptions,
+    stuck_after: Duration,
 }
 
 /// The state of one queue, as one group sees it.
@@ -68,7 +80,11 @@ pub struct QueueStatus {
     pub dead_letter_queue: Option<String>,
     /// The numbers, or the reason why they are unknown.
     pub counts: Result<Counts>,
-    /// The reason why the backlog does not move. A [`Watch`] also notices consumers that hang.
+    /// The conclusion from the numbers. Most verdicts need a [`Watch`].
+    pub verdict: Verdict,
+    /// The messages in and out per second. Only a [`Watch`] knows them, and only if the broker has counters.
+    pub flow: Option<Flow>,
+    /// The reason, if the verdict is [`Stuck`](Verdict::Stuck).
     pub stuck: Option<StuckReason>,
     /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
     pub trend: Option<Trend>,
@@ -77,42 +93,14 @@ pub struct QueueStatus {
     /// The five keys of such a queue that have the most unfinished messages, with their numbers, the largest first.
     pub busiest_keys: Vec<(String, u64)>,
     remark: Option<Remark>,
+    signs: Signs,
 }
 
-/// An [`Overview`] that remembers its counts, and so knows the [trend](QueueStatus::trend) of each queue.
+/// An [`Overview`] that remembers its counts, and so knows the [flow](QueueStatus::flow) and the [trend](QueueStatus::trend) of each queue.
 #[derive(Debug)]
 pub struct Watch {
     overview: Overview,
     histories: Histories,
-}
-
-/// The numbers of a queue. Each is `None` if the broker does not report it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Counts {
-    /// Messages that wait for a consumer, or for their key.
-    pub ready: u64,
-    /// Messages that wait for a retry, or were published with a delay.
-    pub delayed: Option<u64>,
-    /// Messages that were fetched and not settled.
-    pub in_flight: Option<u64>,
-    /// Messages in the dead-letter queue. `None` if there is no such queue, or no permission to count it.
-    pub dead_letters: Option<u64>,
-    /// The time for which the oldest ready message has waited for a consumer.
-    pub oldest: Option<Duration>,
-    /// The age of the oldest message that is ready or in flight, since its publish or the end of its delay.
-    pub oldest_unfinished: Option<Duration>,
-    /// True if anything consumes the queue. On most brokers, this is unknown while the queue is empty.
-    pub has_consumers: Option<bool>,
-}
-
-impl Counts {
-    /// Returns the number of messages that need a consumer now: those that are ready or in flight.
-    ///
-    /// It includes retries that are due, and the messages of crashed consumers. So no message is stranded while it is 0.
-    pub fn backlog(&self) -> u64 {
-        self.ready.saturating_add(self.in_flight.unwrap_or(0))
-    }
 }
 
 impl QueueStatus {
@@ -121,8 +109,9 @@ impl QueueStatus {
         self.remark.as_ref().map(Remark::to_string)
     }
 
-    fn is_dead_letter_queue(&self) -> bool {
-        self.dead_letter_queue.as_ref() == Some(&self.queue) || origin_of(&self.queue).is_some()
+    /// Returns true if the broker has counters for this queue, from which a [`Watch`] measures its [flow](Self::flow).
+    pub fn has_counters(&self) -> bool {
+        self.signs.totals.is_some()
     }
 }
 
@@ -142,25 +131,15 @@ impl Watch {
     }
 }
 
-/// A queue that is about to be counted.
-struct Entry {
-    queue: ListedQueue,
-    options: SourceOptions,
-    letters: DeadLetters,
-    location: Result<Location>,
-}
-
-/// The result of counting a queue.
-struct Counted {
-    counts: Counts,
-    remark: Option<Remark>,
-    keys: Option<KeyCounts>,
-}
-
 impl Overview {
     /// Chooses all queues that the broker [lists](Broker::list_queues). A dead-letter queue is counted with its queue.
     pub fn new(broker: &Broker) -> Self {
-        Self { broker: broker.clone(), names: Vec::new(), options: SourceOptions::default() }
+        Self {
+            broker: broker.clone(),
+            names: Vec::new(),
+            options: SourceOptions::default(),
+            stuck_after: STUCK_AFTER,
+        }
     }
 
     /// Chooses only these queues, which needs no permission to list them. An empty list chooses all.
@@ -179,6 +158,13 @@ impl Overview {
     pub fn options(mut self, options: SourceOptions) -> Self {
         self.options = options;
         self
+    }
+
+    /// Sets the time without an ack after which a queue with a backlog is [stuck](StuckReason::NoProgress). Default: 3 minutes.
+    ///
+    /// A broker cannot tell a long job from a handler that hangs, so set it above your longest job.
+    pub fn stuck_after(self, time: Duration) -> Self {
+        Self { stuck_after: time, ..self }
     }
 
     /// Returns a watch of these queues, for repeated counts.
@@ -209,23 +195,17 @@ impl Overview {
             let counts = Vec::from_iter(entries.into_iter().map(|entry| self.status(entry, &listed)));
             let mut statuses: Vec<_> = stream::iter(counts).buffered(MAX_CONCURRENT).try_collect().await?;
             // A listed queue can be deleted before it is counted.
-            statuses
-                .retain(|status| !self.names.is_empty() || !has_kind(&status.counts, ErrorKind::NotFound));
+            statuses.retain(|status| {
+                !self.names.is_empty()
+                    || !status.counts.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+            });
             Ok(statuses)
         })
     }
 
     /// Named queues need the list only for the further numbers of a management API.
     async fn list(&self) -> Result<Vec<ListedQueue>> {
-        match (self.names.is_empty(), self.broker.has_catalog()) {
-            (true, _) => self.broker.list_queues().await,
-            (false, false) => Ok(Vec::new()),
-            (false, true) => self.broker.list_queues().await.or_else(|error| {
-                let error = Chain(&error);
-                tracing::warn!(target: "windlass::overview", error = %Escaped(&error), "delayed messages and those in flight are unknown");
-                Ok(Vec::new())
-            }),
-        }
+        if self.names.is_empty() { self.broker.list_queues().await } else { Ok(self.broker.catalog().await) }
     }
 
     /// Returns the dead letters of a queue of this overview.
@@ -263,21 +243,11 @@ impl Overview {
             self.dead_letters(&queue.name, queue.group.as_deref()),
         );
         let location = unless_disconnected(letters.find().await)?;
-        Ok(Entry { queue, options, letters, location })
+        Ok(Entry { queue, options, letters, location, is_named: !self.names.is_empty() })
     }
 
     async fn status(&self, entry: Entry, listed: &HashMap<&str, &ListedQueue>) -> Result<QueueStatus> {
-        let counted = match (&entry.location, entry.queue.stats) {
-            (Ok(location), Some(stats)) => {
-                let dead = listed.get(&*location.queue).copied();
-                self.count_reported(&entry, stats, dead).await.map(|counts| Counted {
-                    counts,
-                    remark: None,
-                    keys: None,
-                })
-            }
-            _ => self.count(&entry).await,
-        };
+        let counted = unless_disconnected(Box::pin(entry.count(&self.broker, listed)).await)?;
         // A list of all topics has many that the group does not read.
         let is_useful = |remark: &Remark| !self.names.is_empty() || !matches!(remark, Remark::NewGroup(_));
         let remark = counted.as_ref().ok().and_then(|counted| counted.remark.clone()).filter(is_useful);
@@ -288,84 +258,19 @@ impl Overview {
             dead_letter_queue: entry.location.ok().map(|location| location.queue),
             max_per_key: keys.map(|keys| keys.max_per_key as usize),
             busiest_keys: keys.map(|keys| keys.busiest.clone()).unwrap_or_default(),
-            counts: unless_disconnected(counted.map(|counted| counted.counts))?,
+            signs: Signs {
+                stuck_after: self.stuck_after,
+                ..counted.as_ref().map(|counted| counted.signs).unwrap_or_default()
+            },
+            counts: counted.map(|counted| counted.counts),
+            verdict: Verdict::Unknown,
+            flow: None,
             stuck: None,
             trend: None,
             remark,
         };
-        status.stuck =
-            status.counts.as_ref().ok().filter(|_| !status.is_dead_letter_queue()).and_then(StuckReason::of);
+        Tracker::default().judge(&mut status, self.broker.clock().now());
         Ok(status)
-    }
-
-    async fn count(&self, Entry { queue, options, letters, location }: &Entry) -> Result<Counted> {
-        let Survey { stats, presence, oldest_other, remark, keys } =
-            self.broker.survey(&queue.name, options).await?;
-        let QueueStats { ready, delayed, in_flight } = stats;
-        let dead_letters = match async { letters.count_in(location.as_ref().map_err(Error::clone)?).await }
-            .await
-        {
-            Err(error) if error.kind() == ErrorKind::NotFound || error.is_for_missing_permission() => None,
-            count => Some(count?),
-        };
-        let oldest = match ready {
-            0 => Ok(None),
-            _ => self.broker.backend("stats")?.age_of_oldest(&queue.name, options).await,
-        };
-        // The age can need a permission that the counts do not.
-        let oldest = unless_disconnected(oldest)?.unwrap_or_else(|error| {
-            tracing::debug!(target: "windlass::overview", error = %Escaped(Chain(&error)), "the age of the oldest message is unknown");
-            None
-        });
-        let oldest_unfinished = oldest.max(oldest_other);
-        let has_consumers = match presence {
-            Presence::Present => Some(true),
-            Presence::Absent => Some(false),
-            Presence::Silent => (oldest_unfinished >= Some(PICKUP_LIMIT)).then_some(false),
-            Presence::Unknown => None,
-        };
-        // A message can wait for its key however many consumers there are, so its age is no sign of them.
-        let oldest_unfinished = oldest_unfinished.max(keys.as_ref().and_then(|keys| keys.oldest));
-        let counts =
-            Counts { ready, delayed, in_flight, dead_letters, oldest, oldest_unfinished, has_consumers };
-        Ok(Counted { counts, remark, keys })
-    }
-
-    /// Combines the numbers of a management API with those of the connection, which are fresher.
-    ///
-    /// Does not touch a queue without a dead-letter queue. It may be that of another program, and counting renews its
-    /// expiry.
-    async fn count_reported(
-        &self,
-        entry: &Entry,
-        stats: QueueStats,
-        dead: Option<&ListedQueue>,
-    ) -> Result<Counts> {
-        let QueueStats { ready, delayed, in_flight } = stats;
-        let dead_letters = dead.and_then(|dead| dead.stats).map(|stats| stats.ready);
-        let ListedQueue { oldest, has_consumers, .. } = entry.queue;
-        let reported = Counts {
-            ready,
-            delayed,
-            in_flight,
-            dead_letters,
-            oldest,
-            oldest_unfinished: oldest,
-            has_consumers,
-        };
-        if dead.is_none() {
-            return Ok(reported);
-        }
-        match self.count(entry).await {
-            Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed) => {
-                Ok(reported)
-            }
-            fresh => {
-                fresh.map(|Counted { counts: Counts { ready, dead_letters, has_consumers, .. }, .. }| {
-                    Counts { ready, dead_letters, has_consumers, ..reported }
-                })
-            }
-        }
     }
 }
 
@@ -376,13 +281,4 @@ fn remove_dead_letter_queues(entries: &mut Vec<Entry>) {
     };
     let names: HashSet<_> = entries.iter().filter_map(of_other).collect();
     entries.retain(|entry| !names.contains(&entry.queue.name));
-}
-
-fn has_kind<T>(result: &Result<T>, kind: ErrorKind) -> bool {
-    result.as_ref().is_err_and(|error| error.kind() == kind)
-}
-
-/// Separates a lost connection from the errors of one queue, because each further queue would wait for it, too.
-fn unless_disconnected<T>(result: Result<T>) -> Result<Result<T>> {
-    if has_kind(&result, ErrorKind::Disconnected) { result.map(Ok) } else { Ok(result) }
 }

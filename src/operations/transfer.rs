@@ -25,6 +25,7 @@
 
 use std::fmt;
 use std::future::pending;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -50,6 +51,9 @@ const QUIET: Duration = Duration::from_secs(2);
 
 /// The time to wait for messages that others hold, beyond their lease. A killed transfer returns them by then.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// If the count lags, a transfer goes beyond it until this many messages in a row are newer than its start.
+const NEW_IN_A_ROW: u32 = 10;
 
 /// A move of the messages of one queue to another.
 #[derive(Clone)]
@@ -174,14 +178,18 @@ impl Transfer {
     fn run_boxed(&self) -> Precompiled<'_, Result<Progress>> {
         Box::pin(async move {
             let mut progress = Progress { left: self.count().await?, ..Progress::default() };
-            if progress.left > 0 {
+            let lags = self.has_lagging_count().await?;
+            if progress.left > 0 || lags {
                 self.from.warn_of(self.caveats(), &self.queue);
                 let limits = self.to.find_limits(&self.destination, &SourceOptions::default()).await;
                 self.to.warn_of(limits, &self.destination);
                 self.warn_about_order().await;
             }
-            while let wanted @ 1.. = progress.left.min(self.limit - progress.moved) {
-                progress.total = progress.moved + wanted;
+            while progress.moved < self.limit && (progress.left > 0 || lags) {
+                let allowed = self.limit - progress.moved;
+                let counted = progress.left.min(allowed);
+                let wanted = counted..=if lags { allowed } else { counted };
+                progress.total = progress.moved + counted;
                 progress.refused.clear();
                 (self.on_progress)(&progress);
                 let has_received_all = self.run_round(wanted, &mut progress).await?;
@@ -191,6 +199,10 @@ impl Transfer {
                 if !has_received_all || !is_shrinking || progress.moved + refused >= self.limit {
                     break;
                 }
+            }
+            if let Some(report) = self.from.report(&self.queue).await? {
+                progress.left += report.wait_queues.iter().map(|queue| queue.messages).sum::<u64>();
+                progress.left += report.stats.and_then(|stats| stats.delayed).unwrap_or(0);
             }
             progress.ended_early = progress.left > 0 && progress.moved < self.limit;
             Ok(progress)
@@ -208,13 +220,18 @@ impl Transfer {
         self.to.warn_of(vec![caveat.to_owned()], &self.destination);
     }
 
+    async fn has_lagging_count(&self) -> Result<bool> {
+        Ok(self.from.live_facts().has_partial_stats
+            && !self.from.survey(&self.queue, &self.options).await?.ready().is_exact())
+    }
+
     async fn count(&self) -> Result<u64> {
         let stats = self.from.stats_with(&self.queue, &self.options).await?;
         Ok(stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0))
     }
 
-    /// Moves up to `wanted` messages with a new source. Returns false if fewer have arrived.
-    async fn run_round(&self, wanted: u64, progress: &mut Progress) -> Result<bool> {
+    /// Moves the counted messages with a new source, or more within `wanted`. Returns true if it has reached the end of that.
+    async fn run_round(&self, wanted: RangeInclusive<u64>, progress: &mut Progress) -> Result<bool> {
         let source = self.from.source_with(&self.queue, &self.options).await?;
         source.set_prefetch(Prefetch::default().with_ordered(true));
         let round = Round { source, refused: AtomicU64::new(0), halt: CancellationToken::new() };
@@ -233,13 +250,25 @@ impl Transfer {
     }
 
     /// Cancel safe, because closing the source requeues the messages that were not passed on.
-    async fn receive(&self, round: &Round, wanted: u64, mut sender: mpsc::Sender<Delivery>) -> Result<bool> {
+    async fn receive(
+        &self,
+        round: &Round,
+        wanted: RangeInclusive<u64>,
+        mut sender: mpsc::Sender<Delivery>,
+    ) -> Result<bool> {
         let clock = &*self.from.clock();
         let mut pacer = Pacer::new(self.rate, clock.now());
-        for _ in 0..wanted {
+        let start = clock.wall();
+        let mut new_in_a_row = 0;
+        for received in 0..*wanted.end() {
+            if received >= *wanted.start() && new_in_a_row >= NEW_IN_A_ROW {
+                return Ok(false);
+            }
             pacer.ready(clock).await;
             let Some(delivery) = self.next(round).await? else { return Ok(false) };
             pacer.count(clock.now());
+            let is_new = delivery.message.ready_at().is_none_or(|time| time > start);
+            new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
             sender.feed(delivery).await.map_err(|_| Error::new(ErrorKind::Closed, "move"))?;
         }
         Ok(true)
@@ -305,6 +334,7 @@ impl Transfer {
             if result.is_err() || held.len() >= MAX_UNSETTLED {
                 round.halt.cancel();
             }
+            progress.total = progress.total.max(progress.moved);
             (self.on_progress)(progress);
         }
         result

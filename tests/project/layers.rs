@@ -24,6 +24,7 @@ const LAYERS: [&[&str]; 7] = [
         "exclusive",
         "fuzzing",
         "memo",
+        "progress",
         "publishing",
         "rabbitmq_rules",
         "redis_client",

@@ -105,20 +105,8 @@ pub(crate) enum Command {
     Create(Create),
     /// Convert a queue with its backlog to a keyed queue, or back. Services can keep running
     Convert(Convert),
-    /// Show the number of messages in queues, the age of the oldest, and if anything consumes them
-    Status {
-        /// The queues [default: all]
-        #[arg(value_name = "QUEUE")]
-        queues: Vec<String>,
-
-        /// Count again until Ctrl-C, and show if each backlog grows or shrinks. With `--json`, print one line for each count
-        #[arg(long, short)]
-        watch: bool,
-
-        /// The pause between two counts, such as 10s
-        #[arg(long, value_name = "TIME", default_value = "2s", requires = "watch", value_parser = humantime::parse_duration)]
-        interval: Duration,
-    },
+    /// Show the number of messages in queues, their rates, and if they move
+    Status(Status),
     /// Work with the ready and the delayed messages of a queue
     #[command(subcommand)]
     Messages(Messages),
@@ -238,10 +226,35 @@ pub(crate) struct Move {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Serve {
+pub(crate) struct Watched {
     /// The queues [default: all]
     #[arg(value_name = "QUEUE")]
     pub(crate) queues: Vec<String>,
+
+    /// The time without an ack after which a queue is stuck. Set it above your longest job [default: 3m]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) stuck_after: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    pub(crate) watched: Watched,
+
+    /// Count again until Ctrl-C, which also finds handlers that hang or fail. With `--json`, print one line for each count
+    #[arg(long, short)]
+    pub(crate) watch: bool,
+
+    /// The pause between two counts. Rates need at least 2s. Without `--watch`, 0s counts only once [default: 2s, and 0s
+    /// for `--json` without `--watch`]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) interval: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Serve {
+    #[command(flatten)]
+    pub(crate) watched: Watched,
 
     /// The address of the dashboard. Any other than loopback needs a token in WINDLASS_DASHBOARD_TOKEN
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8470")]
@@ -250,9 +263,8 @@ pub(crate) struct Serve {
 
 #[derive(Debug, Args)]
 pub(crate) struct Metrics {
-    /// The queues [default: all]
-    #[arg(value_name = "QUEUE")]
-    pub(crate) queues: Vec<String>,
+    #[command(flatten)]
+    pub(crate) watched: Watched,
 
     /// The address of `/metrics`, which has the names and the counts of the queues, and needs no login
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9470")]
@@ -303,7 +315,7 @@ impl Command {
             | Self::Delete(WholeQueue { consent, .. }) => !consent.dry_run,
             Self::Dlq(Dlq::Summary(_) | Dlq::List(_) | Dlq::Peek { .. } | Dlq::Export(_))
             | Self::Messages(Messages::List(_) | Messages::Peek { .. })
-            | Self::Status { .. }
+            | Self::Status(_)
             | Self::Dashboard(_)
             | Self::Metrics(_)
             | Self::Completions { .. } => false,
@@ -379,7 +391,7 @@ impl Cli {
                 format!("queue \"{queue}\" is its own destination; name another queue, or pass `--to-url`");
             return Err(Error::new(ErrorKind::Invalid, "move").with_message(text));
         }
-        Ok(other)
+        Ok(other.filter(|other| *other != own))
     }
 }
 

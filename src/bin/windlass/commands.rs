@@ -3,29 +3,26 @@
 use std::slice;
 
 use windlass::overview::Overview;
+use windlass::source::SourceOptions;
 use windlass::{Broker, Result};
 
-use super::args::{Cli, Command, variable};
+use super::args::{Cli, Command, Watched, variable};
 use super::terminal::{Output, note};
 use super::{letters, live, messages, queues, servers, status};
 
 /// Runs a command. `other` is the broker to which messages move, if it is another one.
 pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> Result<Output> {
     let options = &cli.source_options();
-    let overview = |queues| Overview::new(broker).queues(queues).options(options.clone());
     let (result, names) = match &cli.command {
         Command::Create(command) => (queues::create(broker, command).await, &[][..]),
         Command::Convert(command) => {
             (queues::convert(broker, command).await, slice::from_ref(&command.queue))
         }
         Command::Migrate { lock_wait } => (queues::migrate(broker, *lock_wait).await, &[][..]),
-        Command::Status { queues, watch: true, interval } => (
-            Box::pin(status::watch(overview(queues), !queues.is_empty(), *interval, cli.json)).await,
-            &queues[..],
+        Command::Status(command) => (
+            Box::pin(status::run(overview(broker, options, &command.watched), command, cli.json)).await,
+            &command.watched.queues[..],
         ),
-        Command::Status { queues, .. } => {
-            (status::once(&overview(queues), !queues.is_empty()).await, &queues[..])
-        }
         Command::Messages(command) => (
             Box::pin(live::run(broker, options, &cli.registry, command)).await,
             slice::from_ref(&command.selection().queue),
@@ -59,8 +56,14 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             slice::from_ref(&command.queue),
         ),
         Command::Dashboard(command) => (
-            servers::dashboard(overview(&command.queues), command, &cli.registry, cli.is_read_only()).await,
-            &command.queues[..],
+            servers::dashboard(
+                overview(broker, options, &command.watched),
+                command,
+                &cli.registry,
+                cli.is_read_only(),
+            )
+            .await,
+            &command.watched.queues[..],
         ),
         Command::Metrics(command) => {
             if broker.system() == "rabbitmq"
@@ -71,7 +74,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
                     "without `--admin-url`, the backlog lacks the messages in flight, so a scaler can stop busy consumers",
                 );
             }
-            (servers::metrics(overview(&command.queues), command).await, &[][..])
+            (servers::metrics(overview(broker, options, &command.watched), command).await, &[][..])
         }
         // It needs no broker, so `main` has run it.
         Command::Completions { .. } => (Ok(Output::default()), &[][..]),
@@ -80,4 +83,9 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
         Err(error) if !names.is_empty() => Err(queues::suggest(broker, names, error).await),
         result => result,
     }
+}
+
+fn overview(broker: &Broker, options: &SourceOptions, watched: &Watched) -> Overview {
+    let overview = Overview::new(broker).queues(&watched.queues).options(options.clone());
+    watched.stuck_after.into_iter().fold(overview, Overview::stuck_after)
 }

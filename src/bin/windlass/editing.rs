@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use windlass::codec::{Codec, Decompress, Raw};
@@ -97,7 +98,21 @@ fn read(file: &Path) -> Result<Vec<u8>> {
             .with_context("file", file.display().to_string())
             .with_source(error)
     };
-    fs::read(file).map_err(failed)
+    let body = fs::read(file).map_err(failed)?;
+    if matches!(body[..], [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, _, ..]) {
+        return Err(
+            invalid("the file is UTF-16; save it as UTF-8").with_context("file", file.display().to_string())
+        );
+    }
+    // Some editors start a file with a byte order mark, which no JSON parser accepts.
+    match str::from_utf8(&body) {
+        Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
+        Err(_) if serde_json::from_slice::<IgnoredAny>(&body).is_ok() => {
+            Err(invalid("the file is JSON, but not UTF-8; save it as UTF-8")
+                .with_context("file", file.display().to_string()))
+        }
+        Err(_) => Ok(body),
+    }
 }
 
 /// A body that the user has written in an editor. Its file stays until the body is sent, so that no work is lost.

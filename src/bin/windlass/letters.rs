@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use windlass::broker::Copying;
 use windlass::dead_letters::{DeadLetters, Plan, Summary};
+use windlass::overview::Count;
 use windlass::source::SourceOptions;
 use windlass::{Broker, Error, ErrorKind, Result, json_lines};
 
@@ -15,7 +16,7 @@ use super::args::letters::{Dlq, Selection};
 use super::args::live::filtered;
 use super::args::registry::Registry;
 use super::bodies::Shown;
-use super::terminal::{Exit, Output, Progress, agrees, stop_signal, warn_of};
+use super::terminal::{Exit, Output, Progress, agrees, amount, stop_signal, warn_of};
 use super::{editing, views};
 
 pub(crate) async fn run(
@@ -120,6 +121,7 @@ async fn show(
     messages.truncate(limit);
     let messages = Shown::all(messages, viewer.as_ref()).await;
     let text = match (&messages[..], summary.total) {
+        ([], _) if summary.ended_early && summary.seen() == 0 => "no dead letter could be read".to_owned(),
         ([], 0) => "no dead letters".to_owned(),
         ([], _) if more.is_none() => format!("no match among {} dead letters", summary.seen()),
         (messages, _) => view(messages),
@@ -137,7 +139,7 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
     let summary = letters.scan(write).await?;
     match written.and_then(|()| output.flush()) {
         Ok(()) => {
-            let note = format!("{} of {} dead letters exported", summary.done, summary.total);
+            let note = format!("{} exported", views::share(&summary));
             Ok(with_unread(Output::default().with_notes([note]), &summary))
         }
         // A program such as `head` has read enough.
@@ -151,7 +153,7 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
 }
 
 fn unread(summary: &Summary) -> Option<String> {
-    let count = summary.total - summary.seen();
+    let count = amount(summary.unseen());
     summary.ended_early.then(|| {
         format!("{count} dead letters were not read; the command was stopped, or another consumer has them")
     })
@@ -161,7 +163,8 @@ fn with_unread(output: Output, summary: &Summary) -> Output {
     output.with_notes(unread(summary)).exit_if(summary.ended_early, Exit::Incomplete)
 }
 
-fn question(queue: &str, Summary { total, done, ended_early, .. }: &Summary) -> String {
+fn question(queue: &str, summary @ Summary { done, ended_early, .. }: &Summary) -> String {
+    let total = amount(summary.total());
     let doubt = if *ended_early { ", and not all could be read" } else { "" };
     format!("{queue} has {total} dead letters{doubt}. Delete the {done} that match?")
 }
@@ -173,12 +176,14 @@ fn preview(plan: &Plan, done: &str) -> Output {
     let mut json = to_json(summary, done);
     (json["dry_run"], json["groups"]) =
         (true.into(), breakdown.groups.iter().map(views::group_to_json).collect());
-    let output = Output::new(groups + &describe(summary, &format!("would be {done}")), json);
+    let output = Output::new(groups + &describe(summary, &format!("would be {done}")), json)
+        .with_accuracy(summary.total());
     with_unread(output.with_notes(left_behind(summary)), summary)
 }
 
 fn report(summary: &Summary, done: &str) -> Output {
     Output::new(describe(summary, done), to_json(summary, done))
+        .with_accuracy(summary.total())
         .with_notes(left_behind(summary))
         .exit_if(summary.ended_early, Exit::Incomplete)
 }
@@ -194,15 +199,19 @@ fn to_json(summary: &Summary, done: &str) -> Value {
 }
 
 fn describe(summary: &Summary, done: &str) -> String {
-    let mut text = format!("{} of {} dead letters {done}", summary.done, summary.total);
+    let mut text = format!("{} {done}", views::share(summary));
     for (count, reason) in [
         (summary.kept, "kept, because they do not match"),
         (summary.foreign, "kept, because they have no readable reason or come from another queue"),
-        (summary.total.saturating_sub(summary.seen()), "not reached"),
     ] {
         if count > 0 {
             text += &format!("\n{count} {reason}");
         }
+    }
+    match summary.unseen() {
+        Count::Unknown => text += "\nothers not reached, because another consumer holds them",
+        unseen if unseen.value() > Some(0) => text += &format!("\n{} not reached", amount(unseen)),
+        _ => {}
     }
     text
 }

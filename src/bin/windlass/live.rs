@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use serde_json::{Value, json};
 use windlass::clock::{Clock, SystemClock};
 use windlass::live::{Plan, WaitingMessage, WaitingMessages};
+use windlass::overview::Count;
 use windlass::source::SourceOptions;
 use windlass::{Broker, Result};
 
@@ -12,9 +13,7 @@ use super::args::live::{Messages, Selection, filtered};
 use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
-use super::terminal::{
-    Exit, Output, Progress, age, agrees, cell, note, printable, several, stop_signal, table,
-};
+use super::terminal::{self, Exit, Output, Progress, age, agrees, cell, note, printable, stop_signal, table};
 use super::views;
 
 /// The texts of a repair.
@@ -35,11 +34,15 @@ pub(crate) async fn run(
     let messages = match (selection.ready, selection.delayed) {
         (true, _) => messages.ready(),
         (_, true) => messages.delayed(),
+        _ if selection.in_flight => messages.in_flight(),
         _ => messages,
     };
     let limited = || messages.clone().limit(filter.limit.unwrap_or(usize::MAX));
     match *command {
-        Messages::List(_) => show(messages, registry, filter.limit.unwrap_or(20), list).await,
+        Messages::List(_) => {
+            let view = if selection.in_flight { list_in_flight } else { list };
+            show(messages, selection, registry, 20, view).await
+        }
         Messages::Peek { full, .. } => {
             let peek = |all: &[WaitingMessage], shown: &[Shown]| {
                 let facts = all.iter().map(|waiting| {
@@ -51,7 +54,7 @@ pub(crate) async fn run(
                 });
                 views::peek(shown.iter().zip(facts), full)
             };
-            show(messages, registry, filter.limit.unwrap_or(1), peek).await
+            show(messages, selection, registry, 1, peek).await
         }
         Messages::RunNow { consent, .. } => {
             let words = Words {
@@ -89,10 +92,9 @@ pub(crate) async fn delete(
 ) -> Result<Output> {
     let repair = Plan::delete_queue(broker, queue, options).await?;
     repair.caveats().iter().for_each(|caveat| note(caveat));
-    let (messages, json) = (
-        several(repair.count(), "message"),
-        json!({ "deleted": repair.count(), "dry_run": consent.dry_run }),
-    );
+    let total = repair.total();
+    let messages = terminal::messages(total);
+    let json = json!({ "deleted": repair.count(), "dry_run": consent.dry_run });
     if !consent.dry_run {
         if !consent.yes && !agrees(format!("Delete the queue {queue} with {messages}?"), &stop_signal()).await
         {
@@ -102,7 +104,8 @@ pub(crate) async fn delete(
     }
     let verb = if consent.dry_run { "would be deleted" } else { "deleted" };
     let kept = if queue.ends_with(".dlq") { "" } else { "; its dead-letter queue stays" };
-    Ok(Output::new(format!("queue {} {verb} with {messages}{kept}", printable(queue)), json))
+    Ok(Output::new(format!("queue {} {verb} with {messages}{kept}", printable(queue)), json)
+        .with_accuracy(total))
 }
 
 async fn carry_out(
@@ -112,47 +115,82 @@ async fn carry_out(
     Words { question, done }: &Words,
 ) -> Result<Output> {
     repair.caveats().iter().for_each(|caveat| note(caveat));
-    let (count, stop) = (repair.count(), stop_signal());
+    let count = repair.count();
+    let total = repair.total();
+    let stop = stop_signal();
     let json = |changed: u64| json!({ "found": count, done.replace(' ', "_"): changed, "dry_run": dry_run });
     if dry_run {
-        return Ok(Output::new(format!("{} would be {done}", several(count, "message")), json(count)));
+        return Ok(Output::new(format!("{} would be {done}", terminal::messages(total)), json(count))
+            .with_accuracy(total));
     }
-    if count > 0 && !yes && !agrees(question(queue, &several(count, "message")), &stop).await {
+    let is_needed = total != Count::Exact(0);
+    if is_needed && !yes && !agrees(question(queue, &terminal::messages(total)), &stop).await {
         return Ok(Output::unconfirmed(done));
     }
     let bar = Progress::new();
     let repair = repair.until(stop.cancelled_owned()).on_progress(move |changed| bar.set(changed, count));
     // Without a question, nothing may change. A broker that empties a queue at once would take messages that it has not counted.
-    let changed = if count == 0 { 0 } else { repair.run().await? };
-    let mut text = format!("{} {done}", several(changed, "message"));
+    let changed = if is_needed { repair.run().await? } else { 0 };
+    let mut text = format!(
+        "{} {done}",
+        terminal::messages(if total.is_exact() { Count::Exact(changed) } else { total })
+    );
     if changed < count {
         text += &format!(
             "\n{} not reached; the command was stopped, or they have left their place",
             count - changed
         );
     }
-    Ok(Output::new(text, json(changed)).exit_if(changed < count, Exit::Incomplete))
+    Ok(Output::new(text, json(changed)).with_accuracy(total).exit_if(changed < count, Exit::Incomplete))
 }
 
 /// Shows the first matches. Looks for one more, to know if these are all.
 async fn show(
     messages: WaitingMessages,
+    selection: &Selection,
     registry: &Registry,
-    limit: usize,
+    default_limit: usize,
     view: impl Fn(&[WaitingMessage], &[Shown]) -> String,
 ) -> Result<Output> {
     let viewer = registry.viewer()?;
-    let mut all = messages.limit(limit.saturating_add(1)).list().await?;
+    let limit = selection.filter.limit.unwrap_or(default_limit);
+    let mut all = messages.clone().limit(limit.saturating_add(1)).list().await?;
+    let caveat = messages.caveat().await?;
     let more = all.get(limit).map(|next| {
-        let delayed = if next.is_delayed { "" } else { ", or pass `--delayed` for the delayed ones" };
+        let delayed = if next.is_delayed || selection.in_flight {
+            ""
+        } else {
+            ", or pass `--delayed` for the delayed ones"
+        };
         format!("showing only the first {limit}; raise `--limit` to see more{delayed}")
     });
     all.truncate(limit);
     let shown =
         Shown::all(all.iter().map(|waiting| waiting.message.clone()).collect(), viewer.as_ref()).await;
-    let text =
-        if all.is_empty() && more.is_none() { "no waiting messages".into() } else { view(&all, &shown) };
-    Ok(Output::new(text, Value::from_iter(all.iter().zip(&shown).map(to_json))).with_notes(more))
+    let text = match &caveat {
+        _ if !all.is_empty() || more.is_some() => view(&all, &shown),
+        Some(_) => "retries may be waiting; `--in-flight` lists them".into(),
+        None if selection.in_flight => "no messages in flight".into(),
+        None => "no waiting messages".into(),
+    };
+    let json = all.iter().zip(&shown).map(|(waiting, shown)| to_json(waiting, shown, selection.in_flight));
+    Ok(Output::new(text, Value::from_iter(json)).with_notes(more).with_notes(caveat))
+}
+
+fn list_in_flight(all: &[WaitingMessage], shown: &[Shown]) -> String {
+    let rows = all.iter().zip(shown).map(|(waiting @ WaitingMessage { message, .. }, shown)| {
+        let held = match (waiting.fetched_at, waiting.due_at) {
+            (Some(time), _) => age_of(time),
+            (None, Some(time)) => format!("at most {}", age_of(time)),
+            (None, None) => "?".into(),
+        };
+        [views::id(message), held, preview(shown)]
+    });
+    table(["id", "in flight for", "body"], rows)
+}
+
+fn age_of(time: SystemTime) -> String {
+    age(SystemClock.wall().duration_since(time).unwrap_or_default())
 }
 
 fn list(all: &[WaitingMessage], shown: &[Shown]) -> String {
@@ -184,11 +222,20 @@ fn due(WaitingMessage { due_at, .. }: &WaitingMessage) -> String {
     }
 }
 
-fn to_json((waiting, shown): (&WaitingMessage, &Shown)) -> Value {
-    let since_epoch = waiting.due_at.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+fn time_to_json(time: Option<SystemTime>) -> Value {
+    let since_epoch = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    since_epoch.map(|time| views::time(time.as_secs())).into()
+}
+
+fn to_json(waiting: &WaitingMessage, shown: &Shown, is_in_flight: bool) -> Value {
     let mut json = views::content_to_json(shown);
-    json["state"] = if waiting.is_delayed { "delayed" } else { "ready" }.into();
-    json["due_at"] = since_epoch.map(|time| views::time(time.as_secs())).into();
+    if is_in_flight {
+        json["state"] = "in_flight".into();
+        json["fetched_at"] = time_to_json(waiting.fetched_at);
+    } else {
+        json["state"] = if waiting.is_delayed { "delayed" } else { "ready" }.into();
+    }
+    json["due_at"] = time_to_json(waiting.due_at);
     json["attempt"] = waiting.message.attempt().into();
     json["error"] = waiting.last_error.clone().into();
     json

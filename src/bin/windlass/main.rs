@@ -29,7 +29,11 @@ use self::terminal::{Exit, Output, note};
 
 #[tokio::main]
 async fn main() {
-    let warnings = tracing_subscriber::fmt::layer().without_time().with_target(false).with_writer(io::stderr);
+    let warnings = tracing_subscriber::fmt::layer()
+        .without_time()
+        .with_target(false)
+        .with_ansi(false)
+        .with_writer(io::stderr);
     tracing_subscriber::registry()
         .with(warnings)
         .with(

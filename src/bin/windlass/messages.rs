@@ -10,12 +10,13 @@ use tokio::io::{AsyncRead, AsyncSeekExt, BufReader};
 use tokio::sync::watch;
 use windlass::error::Chain;
 use windlass::json_lines::{Import, Imported};
+use windlass::overview::{Count, Counts, Overview};
 use windlass::source::SourceOptions;
 use windlass::transfer::Transfer;
 use windlass::{Broker, Error, ErrorKind, Message, QueueConsumer, Result, outbox};
 
 use super::args::{Move, Publish, Relay};
-use super::terminal::{Exit, Output, Progress, note, printable, several, stop_signal, warn_of};
+use super::terminal::{self, Exit, Output, Progress, note, printable, several, stop_signal, warn_of};
 
 const BUFFER: usize = 256 << 10;
 
@@ -134,12 +135,8 @@ pub(crate) async fn transfer(
     let mut transfer = Transfer::new(from, queue, to, destination).options(options.clone());
     if *dry_run {
         warn_of(&transfer.caveats(), queue);
-        let (stats, _) =
-            tokio::try_join!(from.stats_with(queue, options), check_destination(to, destination))?;
-        let waiting = stats.ready + stats.in_flight.unwrap_or(0);
-        let moved = limit.map_or(waiting, |limit| waiting.min(limit as u64));
-        let json = json!({ "moved": moved, "refused": 0, "left": waiting - moved + stats.delayed.unwrap_or(0), "dry_run": true });
-        return Ok(Output::new(format!("{} would be moved {way}", several(moved, "message")), json));
+        let (counts, ()) = tokio::try_join!(count(from, queue, options), check_destination(to, destination))?;
+        return Ok(preview_move(&counts, *limit, &way));
     }
     let (bar, (moved, last)) = (Progress::new(), watch::channel(0));
     transfer = transfer.until(stop_signal().cancelled_owned()).on_progress(move |progress| {
@@ -189,4 +186,27 @@ async fn check_destination(broker: &Broker, queue: &str) -> Result<()> {
         Err(error) if !matches!(error.kind(), ErrorKind::Refused | ErrorKind::Invalid) => Err(error),
         _ => Ok(()),
     }
+}
+
+async fn count(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Counts> {
+    let mut statuses = Overview::new(broker).queues([queue]).options(options.clone()).read().await?;
+    statuses.pop().ok_or_else(|| Error::new(ErrorKind::NotFound, "move").with_context("queue", queue))?.counts
+}
+
+fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
+    let moved = limit.map_or(counts.backlog(), |limit| counts.backlog().min(limit as u64));
+    // A message in flight moves only if its consumer returns it.
+    let is_exact = counts.ready().is_exact() && moved <= counts.ready;
+    let total = if is_exact { Count::Exact(moved) } else { Count::Approximate(moved) };
+    let left = counts.backlog() - moved + counts.delayed.unwrap_or(0);
+    let delayed = (counts.delayed != Some(0)).then(|| {
+        format!(
+            "{} with a delay would stay, and so would later ones with their keys in a keyed queue",
+            terminal::messages(counts.delayed())
+        )
+    });
+    let json = json!({ "moved": moved, "refused": 0, "left": left, "dry_run": true });
+    Output::new(format!("{} would be moved {way}", terminal::messages(total)), json)
+        .with_accuracy(total)
+        .with_notes(delayed)
 }

@@ -17,7 +17,7 @@ use super::terminal::{Output, note, stop_signal};
 
 pub(crate) async fn dashboard(
     overview: Overview,
-    Serve { queues, listen }: &Serve,
+    Serve { watched, listen }: &Serve,
     registry: &Registry,
     is_read_only: bool,
 ) -> Result<Output> {
@@ -28,7 +28,7 @@ pub(crate) async fn dashboard(
         .check(*listen)
         .map_err(|error| error.with_context("the token is in", "WINDLASS_DASHBOARD_TOKEN"))?;
     // A mistake in the command shows here, and not only in the browser.
-    status::once(&overview, !queues.is_empty()).await?;
+    status::check(overview.read().await, !watched.queues.is_empty())?;
     let (listener, address) = bind(*listen, "serve dashboard").await?;
     note(&format!("the dashboard is at http://{address}/"));
     dashboard.serve(listener, stop_signal().cancelled_owned()).await.map(|()| Output::default())
@@ -36,7 +36,7 @@ pub(crate) async fn dashboard(
 
 pub(crate) async fn metrics(overview: Overview, Metrics { listen, .. }: &Metrics) -> Result<Output> {
     // One missing queue must not take the metrics of the others away, so only a wrong command ends here.
-    match status::once(&overview, false).await {
+    match status::check(overview.read().await, false) {
         Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Unsupported) => {
             return Err(error);
         }

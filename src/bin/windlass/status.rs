@@ -6,21 +6,36 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 use windlass::clock::{Clock, SystemClock};
 use windlass::error::Chain;
-use windlass::overview::{Counts, Overview, QueueStatus, Trend};
+use windlass::overview::{Counts, Overview, QueueStatus, Trend, Verdict};
 use windlass::{Error, ErrorKind, Result};
 
+use super::args::Status;
 use super::terminal::{Exit, Output, age, note, printable, shorten, table};
 use super::views;
 
 /// Moves the cursor of a terminal to the top, and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// With names, or if no queue can be counted, the first error ends the command.
-pub(crate) async fn once(overview: &Overview, has_names: bool) -> Result<Output> {
-    Ok(describe(&check(overview.read().await, has_names)?))
+const INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) async fn run(overview: Overview, command: &Status, as_json: bool) -> Result<Output> {
+    let has_names = !command.watched.queues.is_empty();
+    if command.watch {
+        return watch(overview, has_names, command.interval.unwrap_or(INTERVAL), as_json).await;
+    }
+    // A script may have a short timeout.
+    let interval = command.interval.unwrap_or(if as_json { Duration::ZERO } else { INTERVAL });
+    let mut watch = overview.watch();
+    let mut statuses = check(watch.read().await, has_names)?;
+    if !interval.is_zero() && statuses.iter().any(QueueStatus::has_counters) {
+        SystemClock.sleep(interval).await;
+        statuses = check(watch.read().await, has_names)?;
+    }
+    Ok(describe(&statuses))
 }
 
-fn check(statuses: Result<Vec<QueueStatus>>, has_names: bool) -> Result<Vec<QueueStatus>> {
+/// With names, or if no queue can be counted, the first error ends the command.
+pub(crate) fn check(statuses: Result<Vec<QueueStatus>>, has_names: bool) -> Result<Vec<QueueStatus>> {
     let statuses = statuses.map_err(explain_listing)?;
     let errors: Vec<_> = statuses.iter().filter_map(|status| status.counts.as_ref().err()).collect();
     match errors.first().filter(|_| has_names || errors.len() == statuses.len()) {
@@ -30,12 +45,7 @@ fn check(statuses: Result<Vec<QueueStatus>>, has_names: bool) -> Result<Vec<Queu
 }
 
 /// Counts until a signal arrives. Only an error of the first count ends the command, because outages pass.
-pub(crate) async fn watch(
-    overview: Overview,
-    has_names: bool,
-    interval: Duration,
-    as_json: bool,
-) -> Result<Output> {
+async fn watch(overview: Overview, has_names: bool, interval: Duration, as_json: bool) -> Result<Output> {
     let (mut watch, mut is_first) = (overview.watch(), true);
     let counting = async {
         loop {
@@ -79,9 +89,26 @@ fn show(statuses: Result<Vec<QueueStatus>>, as_json: bool) -> io::Result<()> {
 }
 
 fn describe(statuses: &[QueueStatus]) -> Output {
-    let header = ["queue", "ready", "delayed", "in flight", "dead letters", "oldest", "consumed", "backlog"];
+    let header = [
+        "queue",
+        "ready",
+        "delayed",
+        "in flight",
+        "dead letters",
+        "oldest",
+        "consumed",
+        "in/s",
+        "out/s",
+        "verdict",
+    ];
     let mut text =
         if statuses.is_empty() { "no queues".into() } else { table(header, statuses.iter().map(row)) };
+    if text.contains(['~', '?']) {
+        text += "\n\n ~ approximate, ? unknown";
+        if statuses.iter().any(|status| status.counts.is_ok() && !status.has_counters()) {
+            text += "; a queue has no rates while the broker does not count its acks";
+        }
+    }
     if statuses.iter().any(|status| status.max_per_key.is_some()) {
         text += "\n\n";
         text += &table(
@@ -108,24 +135,47 @@ fn explain_listing(error: Error) -> Error {
     )
 }
 
-fn row(QueueStatus { queue, group, counts, stuck, trend, .. }: &QueueStatus) -> [String; 8] {
-    let name = group.as_ref().map_or(queue.clone(), |group| format!("{queue} (group {group})"));
-    let cell = |read: fn(&Counts) -> Option<String>| match counts {
-        Ok(counts) => read(counts).unwrap_or("-".into()),
-        Err(_) => "?".into(),
+fn row(status: &QueueStatus) -> [String; 10] {
+    let QueueStatus { queue, group, flow, .. } = status;
+    let counts = status.counts.as_ref().ok();
+    let cells = [
+        Some(group.as_ref().map_or(queue.clone(), |group| format!("{queue} (group {group})"))),
+        counts.map(|counts| counts.ready().to_string()),
+        counts.map(|counts| counts.delayed().to_string()),
+        counts.map(|counts| counts.in_flight().to_string()),
+        counts.map(|counts| counts.dead_letters().to_string()),
+        counts.and_then(describe_oldest),
+        counts.and_then(|counts| counts.has_consumers).map(|has| if has { "yes" } else { "no" }.into()),
+        flow.map(|flow| rate(flow.in_per_second)),
+        flow.map(|flow| rate(flow.out_per_second)),
+        Some(describe_verdict(status)),
+    ];
+    cells.map(|cell| cell.unwrap_or("?".into()))
+}
+
+fn describe_oldest(counts: &Counts) -> Option<String> {
+    let oldest = counts.oldest_unfinished.max(counts.oldest_retry);
+    oldest.map(age).or((counts.backlog() == 0).then(|| "-".into()))
+}
+
+fn rate(per_second: f64) -> String {
+    match per_second {
+        0.0 | 10.0.. => format!("~{per_second:.0}"),
+        1.0.. => format!("~{per_second:.1}"),
+        _ => format!("~{per_second:.2}"),
+    }
+}
+
+fn describe_verdict(status: &QueueStatus) -> String {
+    let verdict = match status.verdict {
+        Verdict::Stuck(reason) => format!("STUCK: {reason}"),
+        verdict if verdict.is_warning() => format!("WARNING: {verdict}"),
+        verdict => verdict.to_string(),
     };
-    let backlog =
-        stuck.map(|stuck| format!("STUCK: {stuck}")).into_iter().chain(trend.and_then(describe_trend));
-    [
-        name,
-        cell(|counts| Some(counts.ready.to_string())),
-        cell(|counts| Some(counts.delayed?.to_string())),
-        cell(|counts| Some(counts.in_flight?.to_string())),
-        cell(|counts| Some(counts.dead_letters?.to_string())),
-        cell(|counts| counts.oldest_unfinished.map(age)),
-        cell(|counts| Some(if counts.has_consumers? { "yes" } else { "no" }.into())),
-        backlog.reduce(|stuck, trend| format!("{stuck}, {trend}")).unwrap_or("-".into()),
-    ]
+    match status.trend.and_then(describe_trend) {
+        Some(trend) => format!("{verdict}, {trend}"),
+        None => verdict,
+    }
 }
 
 /// Returns at least one row for a keyed queue, so that its limit always shows.
@@ -163,6 +213,16 @@ fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &Que
         "oldest_unfinished_seconds": known.and_then(|counts| counts.oldest_unfinished).map(|age| age.as_secs()),
         "has_consumers": known.and_then(|counts| counts.has_consumers),
         "stuck": stuck.map(|stuck| stuck.name()),
+        "verdict": status.verdict.name(),
+        "in_per_second": status.flow.map(|flow| flow.in_per_second),
+        "out_per_second": status.flow.map(|flow| flow.out_per_second),
+        "oldest_retry_seconds": known.and_then(|counts| counts.oldest_retry).map(|age| age.as_secs()),
+        "accuracy": known.map(|counts| json!({
+            "ready": counts.ready().accuracy(),
+            "delayed": counts.delayed().accuracy(),
+            "in_flight": counts.in_flight().accuracy(),
+            "dead_letters": counts.dead_letters().accuracy(),
+        })),
     });
     if let Some(trend) = trend {
         value["growth_per_second"] = json!(trend.per_second);

@@ -9,6 +9,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use windlass::clock::{Clock, SystemClock, after};
+use windlass::overview::Count;
 
 /// The time between two lines of progress, if standard error is no terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,6 +51,14 @@ impl Output {
 
     pub(crate) fn with_notes(mut self, notes: impl IntoIterator<Item = String>) -> Self {
         self.notes.extend(notes);
+        self
+    }
+
+    /// Tells a script if the numbers in a JSON object rest on a count that is not exact.
+    pub(crate) fn with_accuracy(mut self, count: Count) -> Self {
+        if let Some(json) = self.json.as_mut().filter(|_| !count.is_exact()) {
+            json["accuracy"] = count.accuracy().into();
+        }
         self
     }
 
@@ -179,6 +188,19 @@ pub(crate) fn cell(text: &str, characters: usize) -> String {
 
 pub(crate) fn several(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Returns the words that stand before a noun: "8", "about 8" or "an unknown number of".
+pub(crate) fn amount(count: Count) -> String {
+    match count {
+        Count::Exact(count) => count.to_string(),
+        Count::Approximate(count) => format!("about {count}"),
+        _ => "an unknown number of".to_owned(),
+    }
+}
+
+pub(crate) fn messages(count: Count) -> String {
+    format!("{} message{}", amount(count), if count.value() == Some(1) { "" } else { "s" })
 }
 
 /// Returns a duration in its two largest units.

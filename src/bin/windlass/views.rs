@@ -7,12 +7,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use windlass::Message;
 use windlass::clock::{Clock, SystemClock};
-use windlass::dead_letters::{Breakdown, CauseGroup};
+use windlass::dead_letters::{Breakdown, CauseGroup, Summary};
 use windlass::message::{HeaderValue, Headers};
 use windlass::source::DeadLetter;
 
 use super::bodies::{self, Decoded, Plain, Shown};
-use super::terminal::{Output, age, printable, shorten, table};
+use super::terminal::{Output, age, amount, printable, shorten, table};
 
 /// The number of groups in a table.
 const MAX_GROUPS: usize = 30;
@@ -105,10 +105,16 @@ fn schema_facts(shown: &Shown) -> impl Iterator<Item = (&'static str, String)> {
 }
 
 pub(crate) fn breakdown(Breakdown { groups, summary, .. }: &Breakdown) -> Output {
-    let total = format!("{} of {} dead letters", summary.done, summary.total);
+    let total = share(summary);
     let text = if groups.is_empty() { total } else { format!("{}\n\n{total}", self::groups(groups)) };
     let groups = Value::from_iter(groups.iter().map(group_to_json));
     Output::new(text, json!({ "total": summary.total, "selected": summary.done, "groups": groups }))
+        .with_accuracy(summary.total())
+}
+
+/// Returns a text such as "3 of about 610 dead letters".
+pub(crate) fn share(summary: &Summary) -> String {
+    format!("{} of {} dead letters", summary.done, amount(summary.total()))
 }
 
 pub(crate) fn groups(groups: &[CauseGroup]) -> String {
@@ -234,6 +240,7 @@ fn to_json_object(headers: &Headers) -> Value {
 
 fn to_json_value(value: &HeaderValue) -> Value {
     match value {
+        HeaderValue::Null => Value::Null,
         HeaderValue::Bool(value) => json!(value),
         HeaderValue::F32(value) => json!(value),
         HeaderValue::F64(value) => json!(value),

@@ -18,7 +18,7 @@ use crate::broker::{QueueStats, Survey, Visitor};
 use crate::clock::SystemClock;
 use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::contract::driver::{AsDriver, BuiltinDriver};
-use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration};
+use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
 use crate::drivers::rabbitmq_rules::refuse_reserved_name;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
@@ -124,7 +124,11 @@ impl BuiltinBackend for Amqp10Backend {
     }
 
     async fn find_limits(&self, View { queue, .. }: View<'_>) -> Result<Vec<&'static str>> {
-        Ok(self.manage("find queue").describe(queue).await?.declaration.removing_arguments().collect())
+        let declaration = self.manage("find queue").describe(queue).await?.declaration;
+        if declaration.text("x-queue-type") == Some("stream") {
+            return Err(stream_refused("find queue", queue));
+        }
+        Ok(declaration.removing_arguments().collect())
     }
 
     async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {

@@ -8,7 +8,7 @@ use crate::broker::Visitor;
 use crate::clock::{SystemClock, within};
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch};
-use crate::drivers::rabbitmq_rules::Count;
+use crate::drivers::rabbitmq_rules::Depth;
 use crate::drivers::rabbitmq_rules::declaration::browsing_refused;
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
@@ -27,7 +27,7 @@ pub(super) async fn scan(
     if described.declaration.delays_requeues() {
         return Err(browsing_refused(queue));
     }
-    let Count { messages, has_consumers } = node.count(queue).await?;
+    let Depth { messages, has_consumers } = node.count(queue).await?;
     drop(node);
     let count = usize::try_from(messages).unwrap_or(usize::MAX).min(visitor.left());
     let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);

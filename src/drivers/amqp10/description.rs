@@ -4,7 +4,7 @@ use fe2o3_amqp::types::primitives::Value;
 
 use super::message::read_value;
 use crate::drivers::rabbitmq_rules::declaration::{DeadLetterTarget, Declaration, stream_refused};
-use crate::drivers::rabbitmq_rules::{Count, DELIVERY_LIMIT};
+use crate::drivers::rabbitmq_rules::{DELIVERY_LIMIT, Depth};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers};
 use crate::source::SourceOptions;
@@ -29,7 +29,7 @@ pub(super) fn arguments_for(dead_letters: Option<&str>) -> impl Iterator<Item = 
 pub(super) struct Description {
     pub(super) name: String,
     /// Zero if the queue is slow.
-    pub(super) count: Count,
+    pub(super) count: Depth,
     pub(super) consumers: u32,
     pub(super) declaration: Declaration,
     is_exclusive: bool,
@@ -51,7 +51,7 @@ impl Description {
         Ok(Self {
             consumers,
             name: name.to_owned(),
-            count: Count {
+            count: Depth {
                 messages: if let Value::Ulong(count) = take("message_count") { count } else { 0 },
                 has_consumers: consumers > 0,
             },

@@ -17,7 +17,7 @@ use super::errors::{ended, forbidden, in_alarm, is_forbidden, lost};
 use super::names;
 use super::wire::{REPLY_TO, Session, receiving, sending};
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::rabbitmq_rules::{Count, Counter, Wait, count_reliably, unanswered};
+use crate::drivers::rabbitmq_rules::{Counter, Depth, Wait, count_reliably, unanswered};
 use crate::error::{Error, ErrorKind, Result};
 use crate::queue::{dead_letter_queue, is_dead_letter_queue, missing};
 
@@ -86,7 +86,7 @@ impl<'a> Management<'a> {
     }
 
     /// Counts the waiting messages. Asks again if the queue is slow.
-    pub(super) async fn count(&mut self, queue: &str) -> Result<Count> {
+    pub(super) async fn count(&mut self, queue: &str) -> Result<Depth> {
         self.connect().await?; // so that connecting is not timed
         let counted = count_reliably(self, self.operation, queue).await;
         counted.map_err(|error| match error.kind() {
@@ -276,7 +276,7 @@ fn attach_to_node(mut session: Session) -> Result<Session> {
 }
 
 impl Counter for Management<'_> {
-    async fn ask(&mut self, queue: &str) -> Result<Count> {
+    async fn ask(&mut self, queue: &str) -> Result<Depth> {
         Ok(self.describe(queue).await?.count)
     }
 

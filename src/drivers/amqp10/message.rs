@@ -12,7 +12,7 @@ use super::sections::Sections;
 use crate::broker::Copying;
 use crate::drivers::rabbitmq_rules::{
     self, ANNOTATION, Death, ReadFrom, add_history, count_headers, is_reserved, kept_expiration,
-    route_headers, take_counts, to_publish, withheld_headers,
+    publish_time, route_headers, take_counts, to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::{self, ForCopies};
@@ -290,9 +290,15 @@ fn write_properties(
         reply_to: own.reply_to.as_deref().map(|queue| {
             kept.reply_to.filter(|kept| read_queue(kept) == queue).unwrap_or_else(|| names::queue(queue))
         }),
-        creation_time: own.timestamp.map(|seconds| {
-            kept.creation_time.filter(|kept| read_seconds(kept) == seconds).unwrap_or(write_seconds(seconds))
-        }),
+        creation_time: match own.timestamp {
+            Some(seconds) => kept
+                .creation_time
+                .filter(|kept| read_seconds(kept) == seconds)
+                .or(Some(write_seconds(seconds))),
+            None => {
+                publish_time(message).and_then(|time| i64::try_from(time.as_millis()).ok()).map(Into::into)
+            }
+        },
         ..kept
     }
 }

@@ -10,13 +10,16 @@ use redis::cmd;
 
 use super::queue::{Part, Queue};
 use super::scripts;
-use crate::broker::{Presence, Remark, Survey};
+use crate::broker::{Presence, Remark, Retries, Survey, Totals};
 use crate::drivers::memo::Memo;
 use crate::drivers::redis_client::errors::optional;
 use crate::error::Result;
 
 /// The names of the clients of a server, without those of single workers. Empty if the user may not list them.
 pub(super) type ClientNames = Memo<Result<HashSet<String>>>;
+
+/// The reply of `activity.lua`.
+type Activity = (Option<u64>, bool, bool, bool, Option<u64>, Option<u64>);
 
 impl Queue {
     /// Returns the name of the connection of a worker. BullMQ can append `:w:` and a name.
@@ -30,9 +33,8 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
     if queue.part == Part::Failed {
         return Ok(stats.into());
     }
-    let activity =
-        queue.run::<(Option<u64>, bool, bool, bool)>("stats", &queue.script(&scripts::ACTIVITY)).await;
-    let Some((oldest, is_locked, is_paused, is_limited)) = optional(activity)? else {
+    let activity = queue.run::<Activity>("stats", &queue.script(&scripts::ACTIVITY)).await;
+    let Some((oldest, is_locked, is_paused, is_limited, finished, retried)) = optional(activity)? else {
         return Ok(stats.into());
     };
     // In a cluster, each queue can have another server.
@@ -52,11 +54,11 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
         (false, false) => Presence::Silent,
     };
     Ok(Survey {
-        keys: None,
-        stats,
         presence,
         oldest_other: oldest.map(Duration::from_millis),
         remark: is_paused.then_some(Remark::Paused),
+        totals: finished.map(|count| Totals::new(count, Retries::Last(retried.map(Duration::from_millis)))),
+        ..stats.into()
     })
 }
 

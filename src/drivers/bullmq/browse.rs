@@ -1,7 +1,7 @@
 //! Finds queues, and reads and changes their jobs without a lock.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ use crate::message::Message;
 /// The number of jobs that one script reads or changes.
 const PAGE: usize = 100;
 
-/// The id of a job, and its time in the reply of `list.lua`.
+/// The id of a job, and its time in the reply of `list.lua` or `active.lua`.
 type Listed = (Bytes, Option<u64>);
 
 pub(super) async fn list(
@@ -43,12 +43,13 @@ pub(super) async fn age_of_oldest(queue: &Queue) -> Result<Option<Duration>> {
 
 pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result<()> {
     let is_delayed = visitor.part() == broker::Part::Delayed;
+    let is_in_flight = visitor.part() == broker::Part::InFlight;
     if queue.part == Part::All {
-        let mut list = queue.script(&scripts::LIST);
+        let mut list = queue.script(if is_in_flight { &scripts::ACTIVE } else { &scripts::LIST });
         list.arg(visitor.left().clamp(1, u32::MAX as usize)).arg(is_delayed);
         return read(queue, &queue.ask::<Vec<Listed>>("browse", &list).await?, &mut visitor).await;
     }
-    if is_delayed {
+    if is_delayed || is_in_flight {
         return Ok(());
     }
     let mut score = None;
@@ -71,6 +72,9 @@ async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'
         for ((job, failure), (_, due)) in jobs.into_iter().zip(page) {
             if queue.part == Part::Failed {
                 visitor.visit(job.into_letter(&failure, queue, "".into()).0);
+            } else if job.exists() && visitor.part() == broker::Part::InFlight {
+                let since = due.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
+                visitor.visit_at(job.into_message(queue, "".into()).0, Key::InFlight(since));
             } else if job.exists() {
                 let (key, (message, _)) = (key(&job, *due), job.into_message(queue, "".into()));
                 // A promoted job keeps the delay in its options, and has no record of its promotion.

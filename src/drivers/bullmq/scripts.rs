@@ -15,6 +15,7 @@ macro_rules! scripts {
 }
 
 scripts! {
+    ACTIVE = "base" "active";
     ACTIVITY = "base" "activity";
     BROWSE = "base" "read" "browse";
     CHANGE = "base" "queue" "flow" "change";

@@ -151,7 +151,7 @@ impl BrokerFacts {
         returning: Returning::OVERTAKING,
         header_format: HeaderFormat::Amqp10,
         keying: Keying::SingleConsumer,
-        live: live::RABBITMQ,
+        live: live::AMQP10,
         ..Self::new("rabbitmq")
     };
 
@@ -161,6 +161,7 @@ impl BrokerFacts {
         check_name: amqp::check_name,
         returning: Returning::USUAL,
         header_format: HeaderFormat::Amqp,
+        live: live::RABBITMQ,
         ..Self::AMQP10
     };
 

@@ -20,7 +20,9 @@ use super::selection::Selection;
 use super::threads::{TICK, lock};
 use super::timestamps::Timestamps;
 use super::{LOG, signals};
-use crate::broker::{Broker, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
+use crate::broker::{
+    Accuracies, Broker, ListedQueue, Part, Presence, Purpose, QueueStats, Retries, Survey, Totals, Visitor,
+};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::connecting::endpoint::Endpoint;
 use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, View};
@@ -186,27 +188,41 @@ impl Kafka {
             .await
     }
 
-    async fn count_all(&self, all: &[Topics]) -> Result<QueueStats> {
-        let mut stats = QueueStats::default();
-        for topics in all {
-            let (ready, delayed) = self.count(topics.clone()).await?;
-            stats.ready += ready;
-            stats.delayed = stats.delayed.into_iter().chain(delayed).reduce(|a, b| a + b);
+    /// Returns a survey with only the numbers, in which all retries are delayed.
+    async fn count_all(&self, all: &[Topics]) -> Result<Survey> {
+        let mut survey = Survey::from(QueueStats::default());
+        let mut settled = 0;
+        let mut retried = 0;
+        for topics in all.iter().cloned() {
+            let (ready, delayed) = match topics {
+                Topics::Queue { main, retries, .. } => {
+                    // In this order, a record that becomes a retry meanwhile is not missed.
+                    let counted = self.clients.inspect("stats", move |inspector| {
+                        Ok((inspector.count(&main)?, unless_missing(inspector.count(&retries))?))
+                    });
+                    let (main, retries) = counted.await?;
+                    settled += retries
+                        .iter()
+                        .chain([&main])
+                        .map(|topic| topic.written.saturating_sub(topic.unfinished))
+                        .sum::<u64>();
+                    retried += retries.map_or(0, |retries| retries.written);
+                    survey.totals = Some(Totals::new(settled, Retries::Counted(retried)));
+                    // The lag also has the records in flight, and those whose commit is still to come.
+                    survey.accuracies = Accuracies::APPROXIMATE;
+                    (main.unfinished, retries.map(|retries| retries.unfinished))
+                }
+                Topics::DeadLetters(topic) => {
+                    let counted = self.clients.inspect("stats", move |inspector| {
+                        Reader { inspector, topic: &topic }.count_dead_letters()
+                    });
+                    counted.await.map(|(ready, delayed)| (ready, Some(delayed)))?
+                }
+            };
+            survey.stats.ready += ready;
+            survey.stats.delayed = survey.stats.delayed.into_iter().chain(delayed).reduce(|a, b| a + b);
         }
-        Ok(stats)
-    }
-
-    async fn count(&self, topics: Topics) -> Result<(u64, Option<u64>)> {
-        let counted = self.clients.inspect("stats", move |inspector| match &topics {
-            // In this order, a record that becomes a retry meanwhile is not missed.
-            Topics::Queue { main, retries, .. } => {
-                Ok((inspector.count(main)?, unless_missing(inspector.count(retries))?))
-            }
-            Topics::DeadLetters(topic) => Reader { inspector, topic }
-                .count_dead_letters()
-                .map(|(ready, delayed)| (ready, Some(delayed))),
-        });
-        counted.await
+        Ok(survey)
     }
 }
 
@@ -260,13 +276,13 @@ impl BuiltinBackend for Kafka {
     }
 
     async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        self.count_all(&self.select(view).await?).await
+        Ok(self.count_all(&self.select(view).await?).await?.stats)
     }
 
     /// Unlike `stats`, counts the retries that are due as ready, which needs their records.
     async fn survey(&self, view: View<'_>) -> Result<Survey> {
         let all = self.select(view).await?;
-        let (mut survey, mut presences) = (Survey::from(self.count_all(&all).await?), Vec::new());
+        let (mut survey, mut presences) = (self.count_all(&all).await?, Vec::new());
         for topics in all {
             let Topics::Queue { main, retries, .. } = topics else { continue };
             let presence = activity::presence(&self.clients, &self.subscriptions, &main).await;
@@ -287,7 +303,8 @@ impl BuiltinBackend for Kafka {
         }
         let common =
             presences.into_iter().reduce(|one, other| if one == other { one } else { Presence::Unknown });
-        Ok(Survey { presence: common.unwrap_or(Presence::Unknown), ..survey })
+        let purpose = if survey.remark.is_some() { Purpose::Unread } else { Purpose::Work };
+        Ok(Survey { presence: common.unwrap_or(Presence::Unknown), purpose, ..survey })
     }
 
     async fn ping(&self) -> Result<()> {

@@ -209,7 +209,7 @@ async fn find_session_timeouts(clients: &Clients, topics: &Topics) -> Result<()>
 async fn warn_of_stranded_retries(clients: &Arc<Clients>, topics: &Topics) {
     let Some(topic) = clients.cluster.options.names.retries_without_prefix(topics) else { return };
     let name = topic.name.clone();
-    match clients.inspect("open", move |inspector| inspector.once().count(&topic)).await {
+    match clients.inspect("open", move |inspector| Ok(inspector.once().count(&topic)?.unfinished)).await {
         Ok(0) => {}
         Ok(count) => tracing::warn!(
             target: LOG, topic = name, count,

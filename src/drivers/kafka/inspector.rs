@@ -42,6 +42,13 @@ pub(super) type ByPartition<T> = BTreeMap<i32, T>;
 /// The finished and the stored offsets of each partition.
 pub(super) type Progress = ByPartition<(Checkpoint, Range<i64>)>;
 
+/// The offsets of all partitions of a topic. Compaction and transactions leave some without a record.
+#[derive(Clone, Copy)]
+pub(super) struct Offsets {
+    pub(super) unfinished: u64,
+    pub(super) written: u64,
+}
+
 /// The requests of one task. Each is repeated while the cluster elects leaders, unless the task tries [`once`](Self::once).
 #[derive(Clone, Copy)]
 pub(super) struct Inspector<'a> {
@@ -212,9 +219,12 @@ impl<'a> Inspector<'a> {
         Ok(stored.into_iter().map(with_checkpoint).collect())
     }
 
-    /// Returns the number of unfinished offsets. It is exact for topics without gaps.
-    pub(super) fn count(&self, topic: &Topic) -> Result<u64> {
-        Ok(self.progress(topic)?.values().map(|(checkpoint, stored)| checkpoint.unfinished_in(stored)).sum())
+    pub(super) fn count(&self, topic: &Topic) -> Result<Offsets> {
+        let progress = self.progress(topic)?;
+        Ok(Offsets {
+            unfinished: progress.values().map(|(checkpoint, stored)| checkpoint.unfinished_in(stored)).sum(),
+            written: progress.values().map(|(_, stored)| stored.end.unsigned_abs()).sum(),
+        })
     }
 
     fn write(&self, topic: &Topic, all: &[Commit], is_harmless: fn(Code) -> bool) -> Result<()> {

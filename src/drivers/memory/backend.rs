@@ -8,9 +8,7 @@ use tokio::task::consume_budget;
 use super::driver::MemoryDriver;
 use super::store::{Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
-use crate::broker::{
-    Change, Emptying, Grant, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor,
-};
+use crate::broker::{Change, Grant, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor};
 use crate::clock::Clock;
 use crate::drivers::contract::backend::{
     Binding, BrokerFacts, BuiltinBackend, Publish, PublishOnce, Routed, View,
@@ -220,9 +218,8 @@ impl BuiltinBackend for Connection {
     }
 
     async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
-        let takes_all = matches!(self.facts().live.emptying, Emptying::AtOnce { takes_all: true, .. });
         let now = self.clock().now();
-        self.with(move |store| store.queue_at(now, queue).map(|queue| queue.empty(takes_all)))
+        self.with(move |store| store.queue_at(now, queue).map(|queue| queue.empty(&self.facts().live)))
     }
 
     async fn ping(&self) -> Result<()> {

@@ -62,6 +62,9 @@ pub(super) struct Queue {
     /// The group of the first source, if the broker imitates another.
     pub(super) group: Option<String>,
     pub(super) acked: u64,
+    /// The deliveries that have ended with an ack, a retry or a dead letter, and the retries among them.
+    settled: u64,
+    retried: u64,
     pub(super) faults: VecDeque<(Operation, Error)>,
     /// The queue belongs to one source.
     pub(super) exclusive: bool,
@@ -88,6 +91,7 @@ struct Stored {
     number: u64,
     position: u64,
     ready_at: Instant,
+    published_at: Instant,
     message: Message,
 }
 
@@ -99,6 +103,7 @@ impl Stored {
 
 struct Delayed {
     message: Message,
+    published_at: Instant,
     /// The position to which it returns. `None` for the end of the queue.
     position: Option<u64>,
     /// The number of a retry that keeps its turn.
@@ -107,6 +112,7 @@ struct Delayed {
 
 struct InFlight {
     stored: Stored,
+    fetched_at: Option<Instant>,
     /// The source that fetched it.
     source: u64,
     lease: Option<Duration>,
@@ -224,12 +230,15 @@ impl Store {
             action => !matches!(action, Action::Requeue),
         });
         leaving.into_iter().for_each(|number| queue.leave_line(number));
+        queue.settled += u64::from(!matches!(action, Action::Requeue));
         match action {
             Action::Remove => queue.acked += 1,
             Action::Requeue => {
                 settled.into_iter().for_each(|entry| queue.requeue(entry.stored, note.as_ref()))
             }
             Action::Retry { message, delay } => {
+                queue.retried += 1;
+                let published_at = settled.as_ref().map_or(now, |entry| entry.stored.published_at);
                 let position = settled
                     .as_ref()
                     .filter(|_| queue.returning.retries_overtake)
@@ -239,7 +248,7 @@ impl Store {
                     None => message.attempt(),
                 };
                 let message = message.clone().with_attempt(attempt).with_unsettled_deliveries(0);
-                queue.delay(Delayed { message, position, number }, *delay, now);
+                queue.delay(Delayed { message, published_at, position, number }, *delay, now);
             }
             Action::DeadLetter(_) | Action::Extend => {}
         }
@@ -250,14 +259,24 @@ impl Store {
 impl Queue {
     pub(super) fn publish(&mut self, message: Message, ready_at: Instant) {
         self.make_ready(
-            Delayed { message: self.header_format.convert(message), position: None, number: None },
+            Delayed {
+                message: self.header_format.convert(message),
+                published_at: ready_at,
+                position: None,
+                number: None,
+            },
             ready_at,
         );
     }
 
     pub(super) fn publish_after(&mut self, message: Message, delay: Duration, now: Instant) {
         self.delay(
-            Delayed { message: self.header_format.convert(message), position: None, number: None },
+            Delayed {
+                message: self.header_format.convert(message),
+                published_at: now,
+                position: None,
+                number: None,
+            },
             delay,
             now,
         );
@@ -268,10 +287,14 @@ impl Queue {
         self.advance(now);
     }
 
-    fn make_ready(&mut self, Delayed { message, position, number }: Delayed, ready_at: Instant) {
+    fn make_ready(
+        &mut self,
+        Delayed { message, published_at, position, number }: Delayed,
+        ready_at: Instant,
+    ) {
         let message = if self.returning.leaves_no_mark { message } else { message.with_returns(0) };
         let position = position.unwrap_or_else(next_number);
-        self.insert(Stored { number: number.unwrap_or(position), position, ready_at, message });
+        self.insert(Stored { number: number.unwrap_or(position), position, ready_at, published_at, message });
     }
 
     pub(super) fn fetch(
@@ -291,7 +314,10 @@ impl Queue {
             size += stored.message.size();
             let delivery = next_number();
             fetched.push((stored.message_at(now, wall), delivery));
-            self.start_delivery(delivery, InFlight { stored, source, lease, leased_until });
+            self.start_delivery(
+                delivery,
+                InFlight { stored, fetched_at: Some(now), source, lease, leased_until },
+            );
         }
         fetched
     }
@@ -311,14 +337,15 @@ impl Queue {
 
     /// Starts another delivery of a message in flight, which belongs to no source. `ends_first` ends the first one.
     pub(super) fn deliver_again(&mut self, delivery: u64, ends_first: bool) -> Option<(Message, u64)> {
-        let Stored { number, position, ready_at, ref message } = self.in_flight.get(&delivery)?.stored;
+        let Stored { number, position, ready_at, published_at, ref message } =
+            self.in_flight.get(&delivery)?.stored;
         let unsettled = message.unsettled_deliveries().saturating_add(1);
         let message =
             if ends_first { message.clone().with_unsettled_deliveries(unsettled) } else { message.as_sent() };
         if ends_first {
             self.end_delivery(delivery);
         }
-        Some(self.deliver_to_nobody(Stored { number, position, ready_at, message }))
+        Some(self.deliver_to_nobody(Stored { number, position, ready_at, published_at, message }))
     }
 
     /// Starts a delivery of a ready or delayed message, which belongs to no source.
@@ -336,7 +363,7 @@ impl Queue {
         let delivery = next_number();
         self.start_delivery(
             delivery,
-            InFlight { stored, source: next_number(), lease: None, leased_until: None },
+            InFlight { stored, fetched_at: None, source: next_number(), lease: None, leased_until: None },
         );
         (message, delivery)
     }
@@ -418,7 +445,7 @@ impl Queue {
     fn take_back(&mut self, delivery: u64, ending: Ending, at: Instant) {
         let Some(entry) = self.end_delivery(delivery) else { return };
         let is_received = self.is_received(delivery, &entry);
-        let Stored { number, position, ready_at, message } = entry.stored;
+        let Stored { number, position, ready_at, published_at, message } = entry.stored;
         if is_received {
             self.history.add(message.id(), message.attempt(), ending, at);
         }
@@ -428,6 +455,7 @@ impl Queue {
             number,
             position,
             ready_at,
+            published_at,
             message: message.with_unsettled_deliveries(unsettled),
         });
     }

@@ -138,6 +138,9 @@ pub(super) struct Consumer {
     pub(super) created: String,
     #[serde(default)]
     pub(super) paused: bool,
+    /// The time of the server.
+    #[serde(default, deserialize_with = "from_time")]
+    pub(super) ts: Option<SystemTime>,
     pub(super) delivered: Position,
     /// The position up to which all messages are acked.
     #[serde(default)]
@@ -164,6 +167,9 @@ pub(super) struct Position {
     #[serde(default)]
     pub(super) consumer_seq: u64,
     pub(super) stream_seq: u64,
+    /// For `delivered`, the time of the last delivery, renewal or delayed nak. For `ack_floor`, that of the last ack.
+    #[serde(default, deserialize_with = "from_time")]
+    pub(super) last_active: Option<SystemTime>,
 }
 
 /// The settings of a consumer. Times are in nanoseconds, and a limit of 0 or less means no limit.
@@ -219,6 +225,10 @@ impl Stored {
     pub(super) fn into_frame(self) -> Frame {
         Frame { subject: self.subject.into(), reply: Bytes::new(), headers: self.hdrs, body: self.data }
     }
+}
+
+fn from_time<'de, D: Deserializer<'de>>(json: D) -> Result<Option<SystemTime>, D::Error> {
+    Ok(Option::<String>::deserialize(json)?.and_then(|text| humantime::parse_rfc3339(&text).ok()))
 }
 
 fn from_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Bytes, D::Error> {

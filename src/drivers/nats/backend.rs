@@ -13,7 +13,7 @@ use super::publisher::Publisher;
 use super::registry::NatsRegistry;
 use super::servers::Servers;
 use super::startup::Startup;
-use super::{browse, changes, queues};
+use super::{activity, browse, changes, queues};
 use crate::broker::{Broker, Change, Key, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::connecting::dialer::{Dialer, log_events};
@@ -126,7 +126,7 @@ impl BuiltinBackend for Nats {
     async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
         let count = || async {
             let (names, session) = (Names::new("stats", queue, options)?, self.connection.get().await?);
-            browse::survey(Api { session: &session, operation: "stats" }, &names).await
+            activity::survey(Api { session: &session, operation: "stats" }, &names).await
         };
         self.startup.if_first(count).await
     }

@@ -1,6 +1,7 @@
 //! Lists queues, and counts and reads their waiting messages without a delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use futures::future::try_join_all;
@@ -10,8 +11,9 @@ use super::api::{Api, Consumer, Stored};
 use super::message::{self, Place};
 use super::names::{self, CLAIMANT, DEFAULT_GROUP, Names, redrive_queue};
 use super::queues::Queue;
+use super::unacked::Unacked;
 use super::{changes, checks, parts};
-use crate::broker::{ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
+use crate::broker::{ListedQueue, Part, QueueStats, Visitor};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -57,7 +59,12 @@ pub(super) async fn stats(api: Api<'_>, names: &Names) -> Result<QueueStats> {
     count(api, names, &main, redriven.as_ref()).await
 }
 
-async fn count(api: Api<'_>, names: &Names, main: &Queue, redriven: Option<&Queue>) -> Result<QueueStats> {
+pub(super) async fn count(
+    api: Api<'_>,
+    names: &Names,
+    main: &Queue,
+    redriven: Option<&Queue>,
+) -> Result<QueueStats> {
     let consumers = || redriven.into_iter().chain([main]).map(|queue| &queue.consumer);
     let ready: u64 = consumers().map(|consumer| consumer.num_pending).sum();
     let unacked = consumers().map(|consumer| consumer.num_ack_pending).sum();
@@ -77,31 +84,6 @@ fn has_schedules(Queue { stream, .. }: &Queue) -> bool {
     stream.is_own() && stream.allow_msg_schedules
 }
 
-pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
-    let (main, redriven) = Queue::inspect(api, names).await?;
-    let stats = count(api, names, &main, redriven.as_ref()).await?;
-    let presence = match (main.consumer.num_waiting, main.consumer.num_ack_pending) {
-        (1.., _) => Presence::Present,
-        (0, 0) if !main.consumer.paused => Presence::Silent,
-        // A busy consumer has no open pull, and the unacked messages of a dead one look the same.
-        _ => Presence::Unknown,
-    };
-    let mut times = Vec::new();
-    for queue @ Queue { stream, consumer } in redriven.iter().chain([&main]) {
-        // Before its first ack, a consumer does not show its start.
-        let has_floor = consumer.ack_floor.consumer_seq > 0
-            || stream.is_work_queue()
-            || consumer.config.deliver_policy == "all";
-        if consumer.num_ack_pending > 0 && has_floor {
-            match page(api, queue, consumer.ack_floor.stream_seq + 1, 1).await {
-                Err(error) if error.kind() == ErrorKind::Refused => {}
-                first => times.extend(first?.first().and_then(Stored::arrived_at)),
-            }
-        }
-    }
-    Ok(Survey { stats, presence, oldest_other: age_of_earliest(times), remark: None, keys: None })
-}
-
 pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<Duration>> {
     let ((main, redriven), mut times) = (Queue::inspect(api, names).await?, Vec::new());
     for queue in redriven.iter().chain([&main]) {
@@ -111,51 +93,101 @@ pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<
     Ok(age_of_earliest(times))
 }
 
-fn age_of_earliest(times: Vec<SystemTime>) -> Option<Duration> {
+pub(super) fn age_of_earliest(times: Vec<SystemTime>) -> Option<Duration> {
     times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default())
 }
 
 pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) -> Result<()> {
-    let ((main, redriven), part) = (Queue::inspect(api, names).await?, visitor.part());
-    for queue in redriven.iter().chain([&main]).filter(|queue| part != Part::Delayed || has_schedules(queue))
-    {
-        let stream = &queue.stream.name;
+    let (main, redriven) = Queue::inspect(api, names).await?;
+    let part = visitor.part();
+    for queue in redriven.iter().chain([&main]) {
+        let reader = Reader { api, names, main: &main, queue };
+        let delivered = queue.consumer.delivered.stream_seq;
+        let of_unacked = Unacked::of(&queue.consumer).part();
+        let has_unacked = match part {
+            Part::Browsed => true,
+            Part::Named => of_unacked != Part::Delayed,
+            _ => part == of_unacked,
+        };
         // Other streams keep acked messages, and the server does not name those that are still unacked.
-        let takes_all = part == Part::Delayed || part != Part::Ready && queue.stream.is_work_queue();
-        let mut start = if takes_all { 1 } else { queue.consumer.delivered.stream_seq + 1 };
-        while let wanted @ 1.. = visitor.wanted() {
-            let page = match part {
-                Part::Delayed => read(api, stream, &names::delayed(stream, "*"), start, wanted)
-                    .await?
-                    .into_values()
-                    .collect(),
-                _ => page(api, queue, start, wanted).await?,
-            };
-            let is_last = page.len() < wanted;
-            for stored in page {
-                let (place, time) =
-                    (Place { queue: &names.queue, stream, sequence: stored.seq }, stored.arrived_at());
-                start = stored.seq + 1;
-                let (found, _) = parts::read(api, stored.into_frame(), &place, 1).await?;
-                let found = if part == Part::Delayed {
-                    message::unscheduled(found)
-                } else {
-                    found.with_ready_at(time)
-                };
-                let is_delivered =
-                    part == Part::Named && place.sequence <= queue.consumer.delivered.stream_seq;
-                visitor.visit_at(found, changes::key(&main, names, place.sequence, is_delivered));
+        if has_unacked && queue.stream.is_work_queue() {
+            reader.visit(1..=delivered, Form::Delivered, &mut visitor).await?;
+        } else if part == Part::InFlight && has_unacked && queue.consumer.num_ack_pending > 0 {
+            let text = "NATS names the unacked messages only in a work queue; count them with `status`";
+            return Err(api.error(ErrorKind::Unsupported, text));
+        }
+        match part {
+            Part::Delayed if has_schedules(queue) => {
+                reader.visit(1..=u64::MAX, Form::Scheduled, &mut visitor).await?
             }
-            if is_last {
-                break;
-            }
+            Part::Delayed | Part::InFlight => {}
+            _ => reader.visit(delivered + 1..=u64::MAX, Form::New, &mut visitor).await?,
         }
     }
     Ok(())
 }
 
+/// The state of a stored message.
+#[derive(Clone, Copy, PartialEq)]
+enum Form {
+    New,
+    Delivered,
+    Scheduled,
+}
+
+/// One stream of a queue.
+struct Reader<'a> {
+    api: Api<'a>,
+    names: &'a Names,
+    main: &'a Queue,
+    queue: &'a Queue,
+}
+
+impl Reader<'_> {
+    async fn visit(
+        &self,
+        sequences: RangeInclusive<u64>,
+        form: Form,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let Self { api, names, main, queue } = *self;
+        let stream = &queue.stream.name;
+        let (mut start, end) = sequences.into_inner();
+        while let wanted @ 1.. = visitor.wanted()
+            && start <= end
+        {
+            let mut page = match form {
+                Form::Scheduled => read(api, stream, &names::delayed(stream, "*"), start, wanted)
+                    .await?
+                    .into_values()
+                    .collect(),
+                _ => page(api, queue, start, wanted).await?,
+            };
+            page.retain(|stored| stored.seq <= end);
+            let is_last = page.len() < wanted;
+            for stored in page {
+                let place = Place { queue: &names.queue, stream, sequence: stored.seq };
+                // The server does not show when a retry is due.
+                let time = stored.arrived_at().filter(|_| visitor.part() != Part::Delayed);
+                start = stored.seq + 1;
+                let (found, _) = parts::read(api, stored.into_frame(), &place, 1).await?;
+                let found = if form == Form::Scheduled {
+                    message::unscheduled(found)
+                } else {
+                    found.with_ready_at(time)
+                };
+                visitor.visit_at(found, changes::key(main, names, place.sequence, form == Form::Delivered));
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Returns the first messages from the sequence `start` on that the filters of the consumer select.
-async fn page(api: Api<'_>, queue: &Queue, start: u64, limit: usize) -> Result<Vec<Stored>> {
+pub(super) async fn page(api: Api<'_>, queue: &Queue, start: u64, limit: usize) -> Result<Vec<Stored>> {
     let Queue { stream, consumer } = queue;
     let mut filters = checks::filters(&consumer.config);
     if filters.is_empty() {

@@ -3,12 +3,14 @@
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::api::{Api, Stored};
+use super::connection::LIMIT;
 use super::message::{self, Place};
 use super::names::{self, Names};
 use super::parts;
 use super::queues::{Queue, is_private};
+use super::unacked::Unacked;
 use crate::broker::{Change, Key};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 
 /// The number of messages that are changed at once.
 const MAX_CONCURRENT: usize = 16;
@@ -41,6 +43,9 @@ async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, ke
     let found = api.message(stream, sequence, ">").await?.filter(|stored| stored.seq == sequence);
     let Some(stored) = found else { return Ok(false) };
     let is_delayed = stored.subject != names::subject(stream);
+    if key < 0 && change == Change::RunNow {
+        return end_retry_delay(api, queue, sequence).await;
+    }
     let is_taken_since = key > 0 && sequence <= queue.consumer.delivered.stream_seq;
     if !is_delayed && (change == Change::RunNow || is_taken_since) {
         return Ok(false);
@@ -54,4 +59,21 @@ async fn apply_to(api: Api<'_>, names: &Names, queue: &Queue, change: Change, ke
     let is_deleted = api.delete_message(stream, sequence).await?;
     parts::delete(api, stream, &parts).await;
     Ok(is_deleted || change == Change::RunNow)
+}
+
+/// Sends a nak without a delay, unless a consumer may have the message by now.
+async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, sequence: u64) -> Result<bool> {
+    if Unacked::of(consumer) == Unacked::Mixed {
+        return Ok(false);
+    }
+    // The server finds the message by its sequence. The number of the delivery must only be a recent one.
+    let subject = format!(
+        "$JS.ACK.{}.{}.1.{sequence}.{}.0.0",
+        stream.name, consumer.name, consumer.delivered.consumer_seq
+    );
+    let reply = api.session.send(api.operation, subject.into(), b"", b"-NAK").get();
+    let reply = api.session.unless_silent(LIMIT, reply).await;
+    reply
+        .ok_or_else(|| api.error(ErrorKind::Timeout, "the consumer has no leader, or does not reply"))?
+        .map(|_| true)
 }

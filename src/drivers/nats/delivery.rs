@@ -44,7 +44,8 @@ impl Numbers {
         // The longer form has a domain and an account before the stream.
         let mut numbers = tokens().skip(if tokens().count() == 9 { 4 } else { 6 }).map(wire::number::<u64>);
         let deliveries = numbers.next()??.try_into().unwrap_or(u32::MAX);
-        let position = Position { stream_seq: numbers.next()??, consumer_seq: numbers.next()?? };
+        let position =
+            Position { stream_seq: numbers.next()??, consumer_seq: numbers.next()??, last_active: None };
         Some(Self {
             deliveries,
             position,

@@ -16,7 +16,7 @@ use super::registry::PostgresRegistry;
 use super::schema::{self, SchemaCheck};
 use super::server::Server;
 use super::session::Profile;
-use super::{browse, changes, keyed, limits, queues};
+use super::{browse, changes, keyed, limits, progress, queues};
 use crate::broker::{
     Broker, Change, Grant, Hold, Key, ListedQueue, Migration, Published, QueueStats, Reservation, Survey,
     Visitor,
@@ -102,8 +102,10 @@ impl PostgresBackend {
             let (connection, queue) = (Arc::clone(&connection), dead_letters.clone());
             async move { queues::trim(&connection, &queue, request).await }
         });
+        let member = Arc::new(self.watchers.join(queue));
         PostgresDriver {
-            member: self.watchers.join(queue),
+            progress: progress::writer(&member, queue),
+            member,
             queue: queue.to_owned(),
             lease: self.lease,
             bookmark: (access.dead_letters == queue).then(Bookmark::default),

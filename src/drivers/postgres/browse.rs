@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::bookmark;
 use super::connection::Connection;
 use super::keyed::{self, PARKING};
 use super::message::read;
 use super::policies::{self, without_policy};
 use super::queues::{is_missing, live_queues, name_missing};
-use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
+use super::{bookmark, progress};
+use crate::broker::{Key, KeyCounts, ListedQueue, Part, Presence, QueueStats, Remark, Survey, Visitor};
 use crate::error::Result;
 use crate::queue::missing;
 
@@ -28,11 +28,16 @@ SELECT
     count(*) FILTER (WHERE leased_until > now()) AS in_flight,
     date_part('epoch', now()) - date_part('epoch', min(due_at) FILTER (WHERE leased_until > now())) AS oldest_in_flight,
     date_part('epoch', now()) + $2 - date_part('epoch', min(due_at) FILTER (WHERE is_in_line)) AS oldest_in_line,
+    date_part('epoch', now() - min(stored_at) FILTER (WHERE attempt > 1 OR delivery <> 0 AND due_at > now())) AS oldest_retry,
     ",
     without_policy!("{windlass.messages}", "{r}"),
     " FROM ",
     live_queues!(),
-    " LEFT JOIN windlass.messages ON queue = name,
+    " LEFT JOIN (
+    SELECT stored.* FROM (SELECT NULL::timestamptz AS stored_at) AS old_schema, LATERAL (
+        SELECT queue, due_at, leased_until, attempt, delivery, stored_at FROM windlass.messages
+    ) AS stored
+) AS messages ON queue = name,
     LATERAL (SELECT due_at BETWEEN to_timestamp($2) AND now() + make_interval(secs => $2) AS is_in_line) AS parking
 WHERE name = $1 GROUP BY name, max_per_key, is_converting"
 );
@@ -59,6 +64,7 @@ FROM ", live_queues!(), " LEFT JOIN (
 }
 
 const READY: &str = page!("due_at <= now() + make_interval(secs => $6) AND leased_until <= now()");
+const IN_FLIGHT: &str = page!("due_at <= now() + make_interval(secs => $6) AND leased_until > now()");
 const DELAYED: &str = page!("due_at > now() + make_interval(secs => $6)");
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
@@ -71,6 +77,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
 
 pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Survey> {
     let mut survey = count(connection, queue).await?;
+    survey.totals = progress::read(connection, queue).await?;
     if let Some(keys) = &mut survey.keys {
         keys.busiest = keyed::busiest(connection, queue).await?;
         // Without a consumer, no message gets its turn.
@@ -80,7 +87,7 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
     Ok(survey)
 }
 
-/// Returns a survey without the busiest keys.
+/// Returns a survey without the totals and the busiest keys.
 pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey> {
     let values = [(&queue as _, Type::TEXT), (&PARKING.as_secs_f64() as _, Type::FLOAT8)];
     let rows = connection.query("stats", STATS, &values).await.map_err(name_missing(queue))?;
@@ -99,11 +106,12 @@ pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey
         oldest,
     });
     Ok(Survey {
-        stats,
         presence: Presence::by_leases(&stats),
         oldest_other: age(row, "oldest_in_flight"),
-        remark: None,
+        oldest_retry: age(row, "oldest_retry"),
+        remark: row.get::<_, bool>("is_converting").then_some(Remark::Converting),
         keys,
+        ..stats.into()
     })
 }
 
@@ -134,7 +142,11 @@ async fn scan_range(
 ) -> Result<()> {
     let (mut due_at, mut number) =
         if times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { bookmark::start() };
-    let page = if visitor.part() == Part::Delayed { DELAYED } else { READY };
+    let page = match visitor.part() {
+        Part::Delayed => DELAYED,
+        Part::InFlight => IN_FLIGHT,
+        _ => READY,
+    };
     loop {
         let wanted = visitor.wanted();
         let values = [

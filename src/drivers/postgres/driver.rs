@@ -27,6 +27,7 @@ use super::statements::{ACK, COUNT_LEASES, FETCH, FETCH_AFTER, RowKey, SETTLE};
 use crate::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
+use crate::drivers::progress::ProgressWriter;
 use crate::drivers::retention::trimmer::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
@@ -43,7 +44,8 @@ const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Durat
 
 /// Fetches and settles the messages of one queue for one source.
 pub(super) struct PostgresDriver {
-    pub(super) member: Member,
+    pub(super) member: Arc<Member>,
+    pub(super) progress: ProgressWriter,
     pub(super) queue: String,
     pub(super) access: Access,
     pub(super) lease: Duration,
@@ -346,6 +348,7 @@ impl BuiltinDriver for PostgresDriver {
             self.is_drained.store(size < bytes / 2, Relaxed);
         }
         self.surveyor.note_fetched(messages.len());
+        self.progress.note_fetch(messages.len());
         let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
         self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);
         Ok(messages
@@ -368,6 +371,9 @@ impl BuiltinDriver for PostgresDriver {
         };
         if self.promotes.load(Relaxed) {
             self.member.wake();
+        }
+        if let Ok(results) = &settled {
+            self.progress.note_batch(batch, results);
         }
         if has_dead_letters && settled.is_ok() {
             self.trimmer.wake();
@@ -434,6 +440,7 @@ impl BuiltinDriver for PostgresDriver {
     }
 
     async fn close(&self) -> Result<()> {
+        self.progress.close();
         self.trimmer.close().await;
         self.member.close().await;
         Ok(())

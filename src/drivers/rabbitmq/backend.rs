@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::LOG;
 use super::browse::scan;
+use super::changes::run_now;
 use super::channel::Channel;
 use super::checks::inspect;
 use super::client::Client;
@@ -14,7 +15,7 @@ use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
 use super::errors::lacks_permission;
 use super::profile::Profile;
 use super::publisher::Target;
-use crate::broker::{Broker, QueueStats, Survey, Visitor};
+use crate::broker::{Broker, Change, Key, QueueStats, Survey, Visitor, unsupported};
 use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::contract::driver::BuiltinDriver;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
@@ -131,6 +132,13 @@ impl BuiltinBackend for RabbitBackend {
             return Err(Error::new(ErrorKind::Refused, "find queue").with_message(text));
         };
         Ok(declaration.removing_arguments().collect())
+    }
+
+    async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {
+        match change {
+            Change::RunNow => run_now(&self.client, queue, keys).await,
+            Change::Delete => unsupported("delete messages").await,
+        }
     }
 
     async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {

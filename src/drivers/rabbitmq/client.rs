@@ -13,7 +13,7 @@ use super::message::{short, table, text};
 use super::probes::Probes;
 use super::publisher::{Publisher, Target};
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::rabbitmq_rules::{Count, Counter, DELIVERY_LIMIT, Wait, count_reliably};
+use crate::drivers::rabbitmq_rules::{Counter, DELIVERY_LIMIT, Depth, Wait, count_reliably};
 use crate::error::{Chain, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
@@ -78,7 +78,7 @@ impl Client {
     }
 
     /// Counts the waiting messages. Asks again if the queue is slow.
-    pub(super) async fn count(&self, operation: &'static str, queue: &str) -> Result<Count> {
+    pub(super) async fn count(&self, operation: &'static str, queue: &str) -> Result<Depth> {
         let ask = async |channel: &Channel| {
             Ok(count_reliably(&mut ChannelCounter { channel, operation }, operation, queue).await)
         };
@@ -124,8 +124,8 @@ fn name_queue(error: Error, operation: &'static str, queue: &str) -> Error {
     if is_missing { missing(operation, queue) } else { error.with_context("queue", queue) }
 }
 
-pub(super) fn count_of(found: &Queue) -> Count {
-    Count { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 }
+pub(super) fn count_of(found: &Queue) -> Depth {
+    Depth { messages: found.message_count().into(), has_consumers: found.consumer_count() > 0 }
 }
 
 struct ChannelCounter<'a> {
@@ -134,7 +134,7 @@ struct ChannelCounter<'a> {
 }
 
 impl Counter for ChannelCounter<'_> {
-    async fn ask(&mut self, queue: &str) -> Result<Count> {
+    async fn ask(&mut self, queue: &str) -> Result<Depth> {
         let found = self.channel.run(count(self.channel, queue)).await;
         let found = found.map_err(|error| classify(self.operation, &error))?;
         Ok(count_of(&found))

@@ -27,6 +27,7 @@ pub(super) use self::dead_letters::{DeadLetterPlan, unknown_destination};
 use self::look::Setup;
 use super::ceiling::Ceiling;
 use super::client::Client;
+use super::failing::FailingMarker;
 use super::profile::{Profile, Tenure};
 use super::subscription::{Subscription, Token};
 use crate::clock::{Clock, SystemClock};
@@ -64,6 +65,7 @@ pub(super) struct RabbitDriver {
     sees_arguments: AtomicBool,
     ceiling: Ceiling,
     copies: Copies,
+    failing: FailingMarker,
     crashes: CrashCounter,
     /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
     /// the queue for the lost connection.
@@ -95,6 +97,7 @@ impl RabbitDriver {
             options,
             ceiling: Ceiling::default(),
             copies: Copies::default(),
+            failing: FailingMarker::default(),
             crashes: CrashCounter::default(),
             queue,
             renamed: AtomicU64::new(0),

@@ -8,8 +8,8 @@ use lapin::protocol::basic::gen_properties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, LongString, ShortString};
 
 use crate::drivers::rabbitmq_rules::{
-    Death, ReadFrom, add_history, count_headers, kept_expiration, route_headers, take_counts, to_publish,
-    withheld_headers,
+    Death, ReadFrom, add_history, count_headers, kept_expiration, publish_time, route_headers, take_counts,
+    to_publish, withheld_headers,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::amqp::ForCopies;
@@ -100,7 +100,8 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
     if let Some(priority) = other.and_then(|other| other.priority) {
         properties = properties.with_priority(priority);
     }
-    if let Some(timestamp) = other.and_then(|other| other.timestamp) {
+    let timestamp = other.and_then(|other| other.timestamp);
+    if let Some(timestamp) = timestamp.or_else(|| Some(publish_time(message)?.as_secs())) {
         properties = properties.with_timestamp(timestamp);
     }
     if let Some(expiration) = kept_expiration(message) {

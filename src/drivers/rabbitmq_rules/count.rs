@@ -17,20 +17,20 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// The broker's reply about a queue.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) struct Count {
+pub(crate) struct Depth {
     pub(crate) messages: u64,
     pub(crate) has_consumers: bool,
 }
 
-impl Count {
+impl Depth {
     /// Returns true if the queue itself must have given this reply, which `took` so long.
     pub(crate) fn is_certain(self, took: Duration) -> bool {
         self != Self::default() || took < BROKER_LIMIT
     }
 }
 
-impl From<Count> for Survey {
-    fn from(Count { messages, has_consumers }: Count) -> Self {
+impl From<Depth> for Survey {
+    fn from(Depth { messages, has_consumers }: Depth) -> Self {
         Self {
             presence: Presence::known(has_consumers),
             ..QueueStats { ready: messages, ..QueueStats::default() }.into()
@@ -41,7 +41,7 @@ impl From<Count> for Survey {
 /// The requests of one protocol.
 pub(crate) trait Counter {
     /// Takes one round trip.
-    fn ask(&mut self, queue: &str) -> impl Future<Output = Result<Count>> + Send;
+    fn ask(&mut self, queue: &str) -> impl Future<Output = Result<Depth>> + Send;
 
     /// Measures a round trip that involves no queue.
     fn round_trip(&mut self) -> impl Future<Output = Result<Duration>> + Send;
@@ -52,7 +52,7 @@ pub(crate) async fn count_reliably(
     counter: &mut impl Counter,
     operation: &'static str,
     queue: &str,
-) -> Result<Count> {
+) -> Result<Depth> {
     let end = after(SystemClock.now(), ANSWER_LIMIT);
     while SystemClock.now() < end {
         let start = SystemClock.now();

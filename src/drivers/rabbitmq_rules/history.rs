@@ -106,6 +106,9 @@ pub(crate) fn add_history(
         properties.routing_key.clone_from(&route.key);
         message = message.with_route(route);
     }
+    if let Some(delay) = deaths.first().filter(|death| death.ends_a_delay()) {
+        message = message.with_ready_at(Some(delay.at()));
+    }
     if from.has_dead_letters {
         withhold_expiration(&mut properties, &mut headers);
     }

@@ -1,6 +1,9 @@
 //! The properties that a copy of a message cannot have.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use crate::broker::Copying;
+use crate::clock::{Clock, SystemClock};
 use crate::message::amqp::Properties;
 use crate::message::{Headers, Message};
 use crate::source::DeadLetter;
@@ -28,6 +31,17 @@ pub(crate) fn kept_expiration(message: &Message) -> Option<u32> {
         return None;
     }
     message.metadata::<Properties>()?.for_copies.expiration.as_ref()?.parse().ok()
+}
+
+/// Returns the time since the Unix epoch for a new message, because the broker records none. A copy stays as it was sent.
+pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
+    let was_delivered = message
+        .metadata::<Properties>()
+        .is_some_and(|sent| !sent.exchange.is_empty() || !sent.routing_key.is_empty());
+    if was_delivered || message.is_copy() {
+        return None;
+    }
+    SystemClock.wall().duration_since(UNIX_EPOCH).ok()
 }
 
 /// Returns the caveats of both protocols.

@@ -197,7 +197,7 @@ impl BuiltinBackend for RedisBackend {
     }
 
     async fn stats(&self, View { queue, options }: View<'_>) -> Result<QueueStats> {
-        self.find(queue, options).await?.stats().await
+        Ok(self.find(queue, options).await?.count().await?.stats)
     }
 
     async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {

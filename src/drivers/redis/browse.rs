@@ -15,7 +15,10 @@ use super::message::{self, Entry, Fields};
 use super::names::{DEFAULT_GROUP, queue_at};
 use super::queue::Queue;
 use super::scripts;
-use crate::broker::{Change, Hold, Key, ListedQueue, Part, Presence, QueueStats, Remark, Survey, Visitor};
+use crate::broker::{
+    Accuracy, Change, Hold, Key, ListedQueue, Part, Presence, Purpose, QueueStats, Remark, Retries, Survey,
+    Totals, Visitor,
+};
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{is_denial, optional};
 use crate::error::{ErrorKind, Result};
@@ -39,6 +42,9 @@ type Lane = (String, Vec<Entry>);
 
 /// The score, the hash, the id and the fields of a delayed message.
 type Member = (String, String, String, Fields);
+
+/// The reply of `activity.lua`.
+type Activity = (Option<u64>, String, Vec<String>, bool, bool, Option<(u64, u64)>);
 
 /// Finds the streams that are queues, and their groups.
 pub(super) async fn list(connection: &Connection, in_cluster: bool) -> Result<Vec<ListedQueue>> {
@@ -64,22 +70,25 @@ async fn entries(connection: &Connection, key: &str, name: String) -> Result<Vec
 }
 
 impl Queue {
-    pub(super) async fn stats(&self) -> Result<QueueStats> {
-        let (mut ready, delayed, in_flight, last, lag): (u64, u64, u64, Option<String>, Option<u64>) =
+    /// Returns a survey with only the numbers.
+    pub(super) async fn count(&self) -> Result<Survey> {
+        let (ready, delayed, in_flight, last, lag): (u64, u64, u64, Option<String>, Option<u64>) =
             self.run("stats", &self.script(&scripts::STATS)).await?;
+        let mut survey =
+            Survey::from(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) });
         if let Some(last) = last {
-            ready += self.count_after(last, lag).await?;
+            let (unread, accuracy) = self.count_after(last, lag).await?;
+            survey.stats.ready += unread;
+            survey.accuracies.ready = accuracy;
         }
-        Ok(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) })
+        Ok(survey)
     }
 
     pub(super) async fn survey(&self) -> Result<Survey> {
-        let stats = self.stats().await?;
-        let activity = self
-            .run::<(Option<u64>, String, Vec<String>, bool)>("stats", &self.script(&scripts::ACTIVITY))
-            .await;
-        let Some((oldest, presence, mut others, is_keyed)) = optional(activity)? else {
-            return Ok(stats.into());
+        let counted = self.count().await?;
+        let activity = self.run::<Activity>("stats", &self.script(&scripts::ACTIVITY)).await;
+        let Some((oldest, presence, mut others, is_keyed, has_group, totals)) = optional(activity)? else {
+            return Ok(counted);
         };
         let presence = match &*presence {
             "present" => Presence::Present,
@@ -89,13 +98,19 @@ impl Queue {
         others.sort();
         others.truncate(5);
         let remark = (!others.is_empty()).then_some(Remark::NewGroup(others));
-        let survey =
-            Survey { stats, presence, oldest_other: oldest.map(Duration::from_millis), remark, keys: None };
+        let survey = Survey {
+            presence,
+            oldest_other: oldest.map(Duration::from_millis),
+            totals: totals.map(|(settled, retried)| Totals::new(settled, Retries::Counted(retried))),
+            purpose: if has_group { Purpose::Work } else { Purpose::Unread },
+            remark,
+            ..counted
+        };
         if is_keyed { self.survey_keys(survey).await } else { Ok(survey) }
     }
 
     /// Counts the entries after `last`. Redis has no command for that, so `estimate` replaces a long count.
-    async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<u64> {
+    async fn count_after(&self, mut last: String, estimate: Option<u64>) -> Result<(u64, Accuracy)> {
         let mut total = 0;
         for _ in 0..MAX_PAGES {
             let mut count = cmd("EVAL");
@@ -103,12 +118,12 @@ impl Queue {
             let (found, end): (usize, String) = self.run("stats", &count).await?;
             (total, last) = (total + found as u64, end);
             match estimate {
-                _ if found < PAGE => break,
-                Some(estimate) => return Ok(estimate.max(total)),
+                _ if found < PAGE => return Ok((total, Accuracy::Exact)),
+                Some(estimate) => return Ok((estimate.max(total), Accuracy::Approximate)),
                 None => {}
             }
         }
-        Ok(total)
+        Ok((total, Accuracy::Approximate))
     }
 
     pub(super) async fn age_of_oldest(&self) -> Result<Option<Duration>> {
@@ -117,7 +132,8 @@ impl Queue {
 
     pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
         let is_delayed = visitor.part() == Part::Delayed;
-        let returning = if is_delayed { 1 } else { visitor.left().min(MAX_RETURNING) };
+        let is_in_flight = visitor.part() == Part::InFlight;
+        let returning = if is_delayed || is_in_flight { 1 } else { visitor.left().min(MAX_RETURNING) };
         let (is_exclusive, main, retries, is_keyed): (bool, Lane, Lane, bool) =
             self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
         let key = |place: char, position: &str| match place {
@@ -126,6 +142,9 @@ impl Queue {
         };
         if is_keyed {
             self.scan_tickets(&mut visitor).await?;
+        }
+        if is_in_flight {
+            return if is_keyed { Ok(()) } else { self.scan_pending(&mut visitor).await };
         }
         if !is_delayed {
             self.scan_stream(&self.stream.key, main.0, |id| key('s', id), &mut visitor).await?;
@@ -139,6 +158,22 @@ impl Queue {
         }
         for place in ['d', 'o'] {
             self.scan_delayed(place, |position| key(place, position), &mut visitor).await?;
+        }
+        Ok(())
+    }
+
+    async fn scan_pending(&self, visitor: &mut Visitor<'_>) -> Result<()> {
+        for of_retries in [false, true] {
+            let mut position = Some("0-0".to_owned());
+            while let (Some(start), wanted @ 1..) = (&position, visitor.wanted()) {
+                let mut script = self.script(&scripts::IN_FLIGHT);
+                script.arg(of_retries).arg(start).arg(wanted).arg(Visitor::PAGE_BYTES);
+                let page: Vec<Entry>;
+                (position, page) = self.run("browse", &script).await?;
+                for (id, fields) in page {
+                    visitor.visit(message::read(&id, fields, &self.body, &self.name));
+                }
+            }
         }
         Ok(())
     }

@@ -123,6 +123,11 @@ impl Stream {
         for_group(format!("{}.expired", self.prefix), group)
     }
 
+    /// Returns the key that counts the retries of a group. `retried.lua` derives the same name.
+    pub(super) fn retried(&self, group: &str) -> String {
+        format!("{}.retried", self.swept(group))
+    }
+
     /// Returns the key with the state of a group at its last sweep.
     pub(super) fn swept(&self, group: &str) -> String {
         for_group(format!("{}.swept", self.prefix), group)

@@ -160,7 +160,7 @@ impl Queue {
             .arg(stream.owner());
         for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
             unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));
-            unlink.arg(stream.expired(group)).arg(stream.swept(group));
+            unlink.arg(stream.expired(group)).arg(stream.swept(group)).arg(stream.retried(group));
         }
         self.run("delete queue", &unlink).await
     }

@@ -13,6 +13,7 @@ use super::jobs::Access;
 use super::keyed::{self, PARKING, turns};
 use super::message::{Stored, select_ready};
 use super::transaction::Transaction;
+use super::{progress, schema};
 use crate::broker::{Key, ListedQueue, Part, Presence, QueueStats, Survey, Visitor};
 use crate::error::Result;
 
@@ -41,13 +42,35 @@ const OLDEST_IN_FLIGHT: &str = "
 SELECT min(due_at) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
 WHERE ends_at > ?2 AND queue = ?1";
 
+/// Looks at the messages in flight, and at the first ones that are ready or delayed, because it must read their rows.
+const OLDEST_RETRY: &str = "
+SELECT min(stored_at) FROM windlass_messages NOT INDEXED WHERE queue = ?1 AND attempt > 1 AND number IN (
+    SELECT number FROM windlass_leases
+    UNION ALL SELECT * FROM (
+        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at <= ?2 ORDER BY due_at LIMIT 100
+    )
+    UNION ALL SELECT * FROM (
+        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at > ?2 ORDER BY due_at LIMIT 1000
+    )
+)";
+
 /// The messages behind the position `?3`, `?4`. With one statement, SQLite would pass all earlier ones of the same time.
 /// They are parked by `?5`. Some values are named only so that all statements take the same ones.
-const READY: [&str; 2] = [
+const READY: &[&str] = &[
     select_ready!("due_at = ?3 AND number > ?4 AND ?5 = ?5"),
     select_ready!("due_at > ?3 AND due_at <= ?2 + ?5 AND ?4 = ?4"),
 ];
-const DELAYED: [&str; 2] = [READY[0], select_ready!("due_at > max(?2 + ?5, ?3) AND ?4 = ?4")];
+const DELAYED: &[&str] = &[READY[0], select_ready!("due_at > max(?2 + ?5, ?3) AND ?4 = ?4")];
+
+const IN_FLIGHT: &[&str] = &["
+SELECT number, due_at, attempt, unsettled, id, properties, body, ends_at
+FROM windlass_messages JOIN windlass_leases USING (number) WHERE number IN (
+    SELECT number FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
+    WHERE queue = ?1 AND ends_at > ?2 AND (due_at > ?3 OR due_at = ?3 AND number > ?4) AND ?5 = 0
+    ORDER BY due_at, number LIMIT 100
+) ORDER BY due_at, number"];
 
 const STATS: Call = Call::new("stats", Access::Read);
 
@@ -102,7 +125,18 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
         let unattended = age(turns::next_due(transaction.connection, &queue)?, now)
             .min(keys.as_ref().and_then(|keys| keys.oldest));
         let oldest_other = age(in_flight, now).max(unattended);
-        Ok(Survey { stats, presence: Presence::by_leases(&stats), oldest_other, remark: None, keys })
+        let retry = match schema::is_migrated(transaction.connection)? {
+            true => transaction.prepare(OLDEST_RETRY)?.query_row((&queue, now), |row| row.get(0))?,
+            false => None,
+        };
+        Ok(Survey {
+            presence: Presence::by_leases(&stats),
+            oldest_other,
+            oldest_retry: age(retry, now),
+            totals: progress::read(transaction, &queue)?,
+            keys,
+            ..stats.into()
+        })
     });
     survey.await
 }
@@ -131,7 +165,11 @@ pub(super) async fn scan(database: &Database, queue: &str, mut visitor: Visitor<
 async fn scan_from(database: &Database, queue: &str, start: i64, visitor: &mut Visitor<'_>) -> Result<()> {
     let name = Arc::<str>::from(queue);
     let mut position = (start, i64::MIN);
-    let statements = if visitor.part() == Part::Delayed { DELAYED } else { READY };
+    let statements = match visitor.part() {
+        Part::Delayed => DELAYED,
+        Part::InFlight => IN_FLIGHT,
+        _ => READY,
+    };
     loop {
         let (name, wanted) = (Arc::clone(&name), visitor.wanted());
         let read =
@@ -148,7 +186,7 @@ async fn scan_from(database: &Database, queue: &str, start: i64, visitor: &mut V
 
 fn page(
     transaction: &mut Transaction<'_>,
-    statements: [&str; 2],
+    statements: &[&str],
     queue: &str,
     (due_at, number): (i64, i64),
     wanted: usize,

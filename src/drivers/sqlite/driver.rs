@@ -11,9 +11,10 @@ use super::jobs::Access;
 use super::leases::{Change, Source};
 use super::message::{Stored, Token};
 use super::transaction::Transaction;
-use super::{checks, retention};
+use super::{checks, progress, retention};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
+use crate::drivers::progress::ProgressWriter;
 use crate::drivers::retention::Retention;
 use crate::drivers::retention::trimmer::Trimmer;
 use crate::engine::{Action, Findings, Look};
@@ -31,6 +32,7 @@ pub(super) struct SqliteDriver {
     database: Arc<Database>,
     source: Arc<Source>,
     trimmer: Trimmer,
+    progress: ProgressWriter,
 }
 
 impl SqliteDriver {
@@ -45,7 +47,8 @@ impl SqliteDriver {
                     .await
             }
         });
-        Self { database: Arc::clone(database), source, trimmer }
+        let progress = progress::writer(database, &source.queue);
+        Self { database: Arc::clone(database), source, trimmer, progress }
     }
 }
 
@@ -73,6 +76,7 @@ impl BuiltinDriver for SqliteDriver {
             (Arc::clone(&self.source), (Uuid::new_v4().as_u64_pair().1 >> 2).cast_signed());
         let lease = move |transaction: &mut Transaction<'_>| source.lease(transaction, request, delivery);
         let rows = self.database.run(Call::of_source("receive", Access::Write), lease).await?;
+        self.progress.note_fetch(rows.len());
         let convert = |stored: Stored| {
             let token = Token::new(&stored, delivery);
             (stored.into_message(&self.source.queue).with_metadata(token.clone()), token)
@@ -106,6 +110,7 @@ impl BuiltinDriver for SqliteDriver {
         if batch.iter().any(|(_, action)| matches!(action, Action::DeadLetter(_))) {
             self.trimmer.wake();
         }
+        self.progress.note_batch(batch, &results);
         Ok(results)
     }
 
@@ -142,6 +147,7 @@ impl BuiltinDriver for SqliteDriver {
     }
 
     async fn close(&self) -> Result<()> {
+        self.progress.close();
         self.trimmer.close().await;
         Ok(())
     }

@@ -67,6 +67,15 @@ CREATE INDEX IF NOT EXISTS windlass_keys_expiry ON windlass_keys (expires_at);
 -- The shared rate limits. `last_slot` is the time of the last reserved call, in microseconds.
 CREATE TABLE IF NOT EXISTS windlass_limits (name TEXT NOT NULL PRIMARY KEY, last_slot INTEGER NOT NULL);
 
+-- The settlements of each queue, for the rates in `windlass status`. Each source adds its own once a second.
+CREATE TABLE IF NOT EXISTS windlass_progress (
+    queue TEXT NOT NULL PRIMARY KEY,
+    -- Acks, retries and dead letters.
+    settled INTEGER NOT NULL,
+    retried INTEGER NOT NULL,
+    updated_at INTEGER NOT NULL
+);
+
 -- Foreign keys would apply only to the connections that turn them on.
 CREATE TRIGGER IF NOT EXISTS windlass_queue_deleted AFTER DELETE ON windlass_queues BEGIN
     DELETE FROM windlass_messages WHERE queue = old.name;
@@ -74,6 +83,10 @@ END;
 CREATE TRIGGER IF NOT EXISTS windlass_queue_keys_deleted AFTER DELETE ON windlass_queues BEGIN
     DELETE FROM windlass_keys WHERE queue = old.name;
 END;
+CREATE TRIGGER IF NOT EXISTS windlass_queue_progress_deleted AFTER DELETE ON windlass_queues BEGIN
+    DELETE FROM windlass_progress WHERE queue = old.name;
+END;
+
 CREATE TRIGGER IF NOT EXISTS windlass_message_deleted AFTER DELETE ON windlass_messages BEGIN
     DELETE FROM windlass_leases WHERE number = old.number;
 END;

@@ -16,10 +16,11 @@ use super::driver::SqsDriver;
 use super::errors::is_denial;
 use super::names::Name;
 use super::publisher::{Features, Publisher};
+use super::purge::purge;
 use super::queue::{Policy, Queue, Settings};
 use super::receiver::Receiver;
 use super::targets;
-use crate::broker::{ListedQueue, Published, QueueStats, Visitor};
+use crate::broker::{Accuracies, ListedQueue, Published, QueueStats, Survey, Visitor};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::backend::{BrokerFacts, BuiltinBackend, Publish, PublishOnce, View};
 use crate::drivers::contract::driver::BuiltinDriver;
@@ -207,12 +208,17 @@ impl BuiltinBackend for SqsBackend {
         Queue::find(&self.connection, "stats", queue).await?.stats().await
     }
 
+    async fn survey(&self, view: View<'_>) -> Result<Survey> {
+        let stats = self.stats(view).await?;
+        Ok(Survey {
+            accuracies: Accuracies::APPROXIMATE,
+            hides_retries: stats.in_flight > Some(0),
+            ..stats.into()
+        })
+    }
+
     async fn empty(&self, View { queue, .. }: View<'_>) -> Result<()> {
-        let url = self.connection.url("empty queue", queue).await?;
-        let purged = self.connection.call("empty queue", queue, Effect::Idempotent, |client| {
-            client.purge_queue().queue_url(&url).send()
-        });
-        purged.await.map(drop)
+        purge(&Queue::find(&self.connection, "empty queue", queue).await?).await
     }
 
     async fn ping(&self) -> Result<()> {

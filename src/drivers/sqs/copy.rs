@@ -52,19 +52,30 @@ pub(super) fn restore(message: &Message) -> (String, Message) {
         if message::read_body(text.clone()) == message.body() {
             return Some((text.clone(), message.clone()));
         }
-        // An exported message can have been edited, and its envelope would bring back the old body.
-        let mut contents =
-            [Body::Sns, Body::EventBridge].into_iter().filter_map(|body| envelope::open(text, &body));
-        let content = contents.find(|content| content.body.as_bytes() == message.body())?;
+        let (text, content) = rewrap(text, message)?;
         let mut headers = message.headers().clone();
         for (name, value) in content.headers.iter() {
             if headers.get(name) == Some(value) && !sent.types.contains_key(name) && !is_own(name) {
                 headers.remove(name);
             }
         }
-        Some((text.clone(), message.clone().with_headers(headers)))
+        Some((text, message.clone().with_headers(headers)))
     });
     restored.unwrap_or_else(|| (message::body(message), message.clone()))
+}
+
+/// Returns the envelope with the current body, which an operator can have edited, and its content as it was received.
+fn rewrap(text: &str, message: &Message) -> Option<(String, envelope::Content)> {
+    let opened = [(Body::EventBridge, "detail-type"), (Body::Sns, "TopicArn")];
+    opened.into_iter().find_map(|(option, header)| {
+        let content = envelope::open(text, &option)?;
+        if content.body.as_bytes() == message.body() {
+            return Some((text.to_owned(), content));
+        }
+        // Only the option that has opened the envelope adds this header.
+        message.headers().get(header)?;
+        Some((envelope::refill(text, &option, str::from_utf8(message.body()).ok()?)?, content))
+    })
 }
 
 /// Returns true for a header that only windlass may set.

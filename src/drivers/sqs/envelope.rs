@@ -1,6 +1,6 @@
 //! Opens the envelopes in which Amazon SNS and Amazon EventBridge send messages.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -33,6 +33,23 @@ pub(super) fn open(text: &str, option: &Body) -> Option<Content> {
         }),
         _ => None,
     }
+}
+
+/// Returns the envelope with another content. Returns `None` if the envelope cannot hold it.
+pub(super) fn refill(text: &str, option: &Body, body: &str) -> Option<String> {
+    match open_notification(text) {
+        Some(outer) if *option == Body::EventBridge => {
+            refill(text, &Body::Sns, &replace_field(&outer.body, "detail", body)?)
+        }
+        Some(_) => replace_field(text, "Message", &Value::from(body).to_string()),
+        None => replace_field(text, "detail", body),
+    }
+}
+
+fn replace_field(object: &str, name: &str, json: &str) -> Option<String> {
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(object).ok()?;
+    *fields.get_mut(name)? = serde_json::from_str(json).ok()?;
+    serde_json::to_string(&fields).ok()
 }
 
 fn owned<'a>((name, value): (&'a str, &HeaderValue)) -> (&'a str, HeaderValue) {

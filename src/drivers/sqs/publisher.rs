@@ -211,7 +211,7 @@ impl Publisher {
         }
         let (attributes, unique) = (message::attributes(&message, native)?, || Uuid::new_v4().to_string());
         let group = match group {
-            group if !is_fifo => group.filter(|group| is_group_id(group)),
+            group if !is_fifo => group.filter(|tenant| !tenant.is_empty()).map(group_id),
             group if is_foreign => group,
             // The module `order` has the reason. The properties keep the group.
             group if is_dead && (group.is_none() || attributes.contains_key(message::PROPERTIES)) => {
@@ -224,19 +224,17 @@ impl Publisher {
     }
 }
 
-fn is_group_id(text: &str) -> bool {
-    (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+/// Returns the text, or its hash if SQS would refuse it.
+fn group_id(text: String) -> String {
+    let is_valid = (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_valid { text } else { Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).to_string() }
 }
 
-/// Returns the group for the key of a message, unless the program has set one. A key that SQS would refuse is hashed.
+/// Returns the group for the key of a message, unless the program has set one.
 fn group_for_key(message: &Message) -> Option<String> {
     let key =
         message.key().filter(|_| message.is_grouped_by_key() && message.headers().get(GROUP).is_none())?;
-    Some(if is_group_id(&key) {
-        key.into_owned()
-    } else {
-        Uuid::new_v5(&Uuid::NAMESPACE_OID, key.as_bytes()).to_string()
-    })
+    Some(group_id(key.into_owned()))
 }
 
 fn may_be_too_long(error: &Error) -> bool {

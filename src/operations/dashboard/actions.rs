@@ -18,7 +18,7 @@ use super::text;
 use crate::dead_letters::Summary;
 use crate::error::{Chain, Error};
 use crate::live;
-use crate::overview::QueueStatus;
+use crate::overview::{Count, QueueStatus};
 
 #[derive(Deserialize)]
 pub(super) struct JobId {
@@ -120,12 +120,21 @@ impl JobState {
         text::several(count, self.words.thing)
     }
 
+    /// A plan has seen each of its dead letters, and can only have counted the messages of a whole queue.
+    fn count(&self, count: u64) -> Count {
+        if self.job.breakdown.is_some() { Count::Exact(count) } else { self.planned.accuracy.of(count) }
+    }
+
+    fn affected(&self, count: u64) -> String {
+        text::counted(self.count(count), self.words.thing)
+    }
+
     fn is_useless(&self) -> bool {
-        self.planned.done == 0 && self.job.task != Task::DeleteQueue
+        self.count(self.planned.done) == Count::Exact(0) && self.job.task != Task::DeleteQueue
     }
 
     fn order(&self) -> String {
-        let things = self.things(self.planned.done);
+        let things = self.affected(self.planned.done);
         match self.job.task {
             Task::RunNow => format!("Run {things} now"),
             Task::DeleteQueue => format!("Delete the queue with {things}"),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::overview::{Counts, HISTORY, History};
+use crate::overview::{Count, Counts, HISTORY, History};
 
 /// The time that a chart shows at least.
 const SHORTEST: Duration = Duration::from_secs(30);
@@ -21,8 +21,10 @@ pub(super) struct Chart {
 }
 
 impl Chart {
-    pub(super) fn new(history: &History, number: fn(&Counts) -> Option<u64>, now: Instant) -> Self {
-        let samples = history.iter().map(|(time, counts)| (now - *time, counts.as_ref().and_then(number)));
+    pub(super) fn new(history: &History, number: fn(&Counts) -> Count, now: Instant) -> Self {
+        let samples = history
+            .iter()
+            .map(|(time, counts)| (now - *time, counts.as_ref().and_then(|counts| number(counts).value())));
         let samples: Vec<_> = samples.filter(|(age, _)| *age <= HISTORY).collect();
         let span = samples.first().map_or(SHORTEST, |(age, _)| SHORTEST.max(*age));
         let peak = samples.iter().filter_map(|(_, value)| *value).max().unwrap_or(0);
@@ -60,6 +62,6 @@ fn an_unknown_count_breaks_the_line() {
         (start + Duration::from_secs(second), ready.map(|ready| Counts { ready, ..Counts::default() }))
     };
     let history = [(0, Some(0)), (25, Some(8)), (50, None), (100, Some(4))].map(sample).into();
-    let chart = Chart::new(&history, |counts| Some(counts.ready), start + Duration::from_secs(100));
+    let chart = Chart::new(&history, Counts::ready, start + Duration::from_secs(100));
     assert_eq!((&*chart.line, chart.peak), ("M0.0,29.0 25.0,2.0 h0M100.0,15.5 h0", 8));
 }

@@ -175,7 +175,12 @@ impl Jobs {
         repair: live::Plan,
     ) -> Arc<Job> {
         let (job, progress) = self.new_job(task, status, selection);
-        let planned = Summary { total: repair.count(), done: repair.count(), ..Summary::default() };
+        let planned = Summary {
+            total: repair.count(),
+            done: repair.count(),
+            accuracy: repair.total().into(),
+            ..Summary::default()
+        };
         let job = Job { planned, caveats: repair.caveats(), ..job };
         let repair = repair
             .until(job.stop.clone().cancelled_owned())

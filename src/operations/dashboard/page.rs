@@ -8,8 +8,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
 
 use super::App;
-use super::selection::Selection;
-use crate::broker::Emptying;
+use super::selection::{List, Selection};
+use crate::broker::{Emptying, RetryPlace};
 use crate::error::{Chain, Error, ErrorKind};
 use crate::overview::QueueStatus;
 use crate::overview::monitor::{Board, Patience};
@@ -20,9 +20,14 @@ const PATIENCE: Patience = Patience { pause: Duration::ZERO, wait: Duration::fro
 /// The content of the bar at the top of a page, and the buttons that a page may have.
 pub(super) struct Frame {
     pub(super) system: &'static str,
+    pub(super) location: Option<Box<str>>,
+    /// The lists of messages that the broker can show.
+    pub(super) lists: &'static [List],
     pub(super) is_read_only: bool,
     pub(super) can_change: bool,
     pub(super) can_empty: bool,
+    /// True if delayed messages can only run all at once.
+    pub(super) can_run_all: bool,
 }
 
 impl App {
@@ -30,6 +35,13 @@ impl App {
         let (broker, facts) = (&self.overview.broker, self.overview.broker.live_facts());
         Frame {
             system: broker.system(),
+            location: broker.location().map(Into::into),
+            lists: match facts.no_listing {
+                Some(_) => &[],
+                None if facts.lists_in_flight => &[List::Ready, List::Delayed, List::InFlight],
+                None => &[List::Ready, List::Delayed],
+            },
+            can_run_all: facts.retries == RetryPlace::WaitQueues && broker.has_catalog(),
             is_read_only: self.is_read_only,
             can_change: facts.no_changes.is_none(),
             can_empty: !matches!(facts.emptying, Emptying::Never(_)),

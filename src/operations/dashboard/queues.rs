@@ -8,26 +8,25 @@ use axum::extract::{Query, State};
 use axum::response::Response;
 
 use super::App;
+use super::advice::advice;
 use super::chart::Chart;
 use super::page::{Frame, render};
 use super::selection::{List, Selection};
 use super::text::{self, age, number};
 use crate::error::{Chain, Escaped};
 use crate::overview::monitor::Board;
-use crate::overview::{Counts, History, QueueStatus, StuckReason};
+use crate::overview::{Count, Counts, Flow, History, QueueStatus, Verdict};
 
-type Number = fn(&Counts) -> Option<u64>;
+type Number = fn(&Counts) -> Count;
 
 /// The label, the style and the source of each number.
 const NUMBERS: [(&str, &str, Number); 4] = [
-    ("Ready", "ready", |counts| Some(counts.ready)),
-    ("Delayed", "delayed", |counts| counts.delayed),
-    ("In flight", "in-flight", |counts| counts.in_flight),
-    ("Dead letters", "dead", |counts| counts.dead_letters),
+    ("Ready", "ready", Counts::ready),
+    ("Delayed", "delayed", Counts::delayed),
+    ("In flight", "in-flight", Counts::in_flight),
+    ("Dead letters", "dead", Counts::dead_letters),
 ];
 
-/// Stands for a number that the broker does not report, and for one that could not be read.
-const UNREPORTED: &str = "–";
 const UNKNOWN: &str = "?";
 
 /// The numbers of one history, with their charts.
@@ -35,8 +34,8 @@ const UNKNOWN: &str = "?";
 #[template(path = "cards.html")]
 pub(super) struct Cards {
     outage: Option<String>,
-    /// The title and the text of the warning for a queue that does not move.
-    stuck: Option<(&'static str, &'static str)>,
+    /// The title and the text of the warning for a queue that needs a look.
+    warning: Option<(String, &'static str)>,
     remark: Option<String>,
     max_per_key: Option<usize>,
     /// Each with its number of messages.
@@ -63,7 +62,9 @@ struct Row {
     selection: Selection,
     /// Each with the URL of its list, if it has one.
     cells: Vec<(Cell, Option<String>)>,
-    stuck: Option<StuckReason>,
+    verdict: Verdict,
+    /// Each with its label.
+    rates: [(&'static str, String); 2],
     trend: Option<String>,
     remark: Option<String>,
     oldest: String,
@@ -79,7 +80,7 @@ struct Queues {
     cards: Cards,
     rows: Vec<Row>,
     uncounted: usize,
-    stuck: u64,
+    warnings: u64,
 }
 
 #[derive(Template)]
@@ -104,23 +105,24 @@ pub(super) async fn queue_live(State(app): State<Arc<App>>, Query(selection): Qu
 
 impl Queues {
     fn new(app: &App, board: &Board, now: Instant) -> Self {
-        let (outage, can_list) = (board.outage(now), app.overview.broker.live_facts().no_listing.is_none());
+        let outage = board.outage(now);
+        let listable = app.frame().lists;
         let row = |status: &QueueStatus| {
             let counts = status.counts.as_ref().ok().filter(|_| outage.is_none());
             let selection = Selection::of(&status.queue, status.group.as_deref());
-            let lists = [Some(Some(List::Ready)), Some(Some(List::Delayed)), None, Some(None)];
-            let with_url = |(cell, list): (Cell, Option<_>)| {
-                let url = list.filter(|list: &Option<_>| !cell.is_faint && (can_list || list.is_none()));
-                (cell, url.map(|list| selection.of_list(list).list_url()))
+            let lists = [Some(List::Ready), Some(List::Delayed), Some(List::InFlight), None];
+            let with_url = |(cell, list): (Cell, Option<List>)| {
+                let has_list = !cell.is_faint && list.is_none_or(|list| listable.contains(&list));
+                (cell, has_list.then(|| selection.of_list(list).list_url()))
             };
             Row {
                 cells: cells(counts).into_iter().zip(lists).map(with_url).collect(),
                 selection,
-                stuck: counts.and(status.stuck),
+                verdict: counts.map_or(Verdict::Unknown, |_| status.verdict),
+                rates: rates(counts.and(status.flow)),
                 trend: counts.and(status.trend).and_then(text::trend),
                 remark: counts.and(status.remark()),
-                oldest: counts
-                    .map_or(UNKNOWN.into(), |counts| counts.oldest_unfinished.map_or(UNREPORTED.into(), age)),
+                oldest: counts.and_then(oldest).unwrap_or(UNKNOWN.into()),
                 chart: Chart::new(board.history(status), NUMBERS[0].2, now),
                 error: status
                     .counts
@@ -132,10 +134,10 @@ impl Queues {
             }
         };
         let mut rows: Vec<_> = board.queues.iter().map(row).collect();
-        rows.sort_by_key(|row| row.stuck.is_none());
-        let stuck = rows.iter().filter(|row| row.stuck.is_some()).count() as u64;
+        rows.sort_by_key(|row| (!matches!(row.verdict, Verdict::Stuck(_)), !row.verdict.is_warning()));
+        let warnings = rows.iter().filter(|row| row.verdict.is_warning()).count() as u64;
         let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
-        Self { rows, uncounted, stuck, cards: Cards::new(board, &board.totals, outage, now) }
+        Self { rows, uncounted, warnings, cards: Cards::new(board, &board.totals, outage, now) }
     }
 }
 
@@ -152,16 +154,7 @@ impl Cards {
         let error = status.counts.as_ref().err().map(|error| Chain(error).to_string());
         let mut cards = Self::new(board, board.history(status), board.outage(now).or(error), now);
         if let (Ok(counts), None) = (&status.counts, &cards.outage) {
-            cards.stuck = status.stuck.map(|stuck| match stuck {
-                StuckReason::NoConsumer => (
-                    "Nothing consumes this queue",
-                    "Check that its service runs, and uses this queue and group.",
-                ),
-                _ => (
-                    "This queue has not moved for a minute",
-                    "Its consumers may be paused, or hang. Their logs have the reason.",
-                ),
-            });
+            cards.warning = advice(status.verdict);
             cards.remark = status.remark();
             cards.max_per_key = status.max_per_key;
             cards.busiest_keys = status
@@ -170,11 +163,14 @@ impl Cards {
                 .map(|(key, count)| (Escaped(key).to_string(), number(*count)))
                 .collect();
             let trend = status.trend.and_then(text::trend).map(|trend| format!("The backlog {trend}."));
-            let consumers = counts.has_consumers.filter(|_| cards.stuck.is_none());
+            let consumers = counts.has_consumers.filter(|_| status.stuck.is_none());
             let consumers = consumers.map(|has| {
                 if has { "The queue has a consumer." } else { "The queue has no consumer." }.into()
             });
-            cards.note = Vec::from_iter(trend.into_iter().chain(consumers).chain([cards.note])).join(" ");
+            cards.note = Vec::from_iter(
+                [describe_flow(status)].into_iter().chain(trend).chain(consumers).chain([cards.note]),
+            )
+            .join(" ");
         }
         cards
     }
@@ -185,7 +181,8 @@ impl Cards {
         let card = |(cell, (.., number)): (Cell, (_, _, Number))| {
             let chart = Chart::new(history, number, now);
             let caption = match &*cell.value {
-                UNREPORTED => "not reported".into(),
+                UNKNOWN => "unknown".into(),
+                value if value.starts_with('~') => format!("approximate, peak {}", self::number(chart.peak)),
                 _ => format!("peak {} in {}", self::number(chart.peak), age(chart.span)),
             };
             Card { cell, chart, caption }
@@ -193,12 +190,12 @@ impl Cards {
         let counted = board.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
         let counted = counted.map(|elapsed| format!("Last counted {} ago.", age(elapsed)));
         let oldest = counts
-            .and_then(|counts| counts.oldest_unfinished)
+            .and_then(|counts| counts.oldest_unfinished.max(counts.oldest_retry))
             .map(|oldest| format!("The oldest unfinished message has waited for {}.", age(oldest)));
         let note = Vec::from_iter(oldest.into_iter().chain(counted)).join(" ");
         Self {
             outage,
-            stuck: None,
+            warning: None,
             remark: None,
             max_per_key: None,
             busiest_keys: Vec::new(),
@@ -209,10 +206,32 @@ impl Cards {
 }
 
 fn cells(counts: Option<&Counts>) -> [Cell; 4] {
-    NUMBERS.map(|(label, style, read)| Cell {
-        label,
-        style,
-        value: counts.map_or(UNKNOWN.into(), |counts| read(counts).map_or(UNREPORTED.into(), number)),
-        is_faint: counts.and_then(read).is_none_or(|count| count == 0),
+    NUMBERS.map(|(label, style, read)| {
+        let count = counts.map_or(Count::Unknown, read);
+        Cell {
+            label,
+            style,
+            value: text::cell(count),
+            is_faint: count.value().is_none_or(|count| count == 0),
+        }
     })
+}
+
+fn rates(flow: Option<Flow>) -> [(&'static str, String); 2] {
+    [("In/s", flow.map(|flow| flow.in_per_second)), ("Out/s", flow.map(|flow| flow.out_per_second))]
+        .map(|(label, rate)| (label, rate.map_or(UNKNOWN.into(), text::rate)))
+}
+
+fn oldest(counts: &Counts) -> Option<String> {
+    counts.oldest_unfinished.max(counts.oldest_retry).map(age).or((counts.backlog() == 0).then(|| "–".into()))
+}
+
+fn describe_flow(status: &QueueStatus) -> String {
+    match status.flow {
+        Some(flow) => {
+            format!("In: {}/s. Out: {}/s.", text::rate(flow.in_per_second), text::rate(flow.out_per_second))
+        }
+        None if status.has_counters() => "The rates are being measured.".into(),
+        None => "The rates are unknown, because the broker does not count the acks of this queue.".into(),
+    }
 }

@@ -19,15 +19,28 @@ const LONGEST_ID: usize = 256;
 
 /// A list of waiting messages.
 #[derive(Clone, Copy, PartialEq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(super) enum List {
     Ready,
     Delayed,
+    InFlight,
 }
 
 impl List {
     pub(super) fn name(self) -> &'static str {
-        if self == Self::Ready { "ready" } else { "delayed" }
+        match self {
+            Self::Ready => "ready",
+            Self::Delayed => "delayed",
+            Self::InFlight => "in-flight",
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Ready => "Ready",
+            Self::Delayed => "Delayed",
+            Self::InFlight => "In flight",
+        }
     }
 }
 
@@ -94,10 +107,18 @@ impl Selection {
         self.list == Some(List::Delayed)
     }
 
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.list == Some(List::InFlight)
+    }
+
+    pub(super) fn list_name(&self) -> &'static str {
+        self.list.map_or("", List::name)
+    }
+
     /// Returns the label and the URL of each list of the queue, and true for the selected one.
-    pub(super) fn tabs(&self) -> [(&'static str, String, bool); 3] {
-        [("Ready", Some(List::Ready)), ("Delayed", Some(List::Delayed)), ("Dead letters", None)]
-            .map(|(label, list)| (label, self.of_list(list).list_url(), list == self.list))
+    pub(super) fn tabs(&self, lists: &[List]) -> Vec<(&'static str, String, bool)> {
+        let tabs = lists.iter().map(|list| (list.label(), Some(*list))).chain([("Dead letters", None)]);
+        tabs.map(|(label, list)| (label, self.of_list(list).list_url(), list == self.list)).collect()
     }
 
     fn conditions(&self) -> Conditions {
@@ -132,6 +153,7 @@ impl Selection {
         match self.list {
             Some(List::Ready) => messages.ready(),
             Some(List::Delayed) => messages.delayed(),
+            Some(List::InFlight) => messages.in_flight(),
             None => messages,
         }
         .limit(self.limit())
@@ -148,7 +170,7 @@ impl Selection {
         let fields: [(&str, &str); 13] = [
             ("name", &self.name),
             ("group", &self.group),
-            ("list", self.list.map_or("", List::name)),
+            ("list", self.list_name()),
             ("cause", &self.cause),
             ("message_kind", &self.message_kind),
             ("error", &self.error),

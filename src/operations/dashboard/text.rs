@@ -8,7 +8,7 @@ use serde::de::IgnoredAny;
 use super::marks::marked;
 use crate::json_lines::write_value;
 use crate::message::{HeaderValue, Message};
-use crate::overview::Trend;
+use crate::overview::{Count, Trend};
 
 /// The limits for the shown part of a text, and of other bytes.
 const MAX_TEXT: usize = 32 << 10;
@@ -31,6 +31,32 @@ pub(super) fn letters(count: u64) -> String {
 
 pub(super) fn several(count: u64, thing: &str) -> String {
     format!("{} {thing}{}", number(count), if count == 1 { "" } else { "s" })
+}
+
+/// Like [`several`], with the accuracy in words.
+pub(super) fn counted(count: Count, thing: &str) -> String {
+    match count {
+        Count::Exact(count) => several(count, thing),
+        Count::Approximate(count) => format!("about {}", several(count, thing)),
+        Count::Unknown => format!("an unknown number of {thing}s"),
+    }
+}
+
+/// Returns a count for a table.
+pub(super) fn cell(count: Count) -> String {
+    match count {
+        Count::Exact(count) => number(count),
+        Count::Approximate(count) => format!("~{}", number(count)),
+        Count::Unknown => count.to_string(),
+    }
+}
+
+pub(super) fn rate(per_second: f64) -> String {
+    match per_second {
+        0.0 | 10.0.. => format!("~{}", number(per_second.round() as u64)),
+        1.0.. => format!("~{per_second:.1}"),
+        _ => format!("~{per_second:.2}"),
+    }
 }
 
 /// Returns `None` for a backlog that neither grows nor shrinks.

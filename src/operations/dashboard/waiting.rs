@@ -1,4 +1,4 @@
-//! The pages that read waiting messages: the ready or the delayed ones of a queue, and a single one.
+//! The pages that read the messages of a queue: those that are ready, delayed or in flight, and a single one.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -33,9 +33,24 @@ struct WaitingPage {
     found: Result<Found, String>,
 }
 
+impl WaitingPage {
+    fn time_label(&self) -> &'static str {
+        match self.selection.list {
+            Some(List::Delayed) => "Due",
+            Some(List::InFlight) => "In flight for",
+            _ => "Ready",
+        }
+    }
+
+    fn attempt_label(&self) -> &'static str {
+        if self.selection.is_in_flight() { "Attempt" } else { "Next attempt" }
+    }
+}
+
 struct Found {
     rows: Vec<Row>,
     has_errors: bool,
+    caveat: Option<String>,
     range: String,
     previous: Option<String>,
     next: Option<String>,
@@ -85,6 +100,7 @@ async fn find(app: &App, selection: &Selection) -> Result<Found> {
     selection.waiting(&app.overview).limit(limit).scan(note).await?;
     let page = |skip| Selection { skip, ..selection.clone() }.list_url();
     Ok(Found {
+        caveat: selection.waiting(&app.overview).caveat().await?,
         has_errors: rows.iter().any(|row| !row.error.is_empty()),
         range: format!("{} to {}", number(skip.saturating_add(1)), number(position)),
         previous: (skip > 0).then(|| page(skip.min(position).saturating_sub(ROWS))),
@@ -96,7 +112,7 @@ async fn find(app: &App, selection: &Selection) -> Result<Found> {
 pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
     app.status(&selection).await?;
     // Its delay may have ended since it was listed.
-    selection.list = None;
+    selection.list.take_if(|list| *list != List::InFlight);
     let found =
         selection.waiting(&app.overview).limit(1).list().await.map_err(|error| app.failure(&error))?;
     let waiting @ WaitingMessage { message, is_delayed, last_error, .. } =
@@ -104,16 +120,21 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
             app.problem(
                 StatusCode::NOT_FOUND,
                 "No such message",
-                "A consumer has received it, or it was deleted.",
+                "A consumer has received or settled it, or it was deleted.",
             )
         })?;
     let facts = [
         ("Kind", message.kind().map(Into::into)),
         ("Last error", last_error.clone()),
-        ("Next attempt", Some(message.attempt().to_string())),
+        (
+            if selection.is_in_flight() { "Attempt" } else { "Next attempt" },
+            Some(message.attempt().to_string()),
+        ),
+        ("In flight for", selection.is_in_flight().then(|| held_for(waiting, app.monitor.clock.wall()))),
         (if *is_delayed { "Due" } else { "Ready" }, Some(due(waiting, app.monitor.clock.wall()))),
     ];
-    let all = selection.of_list(Some(if *is_delayed { List::Delayed } else { List::Ready }));
+    let all =
+        selection.of_list(selection.list.or(Some(if *is_delayed { List::Delayed } else { List::Ready })));
     Ok(render(&MessagePage::new(&app, &all, message, facts).await))
 }
 
@@ -121,6 +142,15 @@ fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTi
     match due_at {
         Some(time) if *is_delayed => format!("in {}", age(time.duration_since(now).unwrap_or_default())),
         time => text::ago(*time, now),
+    }
+}
+
+/// Most brokers do not record the fetch, which cannot be earlier than the due time.
+fn held_for(waiting: &WaitingMessage, now: SystemTime) -> String {
+    match (waiting.fetched_at, waiting.due_at) {
+        (Some(time), _) => age(now.duration_since(time).unwrap_or_default()),
+        (None, Some(time)) => format!("at most {}", age(now.duration_since(time).unwrap_or_default())),
+        (None, None) => "unknown".into(),
     }
 }
 
@@ -150,7 +180,7 @@ impl Row {
             body: preview(message),
             error: start(last_error.as_deref().unwrap_or_default(), 160),
             attempt: message.attempt(),
-            due: due(waiting, now),
+            due: if all.is_in_flight() { held_for(waiting, now) } else { due(waiting, now) },
         }
     }
 }

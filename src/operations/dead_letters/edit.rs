@@ -55,8 +55,9 @@ impl Edit {
 
     pub(super) fn apply(&self, mut message: Message) -> Result<Message> {
         if let Some(body) = &self.body {
-            if let Some(fault) =
-                json_fault(body).filter(|_| plain_body(&message).is_ok_and(|old| json_fault(&old).is_none()))
+            if let Some(fault) = json_fault(body)
+                .or_else(|| encoding_fault(body))
+                .filter(|_| plain_body(&message).is_ok_and(|old| json_fault(&old).is_none()))
             {
                 let text = format!("the dead letter is JSON, and the new body is not: {fault}; correct it");
                 return Err(Error::new(ErrorKind::Invalid, "edit").with_message(text));
@@ -72,6 +73,11 @@ impl Edit {
         }
         Ok(message.with_headers(headers).into_edited())
     }
+}
+
+/// The check of the syntax skips the content of strings, which a consumer would refuse.
+fn encoding_fault(body: &[u8]) -> Option<String> {
+    (cfg!(feature = "json") && str::from_utf8(body).is_err()).then(|| "it is not UTF-8".to_owned())
 }
 
 #[cfg(feature = "json")]

@@ -9,10 +9,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
 
+use super::overrun::Overrun;
+use super::stock::Stock;
 use crate::clock::{Clock, after, within};
 use crate::error::Result;
+use crate::message::Message;
 use crate::operations::conditions::fingerprint;
-use crate::source::{DeadLetter, Delivery, MessageSource, Nack};
+use crate::source::{DeadLetter, Delivery, Health, MessageSource, Nack};
 
 /// The limits for held dead letters.
 const MAX_HELD: usize = 1_000;
@@ -50,15 +53,17 @@ pub(super) struct Pass<'a> {
     repeats: u64,
     /// True if the unseen dead letters cannot be reached.
     is_stuck: bool,
+    /// Set while the pass must look beyond a count that lags.
+    overrun: Option<Overrun>,
 }
 
 impl<'a> Pass<'a> {
-    pub(super) fn new(source: &'a dyn MessageSource, clock: &'a dyn Clock, total: u64) -> Self {
+    pub(super) fn new(source: &'a dyn MessageSource, clock: &'a dyn Clock, stock: Stock) -> Self {
         Self {
             source,
             clock,
-            total,
-            unseen: total,
+            total: stock.known,
+            unseen: stock.known,
             held: VecDeque::new(),
             held_bytes: 0,
             neighbours: Vec::new(),
@@ -67,11 +72,34 @@ impl<'a> Pass<'a> {
             moved: HashSet::new(),
             repeats: 0,
             is_stuck: false,
+            overrun: stock.lags.then(|| Overrun::new(clock.wall())),
         }
     }
 
     pub(super) fn is_complete(&self) -> bool {
+        self.unseen == 0 && self.overrun.is_none()
+    }
+
+    /// Returns true for a dead letter beyond the count that has arrived since the start.
+    pub(super) fn is_newcomer(&self, message: &Message) -> bool {
         self.unseen == 0
+            && self.overrun.as_ref().is_some_and(|overrun| {
+                overrun.is_newcomer(message) || self.moved.contains(&fingerprint(message))
+            })
+    }
+
+    /// Holds a newcomer until the end, without counting it.
+    pub(super) fn skip(&mut self, delivery: Delivery) {
+        self.neighbour_bytes += delivery.message.size();
+        self.neighbours.push(delivery);
+        self.is_stuck = self.neighbours.len() >= MAX_NEIGHBOURS;
+        self.overrun.take_if(|overrun| overrun.ends_at_newcomer(self.clock.now()));
+    }
+
+    /// Notes that no further dead letter arrives. Returns true if that completes the pass.
+    pub(super) fn run_dry(&mut self) -> bool {
+        self.overrun.take_if(|_| !self.is_stuck && self.source.health() == Health::Ready);
+        self.is_complete()
     }
 
     /// Returns the next delivery, or `None` if the pass cannot get any further. Cancel safe.
@@ -81,13 +109,23 @@ impl<'a> Pass<'a> {
         }
         // Dead letters that stay must return before their leases end.
         let lease = self.source.capabilities().lease.filter(|_| self.held.len() + self.neighbours.len() > 0);
-        let limit = lease.map_or(IDLE_LIMIT, |lease| IDLE_LIMIT.min(lease / 4));
+        let limit = if self.unseen == 0 { Overrun::QUIET } else { IDLE_LIMIT };
+        let limit = lease.map_or(limit, |lease| limit.min(lease / 4));
         within(self.clock, limit, self.source.receive()).await.transpose()
     }
 
     /// Counts a dead letter that leaves the queue.
-    pub(super) fn count_taken(&mut self) {
-        (self.unseen, self.repeats) = (self.unseen - 1, 0);
+    pub(super) fn take(&mut self, message: &Message) {
+        if let Some(overrun) = &mut self.overrun {
+            overrun.note_taken(message);
+        }
+        self.count_seen();
+    }
+
+    fn count_seen(&mut self) {
+        self.unseen = self.unseen.saturating_sub(1);
+        self.repeats = 0;
+        self.overrun.iter_mut().for_each(Overrun::note_progress);
     }
 
     /// Keeps a dead letter in the queue. Returns false if the pass has seen it before.
@@ -95,7 +133,7 @@ impl<'a> Pass<'a> {
         let fingerprint = fingerprint(&delivery.message);
         let is_new = !self.moved.remove(&fingerprint);
         if is_new {
-            self.count_taken();
+            self.count_seen();
         } else {
             self.repeats += 1;
             self.is_stuck = self.repeats > self.total;
@@ -117,7 +155,7 @@ impl<'a> Pass<'a> {
             self.is_stuck = self.neighbours.len() >= MAX_NEIGHBOURS;
         }
         self.neighbour_bytes += delivery.message.size();
-        self.count_taken();
+        self.count_seen();
         self.neighbours.push(delivery);
         true
     }

@@ -7,6 +7,7 @@ use tokio::task::unconstrained;
 use super::action::{Action, Actor};
 use super::filter::Verdict;
 use super::pass::Pass;
+use super::stock::Stock;
 use super::{DeadLetters, Summary};
 use crate::error::Result;
 use crate::message::Message;
@@ -30,16 +31,21 @@ impl DeadLetters {
             if let Some(summary) = Box::pin(self.run_in_place(action, location)).await? {
                 return Ok(summary);
             }
-            let total = self.count_in(location).await?.max(known);
-            if total > 0 {
+            let mut stock = self.count_in(location).await?;
+            stock.known = stock.known.max(known);
+            if stock.known > 0 || stock.lags {
                 self.broker.warn_of(self.caveats(action).await, &self.queue);
             }
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
             source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));
             let actor = Actor { letters: self, location, source };
-            let result = self.act_on_each(&actor, action, total).await;
+            let result = self.act_on_each(&actor, action, stock).await;
             let closed = source.close().await;
-            result.and_then(|summary| closed.map(|()| summary))
+            let summary = result.and_then(|summary| closed.map(|()| summary))?;
+            if summary.ended_early || summary.done == self.limit as u64 {
+                return Ok(summary);
+            }
+            self.conclude(location, stock, summary, summary.kept + summary.foreign).await
         })
     }
 
@@ -52,11 +58,11 @@ impl DeadLetters {
     }
 
     /// After an error, completes the actions that have started.
-    async fn act_on_each(&self, actor: &Actor<'_>, action: Action, total: u64) -> Result<Summary> {
+    async fn act_on_each(&self, actor: &Actor<'_>, action: Action, stock: Stock) -> Result<Summary> {
         let (clock, selector) = (&*self.broker.clock(), self.selector(actor.location, Some(action)));
         let (mut pass, mut pacer) =
-            (Pass::new(actor.source, clock, total), Pacer::new(self.rate, clock.now()));
-        let (mut summary, mut selected, mut result) = (Summary { total, ..Summary::default() }, 0, Ok(()));
+            (Pass::new(actor.source, clock, stock), Pacer::new(self.rate, clock.now()));
+        let (mut summary, mut selected, mut result) = (stock.summary(), 0, Ok(()));
         let (mut acting, mut bytes) = (FuturesUnordered::new(), 0);
         let start = |action, delivery: Delivery, bytes: &mut usize| {
             let size = delivery.message.size();
@@ -93,10 +99,11 @@ impl DeadLetters {
                 }
                 () = self.stop.clone(), if goes_on => summary.ended_early = true,
                 next = pacer.ready(clock).then(|()| pass.receive()), if goes_on && has_room => match next {
+                    Ok(Some(delivery)) if pass.is_newcomer(&delivery.message) => pass.skip(delivery),
                     Ok(Some(delivery)) => match judge(&delivery.message, &mut summary) {
                         Verdict::Selected => {
                             selected += 1;
-                            pass.count_taken();
+                            pass.take(&delivery.message);
                             pacer.count(clock.now());
                             acting.push(start(action, delivery, &mut bytes));
                         }
@@ -104,11 +111,12 @@ impl DeadLetters {
                         Verdict::Foreign => summary.foreign += u64::from(pass.keep(delivery)),
                         Verdict::Neighbour => summary.foreign += u64::from(pass.keep_neighbour(delivery)),
                     },
-                    Ok(None) => summary.ended_early = true,
+                    Ok(None) => summary.ended_early = !pass.run_dry(),
                     Err(error) => result = Err(error),
                 },
                 else => break,
             }
+            summary.total = summary.total.max(summary.seen());
             (self.on_progress)(&summary);
         }
         // A dead letter that has moved to the end can be judged twice.

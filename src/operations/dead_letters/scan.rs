@@ -9,6 +9,7 @@ use super::action::Action;
 use super::breakdown::{Breakdown, Tally};
 use super::filter::Verdict;
 use super::newest::Newest;
+use super::stock::Stock;
 use super::{DeadLetters, Location, Summary};
 use crate::broker::{Key, Part, Visitor};
 use crate::error::{ErrorKind, Result};
@@ -18,6 +19,9 @@ use crate::source::DeadLetter;
 
 /// A scan ends early after twice the counted dead letters, and this many more.
 const UNCOUNTED: u64 = 10_000;
+
+/// If a count lags, the queue has no order either. A scan then ends after this many new dead letters in a row.
+const NEW_IN_A_ROW: u32 = 100;
 
 impl DeadLetters {
     /// Returns the selected dead letters, and leaves them in the queue. [`DeadLetter::of`]
@@ -105,7 +109,7 @@ impl DeadLetters {
     async fn look(
         &self,
         location: &Location,
-        counted: Option<u64>,
+        counted: Option<Stock>,
         action: Option<Action>,
         mut visit: impl FnMut(Message, Key) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
@@ -131,18 +135,24 @@ impl DeadLetters {
     async fn look_in_order(
         &self,
         location: &Location,
-        counted: Option<u64>,
+        counted: Option<Stock>,
         action: Option<Action>,
         visit: &mut (dyn FnMut(Message, Key) -> ControlFlow<()> + Send),
     ) -> Result<Summary> {
-        let total = counted.unwrap_or(0);
-        let (selector, mut summary) =
-            (self.selector(location, action), Summary { total, ..Summary::default() });
+        let stock = counted.unwrap_or_default();
+        let total = stock.known;
+        let selector = self.selector(location, action);
+        let mut summary = stock.summary();
+        let mut new_in_a_row = 0;
         let mut is_satisfied = self.limit == 0;
         let mut judge = |message, key| {
             // A count can lag, so it is not the end by itself. But a scan must not follow new dead letters for ever.
-            if counted.is_some_and(|counted| summary.seen() >= counted) {
+            if counted.is_some() && summary.seen() >= total {
                 let is_new = DeadLetter::of(&message).is_some_and(|letter| letter.at > selector.now);
+                new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
+                if stock.lags && (1..NEW_IN_A_ROW).contains(&new_in_a_row) {
+                    return ControlFlow::Continue(());
+                }
                 if is_new || summary.seen() >= total.saturating_mul(2).saturating_add(UNCOUNTED) {
                     summary.ended_early = !is_new;
                     summary.total += u64::from(!is_new);
@@ -174,7 +184,9 @@ impl DeadLetters {
         let limit = if selects_all || self.limit == 0 { self.limit } else { usize::MAX };
         let visitor = Visitor::new(Part::Browsed, limit, &mut judge);
         self.broker.backend("browse")?.scan(&location.queue, &location.options, visitor).await?;
-        summary.ended_early |= !is_satisfied && summary.seen() < summary.total;
-        Ok(summary)
+        if is_satisfied || summary.ended_early {
+            return Ok(summary);
+        }
+        self.conclude(location, stock, summary, summary.seen()).await
     }
 }

@@ -8,8 +8,10 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 
 use super::WaitingMessages;
-use crate::broker::{Broker, Change, Emptying, Key, Part, Presence, QueueStats};
+use super::content::Content;
+use crate::broker::{Accuracy, Broker, Change, Count, Emptying, Key, Part, RetryPlace, WaitQueue};
 use crate::error::Result;
+use crate::operations::conditions::Conditions;
 use crate::precompiled::Precompiled;
 use crate::queue::origin_of;
 use crate::source::SourceOptions;
@@ -30,7 +32,7 @@ const GAP: &str =
 /// use windlass::live::Plan;
 ///
 /// let repair = Plan::empty_queue(broker, "orders", &Default::default()).await?;
-/// if ask(format!("Delete {} messages? {}", repair.count(), repair.caveats().join("; "))) {
+/// if ask(format!("Delete {} messages? {}", repair.total(), repair.caveats().join("; "))) {
 ///     repair.run().await?;
 /// }
 /// # Ok(())
@@ -42,6 +44,7 @@ pub struct Plan {
     work: Work,
     count: u64,
     caveats: Vec<String>,
+    accuracy: Accuracy,
     stop: Shared<BoxFuture<'static, ()>>,
     on_progress: Box<dyn Fn(u64) + Send + Sync>,
 }
@@ -50,7 +53,8 @@ enum Work {
     Change(Change, Vec<Key>),
     /// Deletes the first messages of each part, until it has reached the count. Has the number of delayed ones.
     EmptyByKeys(u64),
-    EmptyAtOnce,
+    /// Also has the wait queues to empty.
+    EmptyAtOnce(Vec<WaitQueue>),
     DeleteQueue,
 }
 
@@ -76,6 +80,8 @@ impl WaitingMessages {
 
     /// Finds the selected messages that are delayed, to make them ready. Each keeps its attempt.
     ///
+    /// On RabbitMQ over `amqp://`, this needs the management API, and takes no filter except a limit.
+    ///
     /// # Errors
     ///
     /// The errors of [`plan_delete`](Self::plan_delete).
@@ -87,15 +93,50 @@ impl WaitingMessages {
     #[inline(never)]
     fn plan(&self, operation: &'static str, change: Change) -> Precompiled<'_, Result<Plan>> {
         Box::pin(async move {
+            if change == Change::RunNow
+                && let Some(plan) = self.plan_wait_queues(operation).await?
+            {
+                return Ok(plan);
+            }
             self.refuse(operation, self.broker.live_facts().no_changes)?;
             let Found { keys, fixed, reason } = self.find_some(operation).await?;
             let caveat =
                 reason.map(|reason| format!("{fixed} of the matches cannot be changed, because {reason}"));
             let leaves_gap =
                 change == Change::Delete && !keys.is_empty() && self.broker.keeps_order(&self.queue).await;
-            let caveats = caveat.into_iter().chain(leaves_gap.then(|| GAP.to_owned()));
+            let unacked = if change == Change::Delete && !self.conditions.ids.is_empty() {
+                None
+            } else {
+                self.caveat().await?
+            };
+            let caveats = caveat.into_iter().chain(unacked).chain(leaves_gap.then(|| GAP.to_owned()));
             Ok(Plan::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveats))
         })
+    }
+
+    /// Plans to end the delays in wait queues, which can only be read from their heads.
+    async fn plan_wait_queues(&self, operation: &'static str) -> Result<Option<Plan>> {
+        const UNLISTED: &str =
+            "AMQP cannot find the wait queues; pass `--admin-url`, or set `Connector::management_api`";
+        let selects_all = self.conditions == Conditions::default() && !self.parts.is_empty();
+        if self.broker.live_facts().retries != RetryPlace::WaitQueues || !selects_all {
+            return Ok(None);
+        }
+        let content = Content::of(self).await?;
+        self.refuse(operation, content.lacks_wait_queues.then_some(UNLISTED))?;
+        // The key of each message is the name of its wait queue.
+        let keys = content
+            .wait_queues
+            .iter()
+            .flat_map(|queue| (0..queue.messages).map(|_| Key::from(queue.name.clone())));
+        let keys = Vec::from_iter(keys.take(self.limit));
+        let caveat = (content.delayed_in_place > 0).then(|| {
+            format!(
+                "about {} messages stay delayed, because RabbitMQ itself delays them",
+                content.delayed_in_place
+            )
+        });
+        Ok(Some(Plan::new(self.clone(), keys.len() as u64, Work::Change(Change::RunNow, keys), caveat)))
     }
 
     async fn find(&self) -> Result<Found> {
@@ -104,6 +145,10 @@ impl WaitingMessages {
             match key {
                 Key::Fixed(reason) => {
                     (found.fixed, found.reason) = (found.fixed + 1, found.reason.or(Some(reason)))
+                }
+                Key::InFlight(_) => {
+                    found.fixed += 1;
+                    found.reason.get_or_insert("a consumer has the message; stop that consumer first");
                 }
                 key => found.keys.push(key),
             }
@@ -138,6 +183,7 @@ impl Plan {
             work,
             count,
             caveats,
+            accuracy: Accuracy::Exact,
             stop: pending().boxed().shared(),
             on_progress: Box::new(|_| {}),
         }
@@ -160,15 +206,28 @@ impl Plan {
             if let Emptying::Never(reason) = emptying {
                 messages.refuse("empty queue", Some(reason))?;
             }
-            let stats = messages.broker.stats_with(&messages.queue, &messages.options).await?;
+            let content = Content::of(&messages).await?;
             if let Emptying::AtOnce { takes_all, caveat } = emptying {
-                let count = if takes_all { total(&stats) } else { stats.ready };
-                return Ok(Self::new(messages, count, Work::EmptyAtOnce, [caveat.to_owned()]));
+                let total = if takes_all { content.all() } else { content.purgeable() };
+                let count = total.value().unwrap_or(content.survey.stats.ready);
+                let caveats = [
+                    Some(caveat.to_owned()),
+                    content.wait_queue_caveat(),
+                    content.in_flight_caveat().filter(|_| !takes_all),
+                ];
+                let plan = Self::new(
+                    messages,
+                    count,
+                    Work::EmptyAtOnce(content.wait_queues),
+                    caveats.into_iter().flatten(),
+                );
+                return Ok(Self { accuracy: total.into(), ..plan });
             }
+            let stats = content.survey.stats;
             let reason = messages.clone().limit(BATCH).find_some("empty queue").await?.reason;
             let caveats = [
                 reason.map(|reason| format!("some messages stay, because {reason}")),
-                stats.in_flight.filter(|count| *count > 0).map(|count| format!("the {count} in flight stay")),
+                messages.caveat().await?.or(content.in_flight_caveat()),
                 messages.broker.keeps_order(&messages.queue).await.then(|| GAP.to_owned()),
             ];
             let delayed = stats.delayed.unwrap_or(0);
@@ -183,6 +242,8 @@ impl Plan {
 
     /// Counts all messages of a queue, to [delete the queue](Broker::delete_queue) with them. Its dead letters stay.
     ///
+    /// With the management API of RabbitMQ, this includes its wait queues.
+    ///
     /// # Errors
     ///
     /// `NotFound` if the queue does not exist.
@@ -193,23 +254,26 @@ impl Plan {
     #[inline(never)]
     fn plan_deletion(messages: WaitingMessages) -> Precompiled<'static, Result<Self>> {
         Box::pin(async move {
-            let survey = messages.broker.survey(&messages.queue, &messages.options).await?;
+            let content = Content::of(&messages).await?;
             let caveats = [
-                (survey.presence == Presence::Present).then_some("the queue has a consumer"),
-                messages.broker.live_facts().deletion_caveat,
+                content.breakdown(),
+                content.has_consumer().then(|| "the queue has a consumer".to_owned()),
+                content.wait_queue_caveat(),
+                messages.broker.live_facts().deletion_caveat.map(Into::into),
             ];
-            Ok(Self::new(
-                messages,
-                total(&survey.stats),
-                Work::DeleteQueue,
-                caveats.into_iter().flatten().map(Into::into),
-            ))
+            let plan = Self::new(messages, content.known(), Work::DeleteQueue, caveats.into_iter().flatten());
+            Ok(Self { accuracy: content.all().into(), ..plan })
         })
     }
 
-    /// Returns the number of messages that the repair has found.
+    /// Returns the number of messages that the repair has found. It can affect more, unless the [total](Self::total) is exact.
     pub fn count(&self) -> u64 {
         self.count
+    }
+
+    /// Returns the number of messages that the repair affects, with its accuracy. Show this one in a question.
+    pub fn total(&self) -> Count {
+        self.accuracy.of(self.count)
     }
 
     /// Returns a sentence for each thing that may surprise, such as messages that stay. Show them before a confirmation.
@@ -255,18 +319,30 @@ impl Plan {
                     run.empty(messages.clone().delayed(), run.done + delayed).await?;
                     run.empty(messages.clone().ready(), count).await?;
                 }
-                Work::EmptyAtOnce => {
-                    return broker.only_builtin("empty queue")?.empty(queue, options).await.map(|()| count);
+                Work::EmptyAtOnce(wait_queues) => {
+                    let backend = broker.only_builtin("empty queue")?;
+                    // In this order, a message whose delay ends meanwhile is not missed.
+                    for wait in wait_queues {
+                        backend.empty(&wait.name, &SourceOptions::default()).await?;
+                    }
+                    return backend.empty(queue, options).await.map(|()| count);
                 }
-                Work::DeleteQueue => return broker.delete_queue(queue).await.map(|()| count),
+                Work::DeleteQueue => {
+                    // Consumers can have created further wait queues since the plan.
+                    let report = broker.report(queue).await?;
+                    broker.delete_queue(queue).await?;
+                    for wait in report.iter().flat_map(|report| &report.wait_queues) {
+                        broker
+                            .delete_queue(&wait.name)
+                            .await
+                            .map_err(|error| error.with_context("wait queue", &wait.name))?;
+                    }
+                    return Ok(count);
+                }
             }
             Ok(run.done)
         })
     }
-}
-
-fn total(stats: &QueueStats) -> u64 {
-    stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0)
 }
 
 struct Run<'a> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::monitor::{Board, Monitor, Patience};
-use super::{Counts, Overview};
+use super::{Count, Counts, Overview, QueueStatus};
 use crate::broker::Remark;
 use crate::precompiled::Precompiled;
 
@@ -19,8 +19,13 @@ type Value = fn(&Counts) -> Option<f64>;
 
 const BROKER_UP: Gauge = ("windlass_broker_up", "1 if the broker has answered the last count");
 const QUEUE_UP: Gauge = ("windlass_queue_up", "1 if the queue could be counted");
+const IN: Gauge = ("windlass_queue_in_per_second", "new messages per second, over the last minute");
+const OUT: Gauge =
+    ("windlass_queue_out_per_second", "acks and dead letters per second, over the last minute");
+const VERDICT: Gauge = ("windlass_queue_verdict", "1 for the current verdict about the queue");
+const ACCURACY: Gauge = ("windlass_queue_accuracy", "1 for the current accuracy of each count");
 
-const OF_COUNTS: [(Gauge, Value); 7] = [
+const OF_COUNTS: [(Gauge, Value); 9] = [
     (("windlass_queue_ready_messages", "messages that wait for a consumer"), |counts| {
         Some(counts.ready as f64)
     }),
@@ -39,11 +44,20 @@ const OF_COUNTS: [(Gauge, Value); 7] = [
     (
         ("windlass_queue_oldest_age_seconds", "age of the oldest message that is ready or in flight"),
         |counts| {
+            // The age of a retry that may not be due would raise a false alert.
+            let oldest = if counts.hides_retries { counts.oldest } else { counts.oldest_unfinished };
             // Without the number in flight, an empty queue may still have old messages.
             let is_empty = counts.ready == 0 && counts.in_flight == Some(0);
-            counts.oldest_unfinished.map(|age| age.as_millis() as f64 / 1e3).or(is_empty.then_some(0.0))
+            oldest.map(seconds).or(is_empty.then_some(0.0))
         },
     ),
+    (
+        ("windlass_queue_oldest_retry_age_seconds", "time since the oldest failed message was published"),
+        |counts| counts.oldest_retry.map(seconds),
+    ),
+    (("windlass_queue_due_messages", "messages that more consumers could work on"), |counts| {
+        Some(counts.due() as f64)
+    }),
     (("windlass_queue_has_consumers", "1 if anything consumes the queue"), |counts| {
         counts.has_consumers.map(f64::from)
     }),
@@ -73,9 +87,14 @@ const OF_COUNTS: [(Gauge, Value); 7] = [
 /// | `windlass_queue_delayed_messages` | [`Counts::delayed`] |
 /// | `windlass_queue_in_flight_messages` | [`Counts::in_flight`] |
 /// | `windlass_queue_dead_messages` | [`Counts::dead_letters`] |
-/// | `windlass_queue_backlog_messages` | [`Counts::backlog`], the number to scale by |
-/// | `windlass_queue_oldest_age_seconds` | [`Counts::oldest_unfinished`], or 0 if there is no such message |
+/// | `windlass_queue_backlog_messages` | [`Counts::backlog`] |
+/// | `windlass_queue_due_messages` | [`Counts::due`], the number to scale by |
+/// | `windlass_queue_oldest_age_seconds` | [`Counts::oldest_unfinished`], or 0 if there is no such message; on NATS, [`Counts::oldest`] |
+/// | `windlass_queue_oldest_retry_age_seconds` | [`Counts::oldest_retry`] |
 /// | `windlass_queue_has_consumers` | [`Counts::has_consumers`] |
+/// | `windlass_queue_in_per_second`, `windlass_queue_out_per_second` | the [`Flow`](super::Flow), from the second scrape on |
+/// | `windlass_queue_verdict` | 1, with the [name](super::Verdict::name) in the label `verdict` |
+/// | `windlass_queue_accuracy` | 1, with the [`accuracy`](Count::accuracy) for each `state`: `ready`, `delayed`, `in_flight` and `dead` |
 ///
 /// Each has the label `system`, such as `redis`. Those of a queue also have `queue`, and `group` unless it is the default one.
 /// A number that is unknown is left out, and so are all counts while the broker does not answer. They are never 0 instead.
@@ -169,20 +188,48 @@ impl QueueMetrics {
 
 /// Returns the samples of each gauge together, as the format demands.
 fn samples(system: &str, board: &Board, now: Instant) -> Vec<Sample> {
-    let (system, is_up) = (("system", system.to_owned()), board.is_up(now));
-    let mut samples = vec![Sample { gauge: BROKER_UP, labels: vec![system.clone()], value: is_up.into() }];
-    let mut add = |gauge, value: &dyn Fn(Option<&Counts>) -> Option<f64>| {
-        for status in board.queues.iter().filter(|_| is_up) {
-            let group = status.group.clone().map(|group| ("group", group));
-            let labels = [system.clone(), ("queue", status.queue.clone())].into_iter().chain(group).collect();
-            // A backlog of 0 would keep a scaler from starting the first consumer.
-            let counts = status.counts.as_ref().ok().filter(|_| status.remark != Some(Remark::NoStart));
-            samples.extend(value(counts).map(|value| Sample { gauge, labels, value }));
-        }
-    };
-    add(QUEUE_UP, &|counts| Some(counts.is_some().into()));
-    OF_COUNTS.into_iter().for_each(|(gauge, value)| add(gauge, &|counts| value(counts?)));
+    let is_up = board.is_up(now);
+    let mut samples =
+        vec![Sample { gauge: BROKER_UP, labels: vec![("system", system.to_owned())], value: is_up.into() }];
+    if is_up {
+        samples.extend(board.queues.iter().flat_map(|status| samples_of_queue(system, status)));
+    }
+    samples.sort_by_key(|sample| sample.gauge);
     samples
+}
+
+fn samples_of_queue(system: &str, status: &QueueStatus) -> Vec<Sample> {
+    let mut labels = vec![("system", system.to_owned()), ("queue", status.queue.clone())];
+    labels.extend(status.group.clone().map(|group| ("group", group)));
+    // A backlog of 0 would keep a scaler from starting the first consumer.
+    let Some(counts) = status.counts.as_ref().ok().filter(|_| status.remark != Some(Remark::NoStart)) else {
+        return vec![Sample { gauge: QUEUE_UP, labels, value: 0.0 }];
+    };
+    let mut values = vec![(QUEUE_UP, 1.0)];
+    values.extend(OF_COUNTS.iter().filter_map(|(gauge, value)| Some((*gauge, value(counts)?))));
+    values.extend(status.flow.iter().flat_map(|flow| [(IN, flow.in_per_second), (OUT, flow.out_per_second)]));
+    let mut samples = Vec::from_iter(values.into_iter().map(|(gauge, value)| Sample {
+        gauge,
+        labels: labels.clone(),
+        value,
+    }));
+    let states: [(&str, Count); 4] = [
+        ("ready", counts.ready()),
+        ("delayed", counts.delayed()),
+        ("in_flight", counts.in_flight()),
+        ("dead", counts.dead_letters()),
+    ];
+    for (state, count) in states {
+        let own = [("state", state.to_owned()), ("accuracy", count.accuracy().to_owned())];
+        samples.push(Sample { gauge: ACCURACY, labels: [&labels[..], &own].concat(), value: 1.0 });
+    }
+    labels.push(("verdict", status.verdict.name().to_owned()));
+    samples.push(Sample { gauge: VERDICT, labels, value: 1.0 });
+    samples
+}
+
+fn seconds(age: Duration) -> f64 {
+    age.as_millis() as f64 / 1e3
 }
 
 #[cfg(feature = "metrics")]

@@ -146,11 +146,12 @@ impl Board {
         let own = self.queues.iter().filter(|_| self.failure.is_none()).filter_map(|status| {
             let counts = *status.counts.as_ref().ok()?;
             // Queues can share their dead-letter queue.
-            let dead_letters =
-                counts.dead_letters.filter(|_| dead_letter_queues.insert(&status.dead_letter_queue));
+            let dead_letters = counts
+                .dead_letters
+                .map(|count| if dead_letter_queues.insert(&status.dead_letter_queue) { count } else { 0 });
             Some(Counts { dead_letters, ..counts })
         });
-        own.reduce(sum)
+        own.reduce(Counts::plus)
     }
 
     /// Returns the time for which the running count has had no answer, if that is too long.
@@ -193,17 +194,4 @@ fn is_no_answer(error: &Error) -> bool {
         error.kind(),
         ErrorKind::Timeout | ErrorKind::Unauthorized | ErrorKind::Closed | ErrorKind::Other
     )
-}
-
-fn sum(one: Counts, other: Counts) -> Counts {
-    let add = |one: Option<u64>, other| one.into_iter().chain(other).reduce(u64::saturating_add);
-    Counts {
-        ready: one.ready.saturating_add(other.ready),
-        delayed: add(one.delayed, other.delayed),
-        in_flight: add(one.in_flight, other.in_flight),
-        dead_letters: add(one.dead_letters, other.dead_letters),
-        oldest: one.oldest.max(other.oldest),
-        oldest_unfinished: one.oldest_unfinished.max(other.oldest_unfinished),
-        has_consumers: None,
-    }
 }

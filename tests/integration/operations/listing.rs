@@ -42,7 +42,7 @@ async fn a_stream_of_redis_has_a_row_for_each_group_and_none_for_its_other_keys(
     until("the delay is over", async || site.broker.stats("own").await.unwrap().ready == 3).await;
 
     let (billing, own) = (json!(["events", "billing", 1, 1]), json!(["own", null, 3, 0]));
-    assert_eq!(rows(&site.program, "status").await, json!([["events", "audit", 2, null], billing, own]));
+    assert_eq!(rows(&site.program, "status").await, json!([["events", "audit", 2, 0], billing, own]));
     assert_eq!(rows(&site.program, "status --group billing").await, json!([billing]));
 
     let inspect = "+eval +time +exists +get +xinfo +xlen +xpending +xrange +zcard +zcount +zrangebyscore";
@@ -83,7 +83,7 @@ async fn a_stream_of_nats_has_a_row_for_each_durable_consumer() {
     let source = broker.source_with("ORDERS", &SourceOptions::default().with_group("billing")).await.unwrap();
     source.nack(receive(&source).await.receipt, Nack::dead_letter("test")).await.unwrap();
     let expected =
-        json!([["ORDERS", "audit", 1, null], ["ORDERS", "billing", 0, 1], ["eu.mails 100%", null, 0, 0]]);
+        json!([["ORDERS", "audit", 1, 0], ["ORDERS", "billing", 0, 1], ["eu.mails 100%", null, 0, 0]]);
     assert_eq!(rows(&Program::new(&nats.url()), "status").await, expected);
 }
 

@@ -6,17 +6,19 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use windlass::clock::{Clock, SystemClock};
 use windlass::dead_letters::{DeadLetters, Edit};
+use windlass::message::HeaderValue;
 use windlass::overview::{Overview, QueueMetrics};
 use windlass::source::{Cause, DeadLetter, Health, Nack};
 use windlass::{Context, ErrorKind, HandlerError, Message, QueueConsumer};
 
 use crate::sites::{Site, numbered, on_each_broker};
-use crate::support::{bounded, receive, until, until_some};
+use crate::support::{bounded, receive, until};
 use crate::web::Web;
 
 on_each_broker!(
     waiting_messages_are_listed_and_repaired_or_the_command_is_refused,
     a_dead_letter_is_edited_and_sent_again,
+    the_tools_name_the_system_and_list_the_messages_in_flight_where_the_broker_knows_them,
     a_due_retry_without_a_consumer_is_in_the_backlog,
     a_consumer_reports_the_wait_and_the_broker_its_health,
 );
@@ -28,12 +30,6 @@ fn column<'a>(rows: &'a Value, name: &str) -> Vec<&'a str> {
 }
 
 impl Site {
-    async fn status_until(&self, queue: &str, what: &str, is_met: impl Fn(&Value) -> bool) -> Value {
-        let ask =
-            async || Some(self.program.json(&format!("status {queue}")).await[0].take()).filter(&is_met);
-        until_some(what, ask).await
-    }
-
     /// Publishes a message with the id `retry` to a new queue, and lets its first attempt fail.
     async fn retry(&self, queue: &str, delay: Duration) {
         self.fill(queue, [Message::new("{}").with_id("retry")]).await;
@@ -46,7 +42,19 @@ impl Site {
 
 async fn waiting_messages_are_listed_and_repaired_or_the_command_is_refused(site: Site) {
     let (program, system) = (&site.program, site.broker.system());
+    if system == "nats" {
+        // After a whole lease, NATS would show that the retry waits.
+        windlass::open(&format!("{}?lease_ms=600000", site.url))
+            .await
+            .unwrap()
+            .create_queue("live")
+            .await
+            .unwrap();
+    }
     site.retry("live", HOUR).await;
+    if site.name() == "amqp10" {
+        site.status_until("live", "the retry is reported", |status| status["delayed"] == 1).await;
+    }
     site.fill("live", numbered(3)).await;
     let is_old_nats =
         system == "nats" && std::env::var("NATS_VERSION").is_ok_and(|version| version == "2.10");
@@ -61,7 +69,7 @@ async fn waiting_messages_are_listed_and_repaired_or_the_command_is_refused(site
 
     if ["rabbitmq", "aws_sqs"].contains(&system) {
         program.run("messages list live").await.expect(1, &["only by delivering it"]);
-        program.run("messages run-now live --yes").await.expect(1, &["cannot change a single"]);
+        program.run("messages run-now live --id retry --yes").await.expect(1, &["cannot change a single"]);
         program.run("messages delete live --id 1 --yes").await.expect(1, &["cannot change a single"]);
     } else {
         let mut ready = program.json("messages list live --ready").await;
@@ -137,7 +145,10 @@ async fn change_single_messages(site: &Site) {
     found.sort();
     assert_eq!(Vec::from_iter(found.iter().map(|(id, attempt)| (&**id, *attempt))), expected);
     source.close().await.unwrap();
-    program.run("messages list live").await.expect(0, &["no waiting messages"]);
+    program
+        .run("messages list live")
+        .await
+        .expect(0, &[if is_nats { "retries may be waiting" } else { "no waiting messages" }]);
     site.fill("live", numbered(1_203)).await;
     site.broker.publish_after("live", "{}", HOUR).await.unwrap();
 }
@@ -148,8 +159,8 @@ async fn empty(site: &Site) {
     assert!(count.as_u64() >= Some(3), "{count}");
     program.run("empty live").await.expect(4, &["Empty live, and delete", "nothing deleted"]);
     assert_eq!(program.json("empty live --yes").await["deleted"], count);
-    let status = site.status_until("live", "the queue is empty", |status| status["ready"] == 0).await;
-    assert!(site.broker.system() == "rabbitmq" || status["delayed"].as_u64().unwrap_or(0) == 0, "{status}");
+    let is_empty = |status: &Value| status["ready"] == 0 && status["delayed"].as_u64().unwrap_or(0) == 0;
+    site.status_until("live", "the queue is empty", is_empty).await;
 }
 
 async fn a_dead_letter_is_edited_and_sent_again(site: Site) {
@@ -174,6 +185,57 @@ async fn a_dead_letter_is_edited_and_sent_again(site: Site) {
         !message.headers().names().any(|name| name.contains("death") || name.contains("dead")),
         "{message:?}"
     );
+}
+
+async fn the_tools_name_the_system_and_list_the_messages_in_flight_where_the_broker_knows_them(site: Site) {
+    let mut queues = vec!["running"];
+    if ["postgres", "sqlite", "redis"].contains(&site.name()) {
+        site.broker.create_keyed_queue("keyed", 1).await.unwrap();
+        queues.push("keyed");
+    }
+    for queue in queues {
+        site.fill(queue, [Message::new("{}").with_id("job-7").with_key("a")]).await;
+        let source = site.broker.source(queue).await.unwrap();
+        let _held = receive(&source).await;
+        let web = Web::of_program(&site.program, &format!("dashboard {queue}")).await;
+        let page = web.until(&format!("queue?name={queue}"), r#"class="tabs""#).await;
+        let location = site
+            .url
+            .split(['?', '&'])
+            .next()
+            .unwrap()
+            .split_once("://")
+            .unwrap()
+            .1
+            .rsplit('@')
+            .next()
+            .unwrap();
+        assert!(
+            page.contains(location) && !page.contains("guest") && !page.contains("test:"),
+            "{location}: {page}"
+        );
+        let lists = !["rabbitmq", "aws_sqs"].contains(&site.broker.system());
+        let knows = lists && site.name() != "kafka";
+        assert_eq!([page.contains("list=ready"), page.contains("In flight</a>")], [lists, knows]);
+        let listed = site.program.run(&format!("messages list {queue} --in-flight")).await;
+        if knows {
+            listed.expect(0, &["job-7"]);
+            assert_eq!(listed.output.contains("at most"), site.name() != "bullmq");
+            assert!(web.get(&format!("messages?name={queue}&list=in-flight")).await.contains("job-7"));
+            assert!(
+                web.get(&format!("message?name={queue}&list=in-flight&id=job-7"))
+                    .await
+                    .contains("In flight for")
+            );
+            site.program
+                .run(&format!("messages delete {queue} --in-flight --id job-7 --yes"))
+                .await
+                .expect(1, &["a consumer has"]);
+        } else {
+            listed.expect(1, &["list messages"]);
+        }
+        source.close().await.unwrap();
+    }
 }
 
 async fn a_due_retry_without_a_consumer_is_in_the_backlog(site: Site) {
@@ -213,9 +275,8 @@ async fn a_due_retry_without_a_consumer_is_in_the_backlog(site: Site) {
 
 async fn a_consumer_reports_the_wait_and_the_broker_its_health(site: Site) {
     let since = |time| SystemClock.wall().duration_since(time).unwrap();
-    let (start, mut properties) = (SystemClock.wall(), windlass::rabbitmq::Properties::default());
-    properties.timestamp = Some(start.duration_since(std::time::UNIX_EPOCH).unwrap().as_secs());
-    site.fill("timed", [Message::new("7").with_metadata(properties)]).await;
+    let start = SystemClock.wall();
+    site.fill("timed", [Message::new("7")]).await;
     let (published, (report, mut events)) = (SystemClock.wall(), mpsc::unbounded_channel());
     let source = site.broker.source("timed").await.unwrap();
     let (least, handle) = (since(published), async |_: u32, _: Context| Ok::<_, HandlerError>(()));
@@ -350,4 +411,19 @@ async fn a_new_kafka_group_that_starts_at_the_end_has_no_backlog_until_its_first
     assert!(!has_backlog().await);
     broker.source("from_the_end").await.unwrap().close().await.unwrap();
     until("the backlog is known", has_backlog).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_reads_its_file_like_a_publish() {
+    let site = Site::sqlite().await;
+    site.fail("orders", vec![Message::new("{}").with_header("coupon", HeaderValue::Null)], |_| {
+        Cause::new("validation")
+    })
+    .await;
+    assert_eq!(site.program.json("dlq peek orders").await[0]["headers"].get("coupon"), Some(&Value::Null));
+    let edit = "dlq edit orders --file /dev/stdin --yes";
+    site.program.feed(edit, b"{\"item\": \"gr\xf6\xdfe\"}").await.expect(2, &["save it as UTF-8"]);
+    site.program.feed(edit, b"\xff\xfe{\0}\0").await.expect(2, &["UTF-16"]);
+    site.program.feed(edit, "\u{feff}[7]").await.expect(0, &["edited and redriven"]);
+    assert_eq!(site.broker.browse("orders", 1).await.unwrap()[0].body(), "[7]");
 }

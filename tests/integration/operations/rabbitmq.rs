@@ -28,7 +28,9 @@ async fn without_the_management_api_the_error_says_what_to_pass() {
     }
     site.broker.create_queue("orders").await.unwrap();
     let program = site.program.with("WINDLASS_ADMIN_PASSWORD", "s3cr3t");
-    program.run("status orders").await.expect(0, &["orders", "in flight are unknown"]);
+    let warned = program.run("status orders").await;
+    warned.expect(0, &["orders", "in flight are unknown"]);
+    assert!(!warned.notes.contains('\x1b'), "a pipe has colour codes: {warned:?}");
     let refused = program.run("status").await;
     refused.expect(1, &["login refused"]);
     assert!(!refused.notes.contains("s3cr3t"), "{refused:?}");
@@ -64,7 +66,7 @@ async fn the_management_api_adds_delayed_messages_those_in_flight_and_other_queu
             has_age
         ])
     };
-    let expected = json!([["orders", 0, 1, 1, 0, false], ["plain", 1, null, 0, null, true]]);
+    let expected = json!([["orders", 0, 1, 1, 0, false], ["plain", 1, 0, 0, 0, true]]);
     until("the numbers are there", async || {
         Value::from_iter(program.json("status").await.as_array().unwrap().iter().map(row)) == expected
     })
@@ -188,4 +190,35 @@ async fn a_scan_waits_for_a_slow_queue_while_its_messages_return() {
     let letters = DeadLetters::new(&broker, "orders");
     assert_eq!(letters.list().await.unwrap().len(), 40);
     assert_eq!(letters.count().await.unwrap(), 40);
+}
+
+#[tokio::test]
+async fn a_stream_a_delay_queue_and_an_error_queue_are_not_stuck() {
+    let site = Site::rabbitmq().await;
+    let management = Node::shared().await.management();
+    let vhost = site.url.rsplit('/').next().unwrap();
+    let raw = raw(&site).await;
+    let timer = json!({ "x-message-ttl": 3_600_000, "x-dead-letter-exchange": "amq.topic" });
+    for (queue, arguments) in
+        [("delays", timer), ("errors", json!({})), ("log", json!({ "x-queue-type": "stream" }))]
+    {
+        let body = json!({ "durable": true, "arguments": arguments });
+        management.request("PUT", &format!("/api/queues/{vhost}/{queue}"), Some(&body)).await;
+        raw.publish(queue, "a", b"{}").await;
+        site.status_until(queue, "it is reported", |status| status["ready"] == 1 && status["in_flight"] == 0)
+            .await;
+    }
+    site.fill("orders", numbered(1)).await;
+    let verdicts =
+        |all: Value| Value::from_iter(all.as_array().unwrap().iter().map(|status| status["verdict"].clone()));
+    assert_eq!(
+        verdicts(site.program.json("status").await),
+        json!(["storage", "storage", "storage", "no_consumer"])
+    );
+    for program in [&site.program, &Program::new(&site.url)] {
+        assert_eq!(
+            verdicts(program.json("status delays errors log").await),
+            json!(["storage", "no_consumer", "storage"])
+        );
+    }
 }

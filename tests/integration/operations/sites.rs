@@ -2,8 +2,11 @@
 
 use futures::TryStreamExt;
 use futures::future::try_join_all;
+use serde_json::Value;
+use windlass::admin::Admin;
+use windlass::connection::Settings;
 use windlass::source::{Cause, Nack};
-use windlass::{Broker, Message};
+use windlass::{Broker, Connector, Message};
 
 use crate::program::Program;
 use crate::support::rabbit::Node;
@@ -97,6 +100,38 @@ impl Site {
 
     pub(crate) async fn kafka() -> Self {
         Self::at(crate::support::kafka::Kafka::shared().await.url("on-call"), None).await
+    }
+
+    /// Returns the feature of the driver.
+    pub(crate) fn name(&self) -> &str {
+        match self.url.split(':').next().unwrap() {
+            "amqp" => "rabbitmq",
+            scheme => scheme,
+        }
+    }
+
+    /// Connects like the CLI: on RabbitMQ, with the management API. On Kafka, its consumers have a group of their own.
+    pub(crate) async fn on_call(&self) -> Broker {
+        let mut connector = Connector::new(Settings::new(self.url.replace("on-call", "situations")));
+        if self.broker.system() == "rabbitmq" {
+            connector = connector.management_api(Admin::new(
+                Node::shared().await.management().url(),
+                "guest",
+                "guest",
+            ));
+        }
+        connector.connect().await.unwrap()
+    }
+
+    pub(crate) async fn status_until(
+        &self,
+        queue: &str,
+        what: &str,
+        is_met: impl Fn(&Value) -> bool,
+    ) -> Value {
+        let ask =
+            async || Some(self.program.json(&format!("status {queue}")).await[0].take()).filter(&is_met);
+        until_some(what, ask).await
     }
 
     pub(crate) async fn fill(&self, queue: &str, messages: impl IntoIterator<Item = Message>) {

@@ -16,6 +16,7 @@ mod looks;
 mod messages;
 mod mixed;
 mod native;
+mod on_call;
 mod once;
 mod permissions;
 mod plain;

@@ -62,6 +62,10 @@ pub(crate) struct Selection {
     #[arg(long)]
     pub(crate) delayed: bool,
 
+    /// Only messages that a consumer has fetched and not settled. They cannot be changed
+    #[arg(long, conflicts_with_all = ["ready", "delayed"])]
+    pub(crate) in_flight: bool,
+
     #[command(flatten)]
     pub(crate) filter: Filter,
 }

@@ -1,5 +1,6 @@
 -- Looks at the 100 jobs that have been active for the longest time. Returns the milliseconds since the oldest of them was
--- due, 1 if a worker has locked one, 1 if the queue is paused, and 1 if its rate limit is in use.
+-- due, 1 if a worker has locked one, 1 if the queue is paused, and 1 if its rate limit is in use. Then returns the
+-- number of finished jobs, and the milliseconds since the last start of a job that is now delayed.
 local oldest, is_locked = false, 0
 for _, id in ipairs(call('LRANGE', prefix .. 'active', -100, -1)) do
   local job = call('HMGET', prefix .. id, 'timestamp', 'delay')
@@ -7,4 +8,21 @@ for _, id in ipairs(call('LRANGE', prefix .. 'active', -100, -1)) do
   if is_locked == 0 then is_locked = call('EXISTS', prefix .. id .. ':lock') end
 end
 local is_paused = call('HMGET', KEYS[1], 'paused')[1]
-return { oldest, is_locked, is_paused and 1 or 0, exists(prefix .. 'limiter') and 1 or 0 }
+
+-- Each new job takes a number, also one with its own id. A user who only counts may lack GET.
+local added = redis.pcall('GET', prefix .. 'id')
+local finished = type(added) ~= 'table' and tonumber(added or 0) or false
+for command, names in pairs({ LLEN = { 'wait', 'paused', 'active' }, ZCARD = { 'prioritized', 'delayed', 'waiting-children' } }) do
+  for _, name in ipairs(names) do finished = finished and finished - call(command, prefix .. name) end
+end
+
+-- The latest retry is usually at one end of the set.
+local retried = false
+for _, range in ipairs({ { 0, 49 }, { -50, -1 } }) do
+  for _, id in ipairs(call('ZRANGE', prefix .. 'delayed', range[1], range[2])) do
+    local started = tonumber(call('HMGET', prefix .. id, 'processedOn')[1])
+    if started then retried = math.min(retried or math.huge, math.max(0, now - started)) end
+  end
+end
+local is_limited = exists(prefix .. 'limiter')
+return { oldest, is_locked, is_paused and 1 or 0, is_limited and 1 or 0, finished and finished >= 0 and finished, retried }

@@ -1,6 +1,6 @@
 //! The things that each kind of broker lets an operator do with waiting messages.
 
-use crate::broker::{Emptying, LiveFacts};
+use crate::broker::{Emptying, LiveFacts, RetryPlace};
 
 pub(super) const TABLES: LiveFacts = LiveFacts { has_dead_letters_in_place: true, ..LiveFacts::ALL };
 
@@ -15,6 +15,7 @@ pub(super) const BULLMQ: LiveFacts = LiveFacts {
 
 pub(super) const NATS: LiveFacts = LiveFacts {
     deletion_caveat: Some("only the stream of a queue from `create_queue` can be deleted"),
+    retries: RetryPlace::InFlight,
     ..LiveFacts::ALL
 };
 
@@ -28,11 +29,17 @@ pub(super) const RABBITMQ: LiveFacts = LiveFacts {
     ),
     emptying: Emptying::AtOnce {
         takes_all: false,
-        caveat: "messages that arrive before the confirmation are deleted, too, and delayed messages stay",
+        caveat: "messages that arrive before the confirmation are deleted, too",
     },
-    deletion_caveat: Some("delayed messages can stay, and arrive if the queue is created again"),
+    lists_in_flight: false,
+    has_partial_stats: true,
+    retries: RetryPlace::WaitQueues,
     ..LiveFacts::ALL
 };
+
+/// The `message_stats` of a queue leave out this protocol.
+pub(super) const AMQP10: LiveFacts =
+    LiveFacts { has_totals: false, retries: RetryPlace::OnlyDelayed, ..RABBITMQ };
 
 pub(super) const SQS: LiveFacts = LiveFacts {
     no_listing: Some(
@@ -44,6 +51,10 @@ pub(super) const SQS: LiveFacts = LiveFacts {
         caveat: "messages in flight are deleted, too, and so may be those that are published within the next minute",
     },
     deletion_caveat: Some("the name of a deleted queue stays reserved for a minute"),
+    lists_in_flight: false,
+    has_partial_stats: true,
+    has_totals: false,
+    retries: RetryPlace::InFlight,
     ..LiveFacts::ALL
 };
 
@@ -54,6 +65,7 @@ pub(super) const KAFKA: LiveFacts = {
         no_changes: Some(REASON),
         emptying: Emptying::Never(REASON),
         deletion_caveat: Some("this deletes the topic for all its groups"),
+        lists_in_flight: false,
         ..LiveFacts::ALL
     }
 };

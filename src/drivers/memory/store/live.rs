@@ -5,7 +5,9 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::{Delayed, Queue, Stored};
-use crate::broker::{Change, Key, Part, Presence, QueueStats, Survey};
+use crate::broker::{
+    Change, Emptying, Key, LiveFacts, Part, Presence, QueueStats, Retries, RetryPlace, Survey, Totals,
+};
 use crate::message::Message;
 
 fn key(number: u64) -> Key {
@@ -44,6 +46,16 @@ impl Queue {
         limit: usize,
         (now, wall): (Instant, SystemTime),
     ) -> Vec<(Message, Key)> {
+        if part == Part::InFlight {
+            let start = last.map_or(Unbounded, |(_, delivery)| Excluded(delivery));
+            let page = self.in_flight.range((start, Unbounded)).take(limit).map(|(delivery, entry)| {
+                *last = Some((now, *delivery));
+                let since =
+                    entry.fetched_at.and_then(|time| wall.checked_sub(now.saturating_duration_since(time)));
+                (entry.stored.message_at(now, wall), Key::InFlight(since))
+            });
+            return page.collect();
+        }
         if part == Part::Delayed {
             let page = self.delayed.range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
             let read = |(&(due, number), Delayed { message, .. }): (&(Instant, u64), &Delayed)| {
@@ -79,12 +91,14 @@ impl Queue {
         (count + deleted.len()) as u64
     }
 
-    /// Deletes the ready messages, or all.
-    pub(crate) fn empty(&mut self, takes_all: bool) {
+    /// Deletes the messages that a purge takes on the imitated broker.
+    pub(crate) fn empty(&mut self, facts: &LiveFacts) {
         self.ready.clear();
-        if takes_all {
-            self.turns.clear();
+        if facts.retries != RetryPlace::WaitQueues {
             self.delayed.clear();
+        }
+        if matches!(facts.emptying, Emptying::AtOnce { takes_all: true, .. }) {
+            self.turns.clear();
             self.in_flight.clear();
             self.lease_ends.clear();
             self.notes.clear();
@@ -103,14 +117,23 @@ impl Queue {
         }
     }
 
+    /// Returns the time at which the oldest message that has failed was published.
+    fn oldest_retry(&self) -> Option<Instant> {
+        let delayed = self.delayed.values().map(|delayed| (&delayed.message, delayed.published_at));
+        let due = self.in_flight.values().map(|entry| &entry.stored).chain(&self.ready);
+        let all = delayed.chain(due.map(|stored| (&stored.message, stored.published_at)));
+        all.filter(|(message, _)| message.last_error().is_some()).map(|(_, time)| time).min()
+    }
+
     pub(crate) fn survey(&self, now: Instant) -> Survey {
         let oldest = self.in_flight.values().map(|entry| entry.stored.ready_at).min();
         Survey {
-            stats: self.stats(),
             presence: Presence::known(!self.received_before.is_empty()),
             oldest_other: oldest.map(|time| now.saturating_duration_since(time)),
-            remark: None,
+            oldest_retry: self.oldest_retry().map(|time| now.saturating_duration_since(time)),
+            totals: Some(Totals::new(self.settled, Retries::Counted(self.retried))),
             keys: self.turns.count(now),
+            ..self.stats().into()
         }
     }
 }

@@ -12,14 +12,14 @@ BEGIN
             'schema_version', 'publish_value', 'require_queue', 'lock_queue', 'remove_queue', 'remove_all_queues',
             'free_name', 'subscribers', 'remove_expired', 'publish_once', 'remove_expired_keys', 'parked', 'unparked',
             'key_of', 'join_key', 'follow_key', 'noted_since', 'promote', 'begin_conversion', 'park_backlog',
-            'unpark_backlog', 'continue_conversion', 'reserve'
+            'unpark_backlog', 'continue_conversion', 'reserve', 'add_progress', 'progress_of'
         )
     LOOP
         EXECUTE format('ALTER FUNCTION %s OWNER TO %s', routine, table_owner);
     END LOOP;
     FOR added IN
         SELECT oid::regclass AS name, relowner FROM pg_class
-        WHERE relnamespace = 'windlass'::regnamespace AND relname IN ('keys', 'notes', 'limits')
+        WHERE relnamespace = 'windlass'::regnamespace AND relname IN ('keys', 'notes', 'limits', 'progress')
     LOOP
         IF added.relowner <> table_owner THEN
             EXECUTE format('ALTER TABLE %s OWNER TO %s', added.name, table_owner);

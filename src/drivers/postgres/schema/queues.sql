@@ -86,6 +86,7 @@ BEGIN
         DELETE FROM windlass.messages WHERE queue = OLD.name;
         DELETE FROM windlass.keys WHERE queue = OLD.name;
         DELETE FROM windlass.notes WHERE queue = OLD.name;
+        DELETE FROM windlass.progress WHERE queue = OLD.name;
     ELSIF EXISTS (SELECT FROM windlass.messages WHERE queue = OLD.name) THEN
         RAISE foreign_key_violation USING
             MESSAGE = format('queue "%s" has messages; move them before you rename it', OLD.name),

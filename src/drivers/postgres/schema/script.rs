@@ -34,7 +34,7 @@ $schema$;
 }
 
 pub(crate) const WHOLE: &str = script!(
-    part!("tables" "publishing" "queues" "keyed" "conversion" "limits" "grants"),
+    part!("tables" "publishing" "queues" "keyed" "conversion" "limits" "progress" "grants"),
     part!("inspect" "lock" "alter_queues" "alter_messages" "triggers")
 );
 

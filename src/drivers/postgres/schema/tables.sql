@@ -65,3 +65,12 @@ CREATE TABLE IF NOT EXISTS windlass.notes (
 
 -- The shared rate limits. `last_slot` is the time of the last reserved call, in microseconds since the Unix epoch.
 CREATE TABLE IF NOT EXISTS windlass.limits (name text PRIMARY KEY, last_slot bigint NOT NULL);
+
+-- The settlements of each queue, for the rates in `windlass status`. Each source adds its own once a second.
+CREATE TABLE IF NOT EXISTS windlass.progress (
+    queue text PRIMARY KEY,
+    -- Acks, retries and dead letters.
+    settled bigint NOT NULL,
+    retried bigint NOT NULL,
+    updated_at timestamptz NOT NULL
+) WITH (fillfactor = 50);

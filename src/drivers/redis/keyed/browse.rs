@@ -39,8 +39,11 @@ impl Queue {
     }
 
     pub(in crate::drivers::redis) async fn scan_tickets(&self, visitor: &mut Visitor<'_>) -> Result<()> {
-        let parts: &[_] =
-            if visitor.part() == Part::Delayed { &["delayed"] } else { &["expired", "due", "ready", "line"] };
+        let parts: &[_] = match visitor.part() {
+            Part::Delayed => &["delayed"],
+            Part::InFlight => &["in-flight"],
+            _ => &["expired", "due", "ready", "line"],
+        };
         for part in parts {
             let mut position = Some(Bytes::new());
             while let (Some(start), wanted @ 1..) = (&position, visitor.wanted()) {

@@ -1,6 +1,6 @@
 -- Returns the milliseconds since the oldest pending entry was added, and the sign of a consumer: `present`, `silent` or
 -- `unknown`. A consumer that has messages reads or renews them within its lease. If the group does not exist, also
--- returns the other groups. Last, returns true for a keyed queue.
+-- returns the other groups. Then returns true for a keyed queue, true if the group exists, and the totals.
 local oldest, presence = false, 'silent'
 for _, key in ipairs(lanes()) do
   local state = groups_of(key)[group]
@@ -17,4 +17,20 @@ for _, key in ipairs(lanes()) do
 end
 local others = {}
 for name in pairs(groups[group] and {} or groups) do others[#others + 1] = name end
-return { oldest, presence, others, exists(limit_key) }
+
+-- Returns the number of entries that the group has finished. Redis counts them from version 7 on.
+local function finished_in(key)
+  local state = groups_of(key)[group]
+  if not state then return end
+  if key == stream and not is_exclusive then
+    local reads = state.reads or state.last == '0-0' and state.reads ~= nil and 0
+    return reads and math.max(0, reads - state.pending)
+  end
+  local info, fields = redis.pcall('XINFO', 'STREAM', key), {}
+  for i = 1, #info, 2 do fields[info[i]] = info[i + 1] end
+  return fields['entries-added'] and fields['entries-added'] - fields.length
+end
+
+local finished, replaced, kept = finished_in(stream), retried()
+local totals = finished and { finished + (finished_in(retries) or 0) + kept, replaced + kept }
+return { oldest, presence, others, exists(limit_key), groups[group] ~= nil, totals or false }

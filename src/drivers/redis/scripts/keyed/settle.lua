@@ -1,6 +1,7 @@
 -- Carries out actions in a keyed queue. From `ARGV[4]` on, each has: its name, its member of `leases`, a delay in
 -- milliseconds, and the new fields as MessagePack, or nothing. Returns the results of `settle.lua`.
 check_permissions()
+local replaced, kept = 0, 0
 
 local function changed(ticket, changes)
   local _, place, key, id = parts_of(ticket)
@@ -26,11 +27,13 @@ local function settle(action, member, delay, changes)
     retire(ticket, true)
   elseif action == 'retry' and (limit > 1 or tag == '') then
     redis.call('ZADD', delayed, now + delay, cmsgpack.pack({ id, message }))
+    replaced = replaced + 1
     has_news = true
     retire(ticket, true)
   else
     if message then redis.call('HSET', copies, place, cmsgpack.pack(message)) end
     redis.call('ZADD', delay == '0' and ready or timers, score_after(delay), ticket)
+    if action == 'retry' then kept = kept + 1 end
     has_news = true
   end
   redis.call('ZREM', leases, member)
@@ -42,5 +45,6 @@ for i = 4, #ARGV, 4 do
   local _, result = pcall(settle, unpack(ARGV, i, i + 3))
   results[#results + 1] = type(result) == 'table' and result.err or result
 end
+count_retries(replaced, kept)
 finish()
 return results

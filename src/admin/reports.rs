@@ -1,0 +1,147 @@
+//! Reads the descriptions of queues from the management API. Does no I/O.
+
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::broker::{ListedQueue, Purpose, QueueStats, Report, Retries, Totals, WaitQueue};
+use crate::queue::FAILING_MARKER;
+
+/// The counters of deliveries that have ended. A redelivery follows a requeue.
+const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
+
+/// Returns the queues, each with its wait queues. `now` is the time since the Unix epoch.
+///
+/// A wait queue whose queue is gone is listed by itself, so that its messages stay visible.
+pub(super) fn read(found: &[Value], now: Duration) -> Vec<ListedQueue> {
+    let all = Vec::from_iter(found.iter().filter_map(Described::new));
+    let names: HashSet<_> = all.iter().map(|queue| queue.name).collect();
+    let mut queues = Vec::new();
+    let mut waits = HashMap::<_, Vec<_>>::new();
+    for queue in all.into_iter().filter(|queue| !queue.is_marker()) {
+        match queue.waits_for().filter(|target| names.contains(target)) {
+            Some(target) => waits.entry(target).or_default().push(queue),
+            None => queues.push(queue),
+        }
+    }
+    let listed = queues.into_iter().map(|queue| {
+        let mut waits = waits.remove(queue.name).unwrap_or_default();
+        waits.sort_by_key(|wait| Reverse(wait.json["arguments"]["x-message-ttl"].as_u64()));
+        let is_failing = names.contains(&*format!("{}{FAILING_MARKER}", queue.name));
+        let report = queue.report(&waits, is_failing, now);
+        ListedQueue { report: Some(Box::new(report)), ..ListedQueue::new(queue.name) }
+    });
+    listed.collect()
+}
+
+struct Described<'a> {
+    name: &'a str,
+    json: &'a Value,
+}
+
+impl<'a> Described<'a> {
+    fn new(json: &'a Value) -> Option<Self> {
+        Some(Self { name: json["name"].as_str()?, json })
+    }
+
+    fn number(&self, name: &str) -> Option<u64> {
+        self.json[name].as_u64()
+    }
+
+    /// A counter is missing until its first event.
+    fn counter(&self, name: &str) -> u64 {
+        self.json["message_stats"][name].as_u64().unwrap_or(0)
+    }
+
+    fn per_minute(&self, name: &str) -> u64 {
+        let rate = self.json["message_stats"][format!("{name}_details")]["rate"].as_f64();
+        (rate.unwrap_or(0.0) * 60.0).round() as u64
+    }
+
+    /// Returns true if an argument or a policy has this setting.
+    fn has(&self, setting: &str) -> bool {
+        !self.json["arguments"][format!("x-{setting}")].is_null()
+            || !self.json["effective_policy_definition"][setting].is_null()
+    }
+
+    /// Returns true for an empty queue with which consumers signal something.
+    fn is_marker(&self) -> bool {
+        [FAILING_MARKER, ".wait.redelivered"].iter().any(|suffix| self.name.ends_with(suffix))
+            && self.has("expires")
+            && self.number("messages_ready").unwrap_or(0) == 0
+    }
+
+    /// Returns the destination of a wait queue. A repair deletes its messages, so the name alone is not enough.
+    fn waits_for(&self) -> Option<&'a str> {
+        let (start, delay) = self.name.rsplit_once(".wait.")?;
+        let arguments = &self.json["arguments"];
+        let is_ours = arguments["x-message-ttl"] == delay.parse::<u64>().ok()?
+            && arguments["x-dead-letter-exchange"] == "";
+        arguments["x-dead-letter-routing-key"].as_str().filter(|target| is_ours && start.starts_with(target))
+    }
+
+    fn report(&self, waits: &[Self], is_failing: bool, now: Duration) -> Report {
+        let stats = self.number("messages_ready").map(|ready| QueueStats {
+            ready,
+            delayed: self.number("messages_delayed"),
+            in_flight: self.number("messages_unacknowledged"),
+        });
+        let wait_queues = waits.iter().map(|wait| WaitQueue {
+            name: wait.name.to_owned(),
+            // The second number has those that are due, and that their queue has not accepted yet.
+            messages: wait.number("messages_ready").unwrap_or(0) + wait.number("messages_dlx").unwrap_or(0),
+        });
+        // Publishers set this time, and some use milliseconds.
+        let published = self.number("head_message_timestamp").map(Duration::from_secs);
+        Report {
+            stats,
+            oldest: published.and_then(|published| now.checked_sub(published)),
+            has_consumers: self.number("consumers").map(|count| count > 0),
+            totals: self.totals(waits, is_failing),
+            purpose: self.purpose(),
+            wait_queues: wait_queues.collect(),
+            has_dead_letter_exchange: self.has("dead-letter-exchange"),
+            hides_readers: self.json["type"] != "quorum",
+        }
+    }
+
+    fn has_consumers(&self) -> bool {
+        self.number("consumers") > Some(0)
+    }
+
+    fn purpose(&self) -> Purpose {
+        if self.json["type"] == "stream" {
+            Purpose::Log
+        } else if self.has_consumers() || self.counter("ack") + self.counter("deliver_no_ack") > 0 {
+            Purpose::Work
+        } else if self.has("message-ttl") {
+            Purpose::Timer
+        } else {
+            Purpose::Unread
+        }
+    }
+
+    fn totals(&self, waits: &[Self], is_failing: bool) -> Option<Totals> {
+        // The counters leave out other protocols than AMQP 0-9-1, and `rates_mode = none` turns them off.
+        let sees_consumers = !self.has_consumers() || self.counter("deliver_get") > 0;
+        if !sees_consumers || !self.json["message_stats"].is_object() || self.purpose() == Purpose::Log {
+            return None;
+        }
+        let delayed: u64 = waits.iter().map(|wait| wait.counter("publish")).sum();
+        let retried = delayed + self.counter("redeliver");
+        let mut incoming = self.per_minute("publish");
+        let mut outgoing: u64 = SETTLEMENTS[..3].iter().map(|name| self.per_minute(name)).sum();
+        let delays: u64 = waits.iter().map(|wait| wait.per_minute("publish")).sum();
+        let retries = if is_failing || delayed == 0 {
+            outgoing = outgoing.saturating_sub(delays);
+            Retries::Counted(retried)
+        } else {
+            incoming += delays;
+            Retries::OrDelays(retried)
+        };
+        let settled = SETTLEMENTS.iter().map(|name| self.counter(name)).sum();
+        Some(Totals { per_minute: Some((incoming, outgoing)), ..Totals::new(settled, retries) })
+    }
+}

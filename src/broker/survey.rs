@@ -1,0 +1,203 @@
+//! The one count of a queue that all tools use: its messages, its consumers and its counters.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{Accuracy, Broker, Count, KeyCounts, QueueStats, Report};
+use crate::error::Result;
+use crate::source::SourceOptions;
+
+/// The facts that a broker has about a queue at one moment.
+pub(crate) struct Survey {
+    pub(crate) stats: QueueStats,
+    pub(crate) accuracies: Accuracies,
+    /// True if the messages in flight can be retries that wait.
+    pub(crate) hides_retries: bool,
+    pub(crate) presence: Presence,
+    /// The age of the oldest unfinished message that [`age_of_oldest`](super::Backend::age_of_oldest) leaves out.
+    pub(crate) oldest_other: Option<Duration>,
+    /// The time since the oldest message that has failed was published.
+    pub(crate) oldest_retry: Option<Duration>,
+    pub(crate) totals: Option<Totals>,
+    pub(crate) purpose: Purpose,
+    pub(crate) remark: Option<Remark>,
+    /// `None` for a plain queue.
+    pub(crate) keys: Option<KeyCounts>,
+}
+
+impl From<QueueStats> for Survey {
+    fn from(stats: QueueStats) -> Self {
+        Self {
+            stats,
+            accuracies: Accuracies::default(),
+            hides_retries: false,
+            presence: Presence::Unknown,
+            oldest_other: None,
+            oldest_retry: None,
+            totals: None,
+            purpose: Purpose::Work,
+            remark: None,
+            keys: None,
+        }
+    }
+}
+
+impl Survey {
+    pub(crate) fn ready(&self) -> Count {
+        self.accuracies.ready.of(self.stats.ready)
+    }
+
+    pub(crate) fn delayed(&self) -> Count {
+        self.accuracies.delayed.of(self.stats.delayed)
+    }
+
+    pub(crate) fn in_flight(&self) -> Count {
+        self.accuracies.in_flight.of(self.stats.in_flight)
+    }
+
+    /// Returns the sum of the numbers that the broker reports.
+    pub(crate) fn known(&self) -> u64 {
+        self.stats.ready + self.stats.delayed.unwrap_or(0) + self.stats.in_flight.unwrap_or(0)
+    }
+
+    /// Adds the facts that only a management API has. Those of the connection are fresher, so they stay.
+    pub(crate) fn with_report(mut self, report: &Report) -> Self {
+        let waiting: u64 = report.wait_queues.iter().map(|queue| queue.messages).sum();
+        self.stats.delayed = report.stats.map(|stats| stats.delayed.unwrap_or(0) + waiting);
+        self.stats.in_flight = report.stats.and_then(|stats| stats.in_flight);
+        self.accuracies = Accuracies { ready: self.accuracies.ready, ..Accuracies::APPROXIMATE };
+        Self { totals: report.totals, purpose: report.purpose, ..self }
+    }
+}
+
+/// The accuracy of each number of a [`QueueStats`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Accuracies {
+    pub(crate) ready: Accuracy,
+    pub(crate) delayed: Accuracy,
+    pub(crate) in_flight: Accuracy,
+}
+
+impl Accuracies {
+    pub(crate) const APPROXIMATE: Self = Self {
+        ready: Accuracy::Approximate,
+        delayed: Accuracy::Approximate,
+        in_flight: Accuracy::Approximate,
+    };
+}
+
+/// The counters of a queue. Only their differences have a meaning, and one that falls has started again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Totals {
+    /// Deliveries that have ended with an ack, a dead letter or a retry.
+    pub(crate) settled: u64,
+    pub(crate) retries: Retries,
+    /// Grows with each new message. It can also count other things, so it is only an upper bound.
+    pub(crate) published: Option<u64>,
+    /// A time within which nothing was acked.
+    pub(crate) quiet_for: Option<Duration>,
+    /// The messages in and out per minute, from a broker whose counters lag too much for a short measurement.
+    pub(crate) per_minute: Option<(u64, u64)>,
+}
+
+impl Totals {
+    pub(crate) fn new(settled: u64, retries: Retries) -> Self {
+        Self { settled, retries, published: None, quiet_for: None, per_minute: None }
+    }
+}
+
+/// The broker's knowledge about the settlements that were retries or postponements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retries {
+    Counted(u64),
+    /// The counter also includes the messages that were published with a delay.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
+    OrDelays(u64),
+    /// Only the time since the last one is known, and [`Totals::settled`] leaves them out.
+    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
+    Last(Option<Duration>),
+    /// They are the settlements after which the queue still has the message.
+    #[cfg_attr(not(feature = "nats"), allow(dead_code))]
+    Uncounted,
+}
+
+/// The broker's knowledge about whether a queue needs a consumer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Work,
+    /// Nothing has ever consumed the queue. It may be the error queue of another program.
+    Unread,
+    /// Its messages expire, and nothing has ever consumed it. It may be the delay queue of another program.
+    Timer,
+    /// A RabbitMQ stream, which keeps the messages that were read.
+    Log,
+}
+
+/// A fact without which the counts of a queue would mislead.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Remark {
+    #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
+    Paused,
+    /// The group has never read the queue, so its name may be wrong. Has the names of some other groups.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    NewGroup(Vec<String>),
+    /// The group has no position, and begins at the end. So its backlog stays 0 until a consumer has run.
+    NoStart,
+    #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
+    Converting,
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Paused => f.write_str("the queue is paused, so its workers take no jobs"),
+            Self::NewGroup(others) if others.is_empty() => {
+                f.write_str("this group has not read the queue yet; if the queue has consumers, choose their group")
+            }
+            Self::NewGroup(others) => write!(
+                f,
+                "this group has not read the queue yet; choose the group of its consumers: {}",
+                others.join(", ")
+            ),
+            Self::Converting => f.write_str(
+                "a conversion is unfinished, so consumers get no messages; if none runs, repeat `windlass convert`",
+            ),
+            Self::NoStart => f.write_str(
+                "this group has no commit, so with `auto.offset.reset=latest` it skips all records until its first \
+                 consumer starts",
+            ),
+        }
+    }
+}
+
+/// The broker's knowledge about the consumers of a queue.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Presence {
+    Present,
+    Absent,
+    /// No consumer is at work. An idle one leaves no trace, so only a message that keeps waiting shows that there is none.
+    Silent,
+    Unknown,
+}
+
+impl Presence {
+    pub(crate) fn known(has_consumers: bool) -> Self {
+        if has_consumers { Self::Present } else { Self::Absent }
+    }
+
+    /// For a broker whose only trace of a consumer is a lease that has not ended.
+    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code))]
+    pub(crate) fn by_leases(stats: &QueueStats) -> Self {
+        if stats.in_flight > Some(0) { Self::Present } else { Self::Silent }
+    }
+}
+
+impl Broker {
+    /// Asks the connection. On RabbitMQ, [add](Survey::with_report) the report of the management API.
+    pub(crate) async fn survey(&self, queue: &str, options: &SourceOptions) -> Result<Survey> {
+        match self.builtin("stats")? {
+            Some(backend) => backend.survey(queue, options).await,
+            None => self.stats_with(queue, options).await.map(Survey::from),
+        }
+    }
+}

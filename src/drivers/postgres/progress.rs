@@ -1,0 +1,74 @@
+//! Writes and reads the settlements of a queue.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio_postgres::types::Type;
+
+use super::connection::Connection;
+use super::member::Member;
+use super::pool::closed;
+use crate::broker::{Retries, Totals};
+use crate::drivers::progress::{ProgressWriter, Settlements};
+use crate::error::Result;
+
+const OPERATION: &str = "count settlements";
+
+/// Returns a row if the user may call a function. In an old schema, the call itself would fill the log of the server.
+const MAY_CALL: &str = "SELECT WHERE has_function_privilege(to_regproc($1), 'EXECUTE')";
+
+/// No counter is worth a wait for the disk.
+const ADD: &str = "SELECT set_config('synchronous_commit', 'off', true), windlass.add_progress($1, $2, $3)";
+const READ: &str = "SELECT settled, retried, published, quiet_seconds FROM windlass.progress_of($1)";
+
+struct Target {
+    member: Weak<Member>,
+    queue: String,
+    has_function: AtomicBool,
+}
+
+impl Target {
+    async fn add(self: Arc<Self>, Settlements { settled, retried }: Settlements) -> Result<bool> {
+        let connection = self.member.upgrade().ok_or_else(closed)?.connection()?;
+        if !self.has_function.swap(false, Ordering::Relaxed)
+            && !may_call(&connection, "windlass.add_progress").await?
+        {
+            return Ok(false);
+        }
+        let values =
+            [(&self.queue as _, Type::TEXT), (&settled as _, Type::INT8), (&retried as _, Type::INT8)];
+        connection.query(OPERATION, ADD, &values).await?;
+        self.has_function.store(true, Ordering::Relaxed);
+        Ok(true)
+    }
+}
+
+pub(super) fn writer(member: &Arc<Member>, queue: &str) -> ProgressWriter {
+    let target = Arc::new(Target {
+        member: Arc::downgrade(member),
+        queue: queue.to_owned(),
+        has_function: false.into(),
+    });
+    ProgressWriter::new(move |settlements| Arc::clone(&target).add(settlements))
+}
+
+/// Returns `None` until a source of this version has received a message, because earlier ones count nothing.
+pub(super) async fn read(connection: &Connection, queue: &str) -> Result<Option<Totals>> {
+    if !may_call(connection, "windlass.progress_of").await? {
+        return Ok(None);
+    }
+    let rows = connection.query("stats", READ, &[(&queue, Type::TEXT)]).await?;
+    Ok(rows.first().map(|row| {
+        let retries = Retries::Counted(row.get::<_, i64>("retried").unsigned_abs());
+        Totals {
+            published: row.get::<_, Option<i64>>("published").map(i64::unsigned_abs),
+            quiet_for: Duration::try_from_secs_f64(row.get("quiet_seconds")).ok(),
+            ..Totals::new(row.get::<_, i64>("settled").unsigned_abs(), retries)
+        }
+    }))
+}
+
+async fn may_call(connection: &Connection, function: &str) -> Result<bool> {
+    Ok(!connection.query(OPERATION, MAY_CALL, &[(&function, Type::TEXT)]).await?.is_empty())
+}

@@ -1,0 +1,62 @@
+//! Writes and reads the settlements of a queue.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use rusqlite::OptionalExtension;
+
+use super::database::{Call, Database};
+use super::errors::Outcome;
+use super::jobs::Access;
+use super::transaction::Transaction;
+use crate::broker::{Retries, Totals};
+use crate::drivers::progress::{ProgressWriter, Settlements};
+use crate::error::Result;
+
+const ADD: &str = "
+INSERT OR REPLACE INTO windlass_progress
+SELECT name, coalesce(settled, 0) + ?2, coalesce(retried, 0) + ?3, ?4
+FROM windlass_queues LEFT JOIN windlass_progress ON queue = name WHERE name = ?1";
+
+const READ: &str = "
+SELECT settled, retried, (SELECT seq FROM sqlite_sequence WHERE name = 'windlass_messages'), max(0, ?2 - updated_at)
+FROM windlass_progress WHERE queue = ?1";
+
+pub(super) fn writer(database: &Arc<Database>, queue: &str) -> ProgressWriter {
+    // The last handle of the program must still close the file.
+    let database = Arc::downgrade(database);
+    let queue = Arc::<str>::from(queue);
+    ProgressWriter::new(move |settlements| add(Weak::clone(&database), Arc::clone(&queue), settlements))
+}
+
+async fn add(
+    database: Weak<Database>,
+    queue: Arc<str>,
+    Settlements { settled, retried }: Settlements,
+) -> Result<bool> {
+    let Some(database) = database.upgrade() else { return Ok(false) };
+    let added = database.run(Call::of_source("count settlements", Access::Write), move |transaction| {
+        Ok(has_table(transaction)?
+            && transaction.execute(ADD, (&*queue, settled, retried, transaction.now))? > 0)
+    });
+    added.await
+}
+
+/// Returns `None` until a source of this version has received a message, because earlier ones count nothing.
+pub(super) fn read(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option<Totals>> {
+    if !has_table(transaction)? {
+        return Ok(None);
+    }
+    let row = transaction
+        .prepare(READ)?
+        .query_row((queue, transaction.now), |row| <(i64, i64, Option<i64>, i64)>::try_from(row));
+    Ok(row.optional()?.map(|(settled, retried, published, quiet)| Totals {
+        published: published.map(i64::unsigned_abs),
+        quiet_for: Some(Duration::from_millis(quiet.unsigned_abs())),
+        ..Totals::new(settled.unsigned_abs(), Retries::Counted(retried.unsigned_abs()))
+    }))
+}
+
+fn has_table(transaction: &Transaction<'_>) -> Outcome<bool> {
+    Ok(transaction.prepare("SELECT 1 FROM sqlite_master WHERE name = 'windlass_progress'")?.exists([])?)
+}

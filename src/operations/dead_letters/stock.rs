@@ -1,0 +1,96 @@
+//! Counts the dead letters of a queue, including those that another run holds.
+
+use super::{DeadLetters, Location, Summary};
+use crate::broker::{Accuracy, Count, Presence, Report};
+use crate::error::Result;
+
+/// The content of a dead-letter queue.
+#[derive(Clone, Copy, Default)]
+pub(in crate::operations) struct Stock {
+    /// The dead letters of which the broker knows.
+    pub(super) known: u64,
+    accuracy: Accuracy,
+    /// True if the count can lack dead letters that are ready, so that it must not end a run.
+    pub(super) lags: bool,
+    /// True if another consumer may hold dead letters that the connection cannot count.
+    has_rival: bool,
+}
+
+impl Stock {
+    pub(in crate::operations) fn count(&self) -> Count {
+        self.accuracy.of(self.known)
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary { total: self.known, accuracy: self.accuracy, ..Summary::default() }
+    }
+}
+
+impl DeadLetters {
+    /// Asks the management API only about another consumer. Otherwise, it may still report the previous command.
+    pub(super) async fn count_in(&self, location: &Location) -> Result<Stock> {
+        let stock = self.count_with(location, None).await?;
+        if stock.has_rival
+            && let Some(report) = self.broker.report(&location.queue).await?
+        {
+            return self.count_with(location, Some(&report)).await;
+        }
+        Ok(stock)
+    }
+
+    pub(in crate::operations) async fn count_with(
+        &self,
+        location: &Location,
+        report: Option<&Report>,
+    ) -> Result<Stock> {
+        let Location { queue, options, .. } = location;
+        if !self.broker.live_facts().has_partial_stats {
+            let stats = self.broker.stats_with(queue, options).await?;
+            return Ok(Stock { known: stats.ready + stats.in_flight.unwrap_or(0), ..Stock::default() });
+        }
+        let survey = self.broker.survey(queue, options).await?;
+        let ready = survey.stats.ready;
+        if let Some(in_flight) = survey.stats.in_flight {
+            let accuracy = survey.accuracies.ready;
+            return Ok(Stock {
+                known: ready + in_flight,
+                accuracy,
+                lags: accuracy != Accuracy::Exact,
+                has_rival: false,
+            });
+        }
+        let has_rival = survey.presence == Presence::Present;
+        let stats = report.and_then(|report| report.stats);
+        let held = stats.and_then(|stats| stats.in_flight).unwrap_or(0);
+        if !has_rival && (held == 0 || report.is_none_or(|report| !report.hides_readers)) {
+            return Ok(Stock { known: ready, ..Stock::default() });
+        }
+        // Taking a dead letter does not change this sum, so it holds even if the report is older than the other run.
+        let reported = stats.map(|stats| stats.ready + held).filter(|total| *total >= ready.max(1));
+        let accuracy = if reported.is_some() { Accuracy::Approximate } else { Accuracy::Unknown };
+        Ok(Stock { known: reported.unwrap_or(ready), accuracy, lags: false, has_rival })
+    }
+
+    /// Completes the summary of a command that has seen all that it could get, and has left `remaining` in the queue.
+    pub(super) async fn conclude(
+        &self,
+        location: &Location,
+        start: Stock,
+        mut summary: Summary,
+        remaining: u64,
+    ) -> Result<Summary> {
+        if start.has_rival {
+            let now = self.count_with(location, None).await?;
+            if now.has_rival || now.known > remaining {
+                let accuracy =
+                    if summary.seen() < summary.total { summary.accuracy } else { Accuracy::Unknown };
+                return Ok(Summary { ended_early: true, accuracy, ..summary });
+            }
+            summary.total = summary.seen();
+        }
+        if summary.seen() < summary.total {
+            return Ok(Summary { ended_early: true, ..summary });
+        }
+        Ok(Summary { accuracy: Accuracy::Exact, ..summary })
+    }
+}

@@ -1,0 +1,219 @@
+//! Collects the facts about one queue of an overview.
+//!
+//! The brokers give these signs:
+//!
+//! | broker | the list has | `oldest` | the sign of a consumer |
+//! |---|---|---|---|
+//! | RabbitMQ | the queues of the virtual host | only in classic queues, if the publisher sets `timestamp` | its subscription |
+//! | PostgreSQL | the table `windlass.queues` | yes | a lease |
+//! | SQLite | the table `windlass_queues` | yes | a lease |
+//! | Redis | each group of each stream | yes | a read or a renewal within the last lease |
+//! | BullMQ | the queues with the prefix | since the job was added | a lock, or the name of its connection |
+//! | NATS | each durable pull consumer | yes, also during the delays of retries | an open pull; none after a lease without a renewal |
+//! | Kafka | each topic, with the lag of your group | by the timestamp of the record | a member, with the classic protocol |
+//! | SQS | the queues of the region | no | none |
+//!
+//! Except on RabbitMQ and Kafka, a missing sign counts only after a message has waited for 3 s.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::Counts;
+use super::flow::WINDOW;
+use super::tracker::Signs;
+use crate::broker::{
+    Accuracies, Accuracy, Broker, Count, KeyCounts, ListedQueue, Presence, Purpose, Remark, Report,
+    RetryPlace, Survey,
+};
+use crate::dead_letters::{DeadLetters, Location};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::live::WaitingMessages;
+use crate::message::Message;
+use crate::queue::origin_of;
+use crate::source::SourceOptions;
+
+/// The time within which any idle consumer takes a ready message.
+const PICKUP_LIMIT: Duration = Duration::from_secs(3);
+
+/// A queue that is about to be counted.
+pub(super) struct Entry {
+    pub(super) queue: ListedQueue,
+    pub(super) options: SourceOptions,
+    pub(super) letters: DeadLetters,
+    pub(super) location: Result<Location>,
+    /// True if the user has named the queue, and so expects a consumer.
+    pub(super) is_named: bool,
+}
+
+/// The result of counting a queue.
+pub(super) struct Counted {
+    pub(super) counts: Counts,
+    pub(super) signs: Signs,
+    pub(super) remark: Option<Remark>,
+    pub(super) keys: Option<KeyCounts>,
+}
+
+impl Entry {
+    pub(super) async fn count(
+        &self,
+        broker: &Broker,
+        listed: &HashMap<&str, &ListedQueue>,
+    ) -> Result<Counted> {
+        let location = self.location.as_ref().ok();
+        let dead_report = location.and_then(|location| listed.get(&*location.queue)?.report.as_deref());
+        let survey = self.survey(broker, dead_report.is_some()).await?;
+        let found_letters = self.count_dead_letters(dead_report).await?;
+        let dead_letters = found_letters.unwrap_or_else(|| self.count_of_missing());
+        let oldest = self.age_of_oldest(broker, &survey).await?;
+        let oldest_unfinished = oldest.max(survey.oldest_other);
+        let key_wait = survey.keys.as_ref().and_then(|keys| keys.oldest);
+        let counts = Counts {
+            ready: survey.stats.ready,
+            delayed: survey.stats.delayed,
+            in_flight: survey.stats.in_flight,
+            dead_letters: dead_letters.value(),
+            oldest,
+            oldest_unfinished: oldest_unfinished.max(key_wait),
+            has_consumers: match survey.presence {
+                Presence::Present => Some(true),
+                Presence::Absent => Some(false),
+                // A message can wait for its key however many consumers there are, so its age is no sign of them.
+                Presence::Silent => (oldest_unfinished >= Some(PICKUP_LIMIT)).then_some(false),
+                Presence::Unknown => None,
+            },
+            oldest_retry: survey.oldest_retry,
+            accuracies: survey.accuracies,
+            dead_letter_accuracy: dead_letters.into(),
+            hides_retries: survey.hides_retries,
+        };
+        let has_letters_of_others = location.is_some_and(|location| location.queue == self.queue.name)
+            || origin_of(&self.queue.name).is_some();
+        let signs = Signs {
+            totals: survey.totals.filter(|_| broker.live_facts().has_totals),
+            key_wait,
+            // A dead-letter queue of its own shows that a queue is meant for a consumer.
+            is_storage: has_letters_of_others
+                || found_letters.is_none() && self.is_storage(broker, &survey).await?,
+            is_paused: survey.remark == Some(Remark::Paused),
+            has_unsent: survey.oldest_retry >= Some(WINDOW) && self.is_outbox(broker).await?,
+            shares_dead_letters: self.options.dead_letter_queue.is_some(),
+            delays_are_retries: broker.live_facts().retries == RetryPlace::OnlyDelayed,
+            ..Signs::default()
+        };
+        Ok(Counted { counts, signs, remark: survey.remark, keys: survey.keys })
+    }
+
+    /// Takes only the report of a queue without a dead-letter queue. It may be that of another program, and counting
+    /// renews its expiry.
+    async fn survey(&self, broker: &Broker, has_dead_letter_queue: bool) -> Result<Survey> {
+        let fresh = broker.survey(&self.queue.name, &self.options);
+        let Some(report) = &self.queue.report else { return fresh.await };
+        let reported = report.stats.map(|stats| Survey {
+            accuracies: Accuracies::APPROXIMATE,
+            presence: report.has_consumers.map_or(Presence::Unknown, Presence::known),
+            ..stats.into()
+        });
+        let survey = match reported {
+            Some(reported) if !has_dead_letter_queue => reported,
+            reported => match fresh.await {
+                Err(error) if is_forbidden(&error) => reported.ok_or(error)?,
+                fresh => fresh?,
+            },
+        };
+        Ok(survey.with_report(report))
+    }
+
+    /// Returns `None` if the dead-letter queue does not exist.
+    async fn count_dead_letters(&self, report: Option<&Report>) -> Result<Option<Count>> {
+        let counted = match &self.location {
+            Ok(_) if self.queue.report.is_some() && report.is_none() => return Ok(None),
+            Ok(location) => self.letters.count_with(location, report).await,
+            Err(error) => Err(error.clone()),
+        };
+        let reported =
+            report.and_then(|report| report.stats).map(|stats| stats.ready + stats.in_flight.unwrap_or(0));
+        match counted {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if error.is_for_missing_permission() || is_forbidden(&error) && reported.is_some() => {
+                Ok(Some(Accuracy::Approximate.of(reported)))
+            }
+            counted => Ok(Some(counted?.count())),
+        }
+    }
+
+    /// The first dead letter creates the default queue, and an alert needs the 0 before it. Another name may be mistyped.
+    fn count_of_missing(&self) -> Count {
+        let has_exchange = self.queue.report.as_ref().is_some_and(|report| report.has_dead_letter_exchange);
+        if has_exchange || self.options.dead_letter_queue.is_some() {
+            Count::Unknown
+        } else {
+            Count::Exact(0)
+        }
+    }
+
+    async fn age_of_oldest(&self, broker: &Broker, survey: &Survey) -> Result<Option<Duration>> {
+        if let Some(report) = &self.queue.report {
+            return Ok(report.oldest);
+        }
+        if survey.stats.ready == 0 {
+            return Ok(None);
+        }
+        let oldest = broker.backend("stats")?.age_of_oldest(&self.queue.name, &self.options).await;
+        Ok(optional(oldest, "the age of the oldest message")?.flatten())
+    }
+
+    async fn is_storage(&self, broker: &Broker, survey: &Survey) -> Result<bool> {
+        let looks_abandoned = survey.presence == Presence::Absent && survey.stats.ready > 0;
+        let purpose = match self.queue.report {
+            None if looks_abandoned && broker.system() == "rabbitmq" => self.probe_purpose(broker).await?,
+            _ => survey.purpose,
+        };
+        Ok(matches!(purpose, Purpose::Log | Purpose::Timer) || purpose == Purpose::Unread && !self.is_named)
+    }
+
+    /// Reads the arguments of a RabbitMQ queue without the management API.
+    async fn probe_purpose(&self, broker: &Broker) -> Result<Purpose> {
+        let Some(backend) = broker.builtin("stats")? else { return Ok(Purpose::Work) };
+        let limits = match backend.find_limits(&self.queue.name, &self.options).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Purpose::Log),
+            limits => optional(limits, "the TTL of the queue")?.unwrap_or_default(),
+        };
+        Ok(if limits.contains(&"x-message-ttl") { Purpose::Timer } else { Purpose::Work })
+    }
+
+    /// Looks for a destination in one message.
+    async fn is_outbox(&self, broker: &Broker) -> Result<bool> {
+        let first = WaitingMessages::new(broker, &self.queue.name).options(self.options.clone()).limit(1);
+        for part in [first.clone(), first.in_flight()] {
+            if let Some(found) =
+                optional(part.list().await, "the first message")?.and_then(|mut all| all.pop())
+            {
+                return Ok(Message::DESTINATIONS
+                    .iter()
+                    .any(|name| found.message.headers().get(name).is_some()));
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn is_forbidden(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Refused | ErrorKind::AlreadyClaimed)
+}
+
+/// Leaves a fact unknown after an error, because it can need a permission that the counts do not.
+fn optional<T>(result: Result<T>, fact: &'static str) -> Result<Option<T>> {
+    let result = unless_disconnected(result)?;
+    if let Err(error) = &result {
+        tracing::debug!(target: "windlass::overview", fact, error = %Escaped(Chain(error)), "a fact is unknown");
+    }
+    Ok(result.ok())
+}
+
+/// Separates a lost connection from the errors of one queue, because each further queue would wait for it, too.
+pub(super) fn unless_disconnected<T>(result: Result<T>) -> Result<Result<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Disconnected => Err(error),
+        result => Ok(result),
+    }
+}

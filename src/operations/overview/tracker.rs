@@ -1,0 +1,204 @@
+//! Follows one queue from count to count, and reaches its verdict. Does no I/O.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use super::flow::{Meter, SHORTEST, WINDOW};
+use super::{Counts, QueueStatus, StuckReason, Verdict};
+use crate::broker::Totals;
+
+/// The facts besides its counts on which the verdict about a queue depends.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Signs {
+    pub(super) totals: Option<Totals>,
+    /// The age of the oldest message that waits for its key.
+    pub(super) key_wait: Option<Duration>,
+    pub(super) is_storage: bool,
+    pub(super) is_paused: bool,
+    pub(super) has_unsent: bool,
+    /// True if new dead letters can come from other queues.
+    pub(super) shares_dead_letters: bool,
+    /// True if nothing can be published with a delay, so that delayed messages are a sign of failures.
+    pub(super) delays_are_retries: bool,
+    pub(super) stuck_after: Duration,
+}
+
+#[derive(Clone, Copy)]
+struct Sample {
+    at: Instant,
+    counts: Counts,
+    signs: Signs,
+}
+
+/// The time for which a condition has held at each count.
+#[derive(Default)]
+struct Streak(Duration);
+
+impl Streak {
+    fn extend_if(&mut self, holds: bool, elapsed: Duration) {
+        self.0 = if holds { self.0 + elapsed } else { Duration::ZERO };
+    }
+}
+
+/// The growth of a queue, by the lowest count of each period. So neither a burst nor a count that wavers is growth.
+#[derive(Default)]
+struct Growth {
+    /// The start of the current period, and its lowest count.
+    current: Option<(Instant, u64)>,
+    previous: Option<u64>,
+    /// The number of periods in a row that were above the one before.
+    rises: u32,
+}
+
+impl Growth {
+    const PERIOD: Duration = Duration::from_secs(20);
+
+    fn record(&mut self, count: u64, now: Instant) {
+        if let Some((_, lowest)) = self.current.take_if(|(start, _)| now - *start >= Self::PERIOD) {
+            let has_risen = self.previous.replace(lowest).is_some_and(|previous| lowest > previous);
+            self.rises = if has_risen { self.rises.saturating_add(1) } else { 0 };
+        }
+        let (_, lowest) = self.current.get_or_insert((now, count));
+        *lowest = count.min(*lowest);
+    }
+
+    fn is_steady(&self) -> bool {
+        self.rises >= 3 && self.current.map(|(_, lowest)| lowest) >= self.previous
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Tracker {
+    last: Option<Sample>,
+    meter: Meter,
+    /// The time since the first count.
+    watched: Duration,
+    /// True if the last two counts differ by any sign of a settlement.
+    has_moved: bool,
+    /// The queue has had a backlog, and has shown no sign of a settlement.
+    quiet: Streak,
+    /// Also, messages were ready, and none was in flight.
+    untouched: Streak,
+    /// Or messages were ready, and the counts have stayed the same.
+    unchanged: Streak,
+    /// The same message has been the oldest one that waits for its key.
+    key_held: Streak,
+    growth: Growth,
+}
+
+impl Tracker {
+    /// Records the counts of a status, and sets its flow and its verdict.
+    pub(super) fn judge(&mut self, status: &mut QueueStatus, now: Instant) {
+        let Ok(counts) = status.counts else { return };
+        let sample = Sample { at: now, counts, signs: status.signs };
+        self.record(sample);
+        status.flow = self.meter.flow();
+        status.verdict = self.verdict(&sample);
+        status.stuck = if let Verdict::Stuck(reason) = status.verdict { Some(reason) } else { None };
+    }
+
+    fn record(&mut self, sample @ Sample { at, counts, signs }: Sample) {
+        let has_settled = match signs.totals {
+            Some(totals) => {
+                let dead_letters = counts.dead_letters.filter(|_| !signs.shares_dead_letters);
+                self.meter.record(totals, &Counts { dead_letters, ..counts }, at)
+            }
+            None => {
+                self.meter = Meter::default();
+                false
+            }
+        };
+        self.growth.record(if signs.delays_are_retries { counts.unfinished() } else { counts.backlog() }, at);
+        let Some(last) = self.last.replace(sample) else { return };
+        let elapsed = at - last.at;
+        // The counters can miss a consumer of another protocol or an earlier release, so any other sign counts, too.
+        self.has_moved = has_settled
+            || counts.backlog() < last.counts.backlog()
+            || is_replaced(last.counts.oldest_unfinished, counts.oldest_unfinished, elapsed);
+        let is_quiet = !self.has_moved
+            && last.counts.backlog() > 0
+            && last.counts.has_consumers != Some(false)
+            && last.signs.totals.is_some() == signs.totals.is_some();
+        let is_same = counts.ready == last.counts.ready && counts.in_flight == last.counts.in_flight;
+        let is_key_held =
+            last.signs.key_wait.is_some() && !is_replaced(last.signs.key_wait, signs.key_wait, elapsed);
+        self.watched += elapsed;
+        self.quiet.extend_if(is_quiet, elapsed);
+        self.untouched.extend_if(is_quiet && counts.ready > 0 && counts.in_flight == Some(0), elapsed);
+        self.unchanged.extend_if(is_quiet && counts.ready > 0 && is_same, elapsed);
+        self.key_held.extend_if(is_key_held, elapsed);
+    }
+
+    fn verdict(&self, sample @ Sample { counts, signs, .. }: &Sample) -> Verdict {
+        if signs.is_storage {
+            return Verdict::Storage;
+        }
+        // Between two fetches, a consumer can be invisible for a moment.
+        if counts.backlog() > 0 && counts.has_consumers == Some(false) && !self.has_moved {
+            return Verdict::Stuck(StuckReason::NoConsumer);
+        }
+        if signs.has_unsent {
+            return Verdict::Stuck(StuckReason::Unsent);
+        }
+        if self.meter.is_failing() {
+            return Verdict::Stuck(StuckReason::Failing);
+        }
+        if signs.is_paused && counts.oldest >= Some(WINDOW) {
+            return Verdict::Stuck(StuckReason::NoProgress);
+        }
+        let blocked_for = self.blocked_for(sample);
+        // With nothing in flight, a blocked key explains why nothing is settled.
+        let stall = self.stall(sample).filter(|_| blocked_for.is_none() || counts.in_flight != Some(0));
+        stall.or(blocked_for.map(Verdict::KeyBlocked)).unwrap_or_else(|| self.activity(counts))
+    }
+
+    fn blocked_for(&self, Sample { counts, signs, .. }: &Sample) -> Option<Duration> {
+        // If other messages wait as long, the key is not the reason.
+        let wait = signs
+            .key_wait
+            .filter(|wait| *wait >= WINDOW && counts.ready > 0 && counts.oldest < Some(WINDOW))?;
+        let is_behind_retry = counts.in_flight == Some(0) && counts.delayed > Some(0) && !self.has_moved;
+        (is_behind_retry || self.key_held.0 >= WINDOW).then_some(wait)
+    }
+
+    fn stall(&self, Sample { counts, signs, .. }: &Sample) -> Option<Verdict> {
+        let stuck_after = signs.stuck_after.max(SHORTEST);
+        let Some(totals) = signs.totals else {
+            if self.untouched.0 >= stuck_after {
+                return Some(Verdict::Stuck(StuckReason::NoProgress));
+            }
+            // The same counts can also be those of a queue whose consumers just keep up.
+            if self.unchanged.0 >= WINDOW {
+                return Some(Verdict::Unchanged(self.unchanged.0));
+            }
+            return self.growth.is_steady().then_some(Verdict::Growing);
+        };
+        // The broker can know about the time before the first count.
+        let earlier = totals.quiet_for.filter(|_| self.quiet.0 == self.watched && self.watched >= SHORTEST);
+        let quiet = self.quiet.0.max(earlier.min(counts.oldest_unfinished).unwrap_or_default());
+        if quiet >= stuck_after {
+            return Some(Verdict::Stuck(StuckReason::NoProgress));
+        }
+        (quiet >= WINDOW).then_some(Verdict::NoAck(quiet))
+    }
+
+    fn activity(&self, counts: &Counts) -> Verdict {
+        let Some(traffic) = self.meter.traffic() else { return Verdict::Unknown };
+        match (traffic.acked, counts.backlog(), counts.unfinished()) {
+            _ if traffic.is_mostly_failures() || traffic.acked > 0 && traffic.is_doubtful => Verdict::Unknown,
+            (1.., ..) => Verdict::Moving,
+            (0, 0, 0) if !self.has_moved => Verdict::Idle,
+            (0, 0, 1..) => Verdict::Waiting,
+            _ => Verdict::Unknown,
+        }
+    }
+}
+
+/// Returns true if an age has grown too little to be that of the same message. Counting takes a moment, so it can lag.
+fn is_replaced(before: Option<Duration>, now: Option<Duration>, elapsed: Duration) -> bool {
+    before.zip(now).is_some_and(|(before, now)| {
+        now.saturating_add(SHORTEST / 2) < before.saturating_add(elapsed * 4 / 5)
+    })
+}

@@ -1,0 +1,77 @@
+//! The counters that only some brokers have. `tests/integration/operations/situations.rs` has the whole table.
+
+use std::time::Duration;
+
+use super::{Sample, Signs, Tracker};
+use crate::broker::{Retries, Totals};
+use crate::clock::{Clock, SystemClock};
+use crate::overview::Counts;
+
+/// Returns the verdicts of five minutes, without `unknown` and repetitions. `read` gets the seconds since the start.
+fn verdicts(read: impl Fn(u64) -> (Counts, Totals)) -> Vec<&'static str> {
+    let start = SystemClock.now();
+    let mut tracker = Tracker::default();
+    let mut names = Vec::from_iter((0..=300).step_by(15).map(|time| {
+        let (counts, totals) = read(time);
+        let signs = Signs { totals: Some(totals), stuck_after: Duration::from_secs(180), ..Signs::default() };
+        let sample = Sample { at: start + Duration::from_secs(time), counts, signs };
+        tracker.record(sample);
+        tracker.verdict(&sample).name()
+    }));
+    names.retain(|name| *name != "unknown");
+    names.dedup();
+    names
+}
+
+fn with_backlog(ready: u64) -> Counts {
+    Counts { ready, in_flight: Some(8), dead_letters: Some(0), ..Counts::default() }
+}
+
+#[test]
+fn delayed_messages_that_succeed_are_not_taken_for_retries() {
+    assert_eq!(
+        verdicts(|time| (with_backlog(0), Totals::new(9 * time, Retries::OrDelays(9 * time)))),
+        [""; 0]
+    );
+    assert_eq!(
+        verdicts(|time| (with_backlog(0), Totals::new(9 * time, Retries::OrDelays(time)))),
+        ["moving"]
+    );
+}
+
+#[test]
+fn failures_show_without_a_counter_of_retries() {
+    let recent = Retries::Last(Some(Duration::from_secs(3)));
+    assert_eq!(verdicts(|time| (with_backlog(time), Totals::new(0, recent))), ["failing"]);
+    assert_eq!(verdicts(|time| (with_backlog(time), Totals::new(time, recent))), ["moving"]);
+    let deliveries = |time| Totals { published: Some(time), ..Totals::new(3 * time, Retries::Uncounted) };
+    assert_eq!(verdicts(|time| (with_backlog(time), deliveries(time))), ["failing"]);
+    assert_eq!(verdicts(|time| (with_backlog(0), deliveries(time))), ["moving"]);
+}
+
+#[test]
+fn dead_letters_are_failures_and_their_redrive_is_none() {
+    let with_dead = |count| Counts { dead_letters: Some(count), ..with_backlog(0) };
+    assert_eq!(verdicts(|time| (with_dead(time), Totals::new(time, Retries::Counted(0)))), ["failing"]);
+    assert_eq!(
+        verdicts(|time| (with_dead(300 - time), Totals::new(time, Retries::Counted(time)))),
+        ["moving"]
+    );
+}
+
+#[test]
+fn a_queue_recovers_from_failures_and_from_a_restart_of_its_counters() {
+    let totals = |time: u64| Totals::new(time, Retries::Counted(time.min(150)));
+    assert_eq!(verdicts(|time| (with_backlog(9), totals(time))), ["failing", "moving"]);
+    assert_eq!(verdicts(|time| (with_backlog(9), Totals::new(time % 100, Retries::Counted(0)))), ["moving"]);
+}
+
+#[test]
+fn consumers_that_the_counters_miss_are_not_stuck() {
+    let stale = Totals { quiet_for: Some(Duration::from_secs(9_000)), ..Totals::new(7, Retries::Counted(0)) };
+    let aged =
+        |ready, age| Counts { oldest_unfinished: Some(Duration::from_secs(age)), ..with_backlog(ready) };
+    assert_eq!(verdicts(|time| (aged(900 - time, 600 + time), stale)), [""; 0]);
+    assert_eq!(verdicts(|time| (aged(time, 600 + time / 2), stale)), [""; 0]);
+    assert_eq!(verdicts(|time| (aged(time, 600 + time), stale)), ["no_progress"]);
+}
