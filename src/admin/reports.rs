@@ -103,7 +103,6 @@ impl<'a> Described<'a> {
             purpose: self.purpose(),
             wait_queues: wait_queues.collect(),
             has_dead_letter_exchange: self.has("dead-letter-exchange"),
-            hides_readers: self.json["type"] != "quorum",
         }
     }
 

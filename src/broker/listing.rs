@@ -35,8 +35,6 @@ pub(crate) struct Report {
     pub(crate) wait_queues: Vec<WaitQueue>,
     /// True if the broker moves dead letters to a place that its name does not show.
     pub(crate) has_dead_letter_exchange: bool,
-    /// True if a reader can hold messages without counting as a consumer, as in a classic queue.
-    pub(crate) hides_readers: bool,
 }
 
 /// A queue in which windlass delays the messages of another one.

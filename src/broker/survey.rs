@@ -66,6 +66,12 @@ impl Survey {
         self.stats.delayed = report.stats.map(|stats| stats.delayed.unwrap_or(0) + waiting);
         self.stats.in_flight = report.stats.and_then(|stats| stats.in_flight);
         self.accuracies = Accuracies { ready: self.accuracies.ready, ..Accuracies::APPROXIMATE };
+        // A consumer that changes its prefetch has no subscription for a moment, and one that drains has none at all.
+        if self.presence == Presence::Absent
+            && (report.has_consumers == Some(true) || self.stats.in_flight > Some(0))
+        {
+            self.presence = Presence::Unknown;
+        }
         Self { totals: report.totals, purpose: report.purpose, ..self }
     }
 }

@@ -72,8 +72,12 @@ async fn status_shows_each_queue_and_its_dead_letters() {
     let (text, _) = run(&memory, "status orders mails").await;
     let rows: Vec<Vec<_>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows[1][..5], ["orders", "1", "0", "0", "2"]);
-    assert_eq!(rows[2], ["mails", "0", "0", "0", "0", "-", "no", "-"]);
-    let queue = json!({ "queue": "orders", "ready": 1, "delayed": 0, "in_flight": 0, "dead_letters": 2 });
+    assert_eq!(rows[2], ["mails", "0", "0", "0", "0", "-", "no", "~0", "~0", "idle"]);
+    let queue = json!({
+        "queue": "orders", "ready": 1, "delayed": 0, "in_flight": 0, "dead_letters": 2,
+        "accuracy": { "ready": "exact", "delayed": "exact", "in_flight": "exact", "dead_letters": "exact" },
+        "verdict": "no_consumer", "in_per_second": null, "out_per_second": null, "oldest_retry_seconds": null,
+    });
     let mut found = run_json(&memory, "status orders").await;
     let fields = found[0].as_object_mut().unwrap();
     assert!(

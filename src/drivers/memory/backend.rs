@@ -209,7 +209,7 @@ impl BuiltinBackend for Connection {
     async fn survey(&self, view @ View { queue, .. }: View<'_>) -> Result<Survey> {
         self.check("stats", view)?;
         let now = self.clock().now();
-        self.with(move |store| Ok(store.queue_at(now, queue)?.survey(now)))
+        self.with(move |store| Ok(store.queue_at(now, queue)?.survey(&self.facts().live, now)))
     }
 
     async fn change(&self, View { queue, .. }: View<'_>, change: Change, keys: &[Key]) -> Result<u64> {

@@ -1,6 +1,7 @@
 //! The methods of a broker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lapin::ExchangeKind;
 use uuid::Uuid;
@@ -15,7 +16,8 @@ use super::driver::{Access, DeadLetterPlan, RabbitDriver, unknown_destination};
 use super::errors::lacks_permission;
 use super::profile::Profile;
 use super::publisher::Target;
-use crate::broker::{Broker, Change, Key, QueueStats, Survey, Visitor, unsupported};
+use crate::broker::{Broker, Change, Key, Presence, QueueStats, Survey, Visitor, unsupported};
+use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::backend::{Binding, BrokerFacts, BuiltinBackend, Publish, Routed, View};
 use crate::drivers::contract::driver::BuiltinDriver;
 use crate::drivers::rabbitmq_rules::declaration::QueueAddress;
@@ -31,6 +33,9 @@ const LONGEST_NAME: usize = 251;
 /// The longest name in bytes that is not ASCII. RabbitMQ closes the connection if an error with the name has more than
 /// 255 bytes, because it counts characters.
 const LONGEST_UNICODE: usize = 100;
+
+/// The time within which a source replaces its consumer, when its prefetch changes.
+const CONSUMER_GAP: Duration = Duration::from_millis(250);
 
 /// Creates a broker on its connections.
 pub(super) fn broker(client: Client) -> Broker {
@@ -48,6 +53,11 @@ impl RabbitBackend {
         let driver = RabbitDriver::new(client, queue, access, options, Profile::exclusive());
         driver.occupy().await?;
         driver.open().await
+    }
+
+    async fn count(&self, View { queue, options }: View<'_>) -> Result<Survey> {
+        check_source("stats", queue, options)?;
+        self.client.count("stats", queue).await.map(Survey::from)
     }
 
     /// Creates a queue, or accepts an existing one with other settings.
@@ -117,12 +127,19 @@ impl BuiltinBackend for RabbitBackend {
     }
 
     async fn stats(&self, view: View<'_>) -> Result<QueueStats> {
-        Ok(self.survey(view).await?.stats)
+        Ok(self.count(view).await?.stats)
     }
 
-    async fn survey(&self, View { queue, options }: View<'_>) -> Result<Survey> {
-        check_source("stats", queue, options)?;
-        self.client.count("stats", queue).await.map(Survey::from)
+    async fn survey(&self, view @ View { queue, options }: View<'_>) -> Result<Survey> {
+        let survey = self.count(view).await?;
+        if survey.presence == Presence::Present
+            || survey.stats.ready == 0
+            || options.dead_letters_of(queue) == queue
+        {
+            return Ok(survey);
+        }
+        SystemClock.sleep(CONSUMER_GAP).await;
+        self.count(view).await
     }
 
     async fn find_limits(&self, View { queue, .. }: View<'_>) -> Result<Vec<&'static str>> {

@@ -62,7 +62,7 @@ impl DeadLetters {
         let has_rival = survey.presence == Presence::Present;
         let stats = report.and_then(|report| report.stats);
         let held = stats.and_then(|stats| stats.in_flight).unwrap_or(0);
-        if !has_rival && (held == 0 || report.is_none_or(|report| !report.hides_readers)) {
+        if !has_rival && held == 0 {
             return Ok(Stock { known: ready, ..Stock::default() });
         }
         // Taking a dead letter does not change this sum, so it holds even if the report is older than the other run.

@@ -24,7 +24,7 @@ impl Content {
         if let Some(report) = &report {
             survey = survey.with_report(report);
             // The report can be older than the deliveries, and "about 0" invites a quick confirmation.
-            survey.stats.in_flight.take_if(|count| *count == 0 && survey.presence == Presence::Present);
+            survey.stats.in_flight.take_if(|count| *count == 0 && survey.presence != Presence::Absent);
         }
         Ok(Self {
             survey,

@@ -25,7 +25,7 @@ async fn the_verdicts_and_the_alerts_of_25_minutes_are_right() {
     for name in BROKERS {
         let clock = ControlledClock::new();
         let broker = MemoryBroker::with_clock(clock.clone()).like(name).unwrap().broker();
-        let scene = Scene::start(&broker, name, Duration::from_secs(3)).await;
+        let scene = Scene::start(&broker, name, Duration::from_secs(7)).await;
         let overview = scene.overview();
         let metrics = QueueMetrics::new(overview.clone());
         let mut watch = overview.watch();

@@ -125,7 +125,16 @@ impl Queue {
         all.filter(|(message, _)| message.last_error().is_some()).map(|(_, time)| time).min()
     }
 
-    pub(crate) fn survey(&self, now: Instant) -> Survey {
+    pub(crate) fn survey(&self, facts: &LiveFacts, now: Instant) -> Survey {
+        let mut stats = self.stats();
+        // As on SQS, where only the growing number in flight shows that calls fail.
+        let hides_retries = facts.retries == RetryPlace::InFlight && !facts.has_totals;
+        if hides_retries {
+            let retries =
+                self.delayed.values().filter(|delayed| delayed.message.last_error().is_some()).count();
+            stats.delayed = Some((self.delayed.len() - retries) as u64);
+            stats.in_flight = Some((self.in_flight.len() + retries) as u64);
+        }
         let oldest = self.in_flight.values().map(|entry| entry.stored.ready_at).min();
         Survey {
             presence: Presence::known(!self.received_before.is_empty()),
@@ -133,7 +142,8 @@ impl Queue {
             oldest_retry: self.oldest_retry().map(|time| now.saturating_duration_since(time)),
             totals: Some(Totals::new(self.settled, Retries::Counted(self.retried))),
             keys: self.turns.count(now),
-            ..self.stats().into()
+            hides_retries: hides_retries && stats.in_flight > Some(0),
+            ..stats.into()
         }
     }
 }

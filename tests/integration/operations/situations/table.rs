@@ -64,10 +64,6 @@ impl Situation {
             (Self::Idle | Self::Busy | Self::WaitingRetries, false) => ("unknown", &[], None),
             (Self::Hung, true) => ("no_progress", &["no_ack"], Some("WindlassQueueStuck")),
             (Self::Failing, true) => ("failing", &[], Some("WindlassQueueStuck")),
-            // The imitation shows retries as delayed, which may be messages for later. SQS itself counts them as in flight.
-            (Self::Failing, false) if broker != "amqp10" => {
-                ("unknown", &["growing"], Some("WindlassNewDeadLetters"))
-            }
             (Self::Hung | Self::Failing, false) => ("growing", &[], Some("WindlassQueueFallingBehind")),
             (Self::NoConsumer, _) => {
                 ("no_consumer", &["unchanged", "no_progress"], Some("WindlassQueueWithoutConsumer"))
@@ -76,18 +72,17 @@ impl Situation {
             (Self::BlockedKey, _) if broker == "kafka" => {
                 ("no_progress", &["no_ack"], Some("WindlassQueueStuck"))
             }
-            (Self::BlockedKey, _) => ("key_blocked", &["unchanged"], Some("WindlassMessagesTooOld")),
+            (Self::BlockedKey, _) if broker == "sqs" => ("unchanged", &[], None),
+            (Self::BlockedKey, _) => ("key_blocked", &[], Some("WindlassMessagesTooOld")),
             (Self::StuckOutbox, _) => ("unsent", &["waiting", "failing"], Some("WindlassOutboxStuck")),
         };
         Cell { verdict, also, alert }
     }
 
-    /// Unlike the memory broker, SQS knows neither its consumers nor its keys.
+    /// Unlike the memory broker, SQS does not know its consumers.
     pub(super) fn real_verdict(self, broker: &str) -> &'static str {
         match (self, broker) {
             (Self::NoConsumer, "sqs") => "no_progress",
-            (Self::BlockedKey, "sqs") => "unchanged",
-            (Self::Failing, "sqs") => "growing",
             _ => self.cell(broker).verdict,
         }
     }
