@@ -45,6 +45,8 @@ pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 pub use shared_limit::SharedLimit;
 pub(crate) use shared_limit::{Grant, Permits, Reservation};
+#[cfg(feature = "admin")]
+pub(crate) use survey::ReportedFlow;
 pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, Retries, Survey, Totals};
 
 use self::caveats::Caveats;

@@ -82,19 +82,24 @@ groups:
           max by (job, system, queue, group) (min_over_time(windlass_queue_ready_messages[15m])) > 100
             and max by (job, system, queue, group) (deriv(windlass_queue_ready_messages[15m])) > -0.001
             unless max by (job, system, queue, group) (windlass_queue_verdict{verdict="storage"}) == 1
+          or max by (job, system, queue, group) (
+            windlass_queue_verdict{verdict="unchanged"} * windlass_queue_verdict{verdict="unchanged"} offset 15m
+          ) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The backlog of {{ $labels.queue }} does not shrink
           description: Add consumers, or find out why they are slow.
 
-      # During a redrive, the count can rise or dip for a moment. So both sides take a value that has lasted.
+      # During a redrive, the count can rise or dip for a moment. So both sides take a value that has lasted. The rate also
+      # shows the dead letters that replace others at a limit.
       - alert: WindlassNewDeadLetters
         expr: |
           max by (job, system, queue, group) (
             min_over_time(windlass_queue_dead_messages[2m])
               - min_over_time(max_over_time(windlass_queue_dead_messages[2m])[15m:15s])
           ) > 0
+            or max by (job, system, queue, group) (max_over_time(windlass_queue_dead_per_second[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: The queue {{ $labels.queue }} has new dead letters

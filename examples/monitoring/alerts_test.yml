@@ -154,6 +154,8 @@ tests:
         values: 90000-100x40
       - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="small"}'
         values: 5x40
+      - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="flat",verdict="unchanged"}'
+        values: 1x40
       - series: 'windlass_queue_ready_messages{job="windlass",instance="a",system="redis",queue="stream"}'
         values: 9000x40
       - series: 'windlass_queue_verdict{job="windlass",instance="a",system="redis",queue="stream",verdict="storage"}'
@@ -162,6 +164,10 @@ tests:
       - eval_time: 35m
         alertname: WindlassBacklogNotShrinking
         exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: flat}
+            exp_annotations:
+              summary: The backlog of flat does not shrink
+              description: Add consumers, or find out why they are slow.
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: growing}
             exp_annotations:
               summary: The backlog of growing does not shrink
@@ -176,6 +182,8 @@ tests:
     input_series:
       - series: 'windlass_queue_dead_messages{job="windlass",instance="a",system="redis",queue="orders"}'
         values: 50x9 51x30
+      - series: 'windlass_queue_dead_per_second{job="windlass",instance="a",system="redis",queue="limited"}'
+        values: 0x9 0.1 0x30
       - series: 'windlass_queue_dead_messages{job="windlass",instance="a",system="redis",queue="redriven"}'
         values: 610x4 0 600x2 640 600x30
     alert_rule_test:
@@ -185,6 +193,10 @@ tests:
       - eval_time: 12m
         alertname: WindlassNewDeadLetters
         exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: limited}
+            exp_annotations:
+              summary: The queue limited has new dead letters
+              description: Run `windlass dlq summary limited` to see their causes.
           - exp_labels: {severity: warning, job: windlass, system: redis, queue: orders}
             exp_annotations:
               summary: The queue orders has new dead letters

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::broker::{ListedQueue, Purpose, QueueStats, Report, Retries, Totals, WaitQueue};
+use crate::broker::{ListedQueue, Purpose, QueueStats, Report, ReportedFlow, Retries, Totals, WaitQueue};
 use crate::queue::FAILING_MARKER;
 
 /// The counters of deliveries that have ended. A redelivery follows a requeue.
@@ -133,14 +133,21 @@ impl<'a> Described<'a> {
         let mut incoming = self.per_minute("publish");
         let mut outgoing: u64 = SETTLEMENTS[..3].iter().map(|name| self.per_minute(name)).sum();
         let delays: u64 = waits.iter().map(|wait| wait.per_minute("publish")).sum();
-        let retries = if is_failing || delayed == 0 {
+        let retries = if is_failing || waits.is_empty() {
             outgoing = outgoing.saturating_sub(delays);
             Retries::Counted(retried)
         } else {
             incoming += delays;
             Retries::OrDelays(retried)
         };
-        let settled = SETTLEMENTS.iter().map(|name| self.counter(name)).sum();
-        Some(Totals { per_minute: Some((incoming, outgoing)), ..Totals::new(settled, retries) })
+        let settled: u64 = SETTLEMENTS.iter().map(|name| self.counter(name)).sum();
+        let reported = ReportedFlow {
+            in_per_minute: incoming,
+            out_per_minute: outgoing,
+            published: self.counter("publish"),
+        };
+        // No counter has the rejections, but each one makes room for a delivery.
+        let position = settled + self.counter("deliver_get");
+        Some(Totals { reported: Some(reported), position: Some(position), ..Totals::new(settled, retries) })
     }
 }

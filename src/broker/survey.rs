@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Accuracy, Broker, Count, KeyCounts, QueueStats, Report};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::source::SourceOptions;
 
 /// The facts that a broker has about a queue at one moment.
@@ -20,6 +20,8 @@ pub(crate) struct Survey {
     pub(crate) oldest_retry: Option<Duration>,
     pub(crate) totals: Option<Totals>,
     pub(crate) purpose: Purpose,
+    /// The reason why the driver would refuse to delete the queue.
+    pub(crate) no_deletion: Option<Error>,
     pub(crate) remark: Option<Remark>,
     /// `None` for a plain queue.
     pub(crate) keys: Option<KeyCounts>,
@@ -36,6 +38,7 @@ impl From<QueueStats> for Survey {
             oldest_retry: None,
             totals: None,
             purpose: Purpose::Work,
+            no_deletion: None,
             remark: None,
             keys: None,
         }
@@ -98,17 +101,40 @@ pub(crate) struct Totals {
     /// Deliveries that have ended with an ack, a dead letter or a retry.
     pub(crate) settled: u64,
     pub(crate) retries: Retries,
+    /// The dead letters among the settlements. Unlike the length of their queue, it also grows at a limit.
+    pub(crate) dead_lettered: Option<u64>,
+    /// Changes whenever a consumer fetches or settles. Without a change, a message that has left was trimmed or deleted.
+    pub(crate) position: Option<u64>,
+    /// True if the consumers count, so that those of earlier releases are missing.
+    pub(crate) is_partial: bool,
     /// Grows with each new message. It can also count other things, so it is only an upper bound.
     pub(crate) published: Option<u64>,
     /// A time within which nothing was acked.
     pub(crate) quiet_for: Option<Duration>,
-    /// The messages in and out per minute, from a broker whose counters lag too much for a short measurement.
-    pub(crate) per_minute: Option<(u64, u64)>,
+    pub(crate) reported: Option<ReportedFlow>,
+}
+
+/// The traffic according to RabbitMQ, whose counters lag too much for a short measurement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReportedFlow {
+    pub(crate) in_per_minute: u64,
+    pub(crate) out_per_minute: u64,
+    /// The messages that were published to the queue without a delay.
+    pub(crate) published: u64,
 }
 
 impl Totals {
     pub(crate) fn new(settled: u64, retries: Retries) -> Self {
-        Self { settled, retries, published: None, quiet_for: None, per_minute: None }
+        Self {
+            settled,
+            retries,
+            published: None,
+            quiet_for: None,
+            reported: None,
+            dead_lettered: None,
+            position: None,
+            is_partial: false,
+        }
     }
 }
 
@@ -119,7 +145,7 @@ pub(crate) enum Retries {
     /// The counter also includes the messages that were published with a delay.
     #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     OrDelays(u64),
-    /// Only the time since the last one is known, and [`Totals::settled`] leaves them out.
+    /// Only the time since the last failure is known, and [`Totals::settled`] leaves out the retries.
     #[cfg_attr(not(feature = "bullmq"), allow(dead_code))]
     Last(Option<Duration>),
     /// They are the settlements after which the queue still has the message.
@@ -151,6 +177,9 @@ pub(crate) enum Remark {
     NoStart,
     #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     Converting,
+    /// This many messages stay in a work queue, and will not be delivered again.
+    #[cfg_attr(not(feature = "nats"), allow(dead_code))]
+    Exhausted(u64),
 }
 
 impl fmt::Display for Remark {
@@ -164,6 +193,11 @@ impl fmt::Display for Remark {
                 f,
                 "this group has not read the queue yet; choose the group of its consumers: {}",
                 others.join(", ")
+            ),
+            Self::Exhausted(count) => write!(
+                f,
+                "{count} further messages stay in the stream, because they have used up `max_deliver` or match no filter; \
+                 read them with `nats stream view`"
             ),
             Self::Converting => f.write_str(
                 "a conversion is unfinished, so consumers get no messages; if none runs, repeat `windlass convert`",

@@ -25,6 +25,7 @@ pub(super) struct Settlements {
     /// Acks, retries and dead letters.
     pub(super) settled: i64,
     pub(super) retried: i64,
+    pub(super) dead_lettered: i64,
 }
 
 /// Adds settlements to the database. Returns false if the schema has no place for them.
@@ -67,6 +68,7 @@ impl ProgressWriter {
         for ((_, action), _) in batch.iter().zip(results).filter(|(_, result)| result.is_ok()) {
             new.settled += i64::from(!matches!(action, Action::Extend | Action::Requeue));
             new.retried += i64::from(matches!(action, Action::Retry { .. }));
+            new.dead_lettered += i64::from(matches!(action, Action::DeadLetter(_)));
         }
         if new.settled > 0 {
             self.add(new);
@@ -78,6 +80,7 @@ impl ProgressWriter {
         let sum = state.unwritten.get_or_insert_default();
         sum.settled += new.settled;
         sum.retried += new.retried;
+        sum.dead_lettered += new.dead_lettered;
         if !state.is_closed && state.task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             let task = tokio::spawn(write_until_idle(Arc::clone(&self.state), Arc::clone(&self.write)));
             state.task = Some(AbortOnDropHandle::new(task));

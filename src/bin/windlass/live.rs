@@ -137,7 +137,7 @@ async fn carry_out(
     );
     if changed < count {
         text += &format!(
-            "\n{} not reached; the command was stopped, or they have left their place",
+            "\n{} not reached; the command was stopped, or they have left their place or cannot be changed",
             count - changed
         );
     }

@@ -106,7 +106,7 @@ fn describe(statuses: &[QueueStatus]) -> Output {
     if text.contains(['~', '?']) {
         text += "\n\n ~ approximate, ? unknown";
         if statuses.iter().any(|status| status.counts.is_ok() && !status.has_counters()) {
-            text += "; a queue has no rates while the broker does not count its acks";
+            text += "; rates need a counter of acks, which the broker lacks or hides for some queues";
         }
     }
     if statuses.iter().any(|status| status.max_per_key.is_some()) {
@@ -160,8 +160,8 @@ fn describe_oldest(counts: &Counts) -> Option<String> {
 
 fn rate(per_second: f64) -> String {
     match per_second {
-        0.0 | 10.0.. => format!("~{per_second:.0}"),
-        1.0.. => format!("~{per_second:.1}"),
+        0.0 | 9.95.. => format!("~{per_second:.0}"),
+        0.995.. => format!("~{per_second:.1}"),
         _ => format!("~{per_second:.2}"),
     }
 }

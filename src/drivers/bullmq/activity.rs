@@ -19,7 +19,7 @@ use crate::error::Result;
 pub(super) type ClientNames = Memo<Result<HashSet<String>>>;
 
 /// The reply of `activity.lua`.
-type Activity = (Option<u64>, bool, bool, bool, Option<u64>, Option<u64>);
+type Activity = (Option<u64>, bool, bool, bool, Option<u64>, Option<u64>, Option<u64>);
 
 impl Queue {
     /// Returns the name of the connection of a worker. BullMQ can append `:w:` and a name.
@@ -34,7 +34,8 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
         return Ok(stats.into());
     }
     let activity = queue.run::<Activity>("stats", &queue.script(&scripts::ACTIVITY)).await;
-    let Some((oldest, is_locked, is_paused, is_limited, finished, retried)) = optional(activity)? else {
+    let Some((oldest, is_locked, is_paused, is_limited, finished, failed, quiet)) = optional(activity)?
+    else {
         return Ok(stats.into());
     };
     // In a cluster, each queue can have another server.
@@ -57,7 +58,10 @@ pub(super) async fn survey(queue: &Queue, names: &ClientNames, in_cluster: bool)
         presence,
         oldest_other: oldest.map(Duration::from_millis),
         remark: is_paused.then_some(Remark::Paused),
-        totals: finished.map(|count| Totals::new(count, Retries::Last(retried.map(Duration::from_millis)))),
+        totals: finished.map(|count| Totals {
+            quiet_for: quiet.map(Duration::from_millis),
+            ..Totals::new(count, Retries::Last(failed.map(Duration::from_millis)))
+        }),
         ..stats.into()
     })
 }

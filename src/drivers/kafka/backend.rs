@@ -193,6 +193,7 @@ impl Kafka {
         let mut survey = Survey::from(QueueStats::default());
         let mut settled = 0;
         let mut retried = 0;
+        let mut position = 0;
         for topics in all.iter().cloned() {
             let (ready, delayed) = match topics {
                 Topics::Queue { main, retries, .. } => {
@@ -207,7 +208,11 @@ impl Kafka {
                         .map(|topic| topic.written.saturating_sub(topic.unfinished))
                         .sum::<u64>();
                     retried += retries.map_or(0, |retries| retries.written);
-                    survey.totals = Some(Totals::new(settled, Retries::Counted(retried)));
+                    position += main.position + retries.map_or(0, |retries| retries.position);
+                    survey.totals = Some(Totals {
+                        position: Some(position),
+                        ..Totals::new(settled, Retries::Counted(retried))
+                    });
                     // The lag also has the records in flight, and those whose commit is still to come.
                     survey.accuracies = Accuracies::APPROXIMATE;
                     (main.unfinished, retries.map(|retries| retries.unfinished))

@@ -47,6 +47,8 @@ pub(super) type Progress = ByPartition<(Checkpoint, Range<i64>)>;
 pub(super) struct Offsets {
     pub(super) unfinished: u64,
     pub(super) written: u64,
+    /// Changes with each commit, and not while the retention deletes unread records.
+    pub(super) position: u64,
 }
 
 /// The requests of one task. Each is repeated while the cluster elects leaders, unless the task tries [`once`](Self::once).
@@ -221,7 +223,13 @@ impl<'a> Inspector<'a> {
 
     pub(super) fn count(&self, topic: &Topic) -> Result<Offsets> {
         let progress = self.progress(topic)?;
+        let positions = progress.values().map(|(checkpoint, stored)| {
+            let finished = stored.end.unsigned_abs() - checkpoint.unfinished_in(&(0..stored.end));
+            // Without a commit, the checkpoint moves with the start.
+            if finished == stored.start.unsigned_abs() { 0 } else { finished }
+        });
         Ok(Offsets {
+            position: positions.sum(),
             unfinished: progress.values().map(|(checkpoint, stored)| checkpoint.unfinished_in(stored)).sum(),
             written: progress.values().map(|(_, stored)| stored.end.unsigned_abs()).sum(),
         })

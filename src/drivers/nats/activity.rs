@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use super::api::{Api, Consumer, Stored};
 use super::browse::{age_of_earliest, count, page};
-use super::names::Names;
-use super::queues::Queue;
+use super::names::{self, Names};
+use super::queues::{Queue, check_deletion};
 use super::unacked::Unacked;
-use crate::broker::{Accuracy, Presence, Retries, Survey, Totals};
+use crate::broker::{Accuracy, Presence, Remark, Retries, Survey, Totals};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{ErrorKind, Result};
 
@@ -37,6 +37,11 @@ pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
         presence: presence(&queues),
         oldest_other: age_of_earliest(times),
         totals: totals(&queues),
+        remark: exhausted(&main),
+        // The queue of a subscriber is only a consumer, in the stream of its topic.
+        no_deletion: check_deletion(&main.stream)
+            .err()
+            .filter(|_| main.stream.name == names::stream(&names.queue)),
         ..survey
     })
 }
@@ -64,6 +69,17 @@ fn classify(survey: &mut Survey, unacked: Unacked, count: u64) {
     }
     // Only a running consumer shows when a retry is due.
     *hides_retries |= unacked != Unacked::Abandoned;
+}
+
+/// Finds the messages of a work queue that its only consumer no longer counts.
+fn exhausted(Queue { stream, consumer }: &Queue) -> Option<Remark> {
+    let may_strand =
+        stream.is_work_queue() && stream.content.consumer_count == 1 && consumer.config.max_deliver > 0;
+    // The two replies are a moment apart, so only those of a resting queue can be compared.
+    let is_resting =
+        consumer.num_pending + consumer.num_ack_pending == 0 && Unacked::of(consumer) != Unacked::Mixed;
+    let count = stream.content.messages.unsigned_abs();
+    (may_strand && is_resting && !stream.allow_msg_schedules && count > 0).then_some(Remark::Exhausted(count))
 }
 
 fn presence(queues: &[&Queue]) -> Presence {

@@ -107,12 +107,12 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
         let has_unacked = match part {
             Part::Browsed => true,
             Part::Named => of_unacked != Part::Delayed,
-            _ => part == of_unacked,
+            _ => part == of_unacked && queue.consumer.num_ack_pending > 0,
         };
         // Other streams keep acked messages, and the server does not name those that are still unacked.
         if has_unacked && queue.stream.is_work_queue() {
             reader.visit(1..=delivered, Form::Delivered, &mut visitor).await?;
-        } else if part == Part::InFlight && has_unacked && queue.consumer.num_ack_pending > 0 {
+        } else if part == Part::InFlight && has_unacked {
             let text = "NATS names the unacked messages only in a work queue; count them with `status`";
             return Err(api.error(ErrorKind::Unsupported, text));
         }

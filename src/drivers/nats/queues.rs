@@ -232,14 +232,22 @@ pub(super) fn stream_config(session: &Session, name: &str, origin: Option<&Queue
 
 pub(super) async fn delete(api: Api<'_>, queue: &str) -> Result<()> {
     match api.stream(&names::stream(queue)).await? {
-        Some(stream) if stream.is_own() => api.delete_stream(&stream.name).await,
-        Some(Stream { name, .. }) => Err(api.error(
-            ErrorKind::Unsupported,
-            format!("stream \"{name}\" belongs to another program; delete it with `nats stream rm`"),
-        )),
+        Some(stream) => {
+            check_deletion(&stream)?;
+            api.delete_stream(&stream.name).await
+        }
         None => match Address::of_subscriber(queue) {
             Some(Address { stream, consumer }) => api.delete_consumer(&stream, &consumer).await,
             None => Ok(()),
         },
     }
+}
+
+pub(super) fn check_deletion(stream: &Stream) -> Result<()> {
+    if stream.is_own() {
+        return Ok(());
+    }
+    let text =
+        format!("stream \"{}\" belongs to another program; delete it with `nats stream rm`", stream.name);
+    Err(Error::new(ErrorKind::Unsupported, "delete queue").with_message(text))
 }

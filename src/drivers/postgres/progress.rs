@@ -19,8 +19,9 @@ const OPERATION: &str = "count settlements";
 const MAY_CALL: &str = "SELECT WHERE has_function_privilege(to_regproc($1), 'EXECUTE')";
 
 /// No counter is worth a wait for the disk.
-const ADD: &str = "SELECT set_config('synchronous_commit', 'off', true), windlass.add_progress($1, $2, $3)";
-const READ: &str = "SELECT settled, retried, published, quiet_seconds FROM windlass.progress_of($1)";
+const ADD: &str =
+    "SELECT set_config('synchronous_commit', 'off', true), windlass.add_progress($1, $2, $3, $4)";
+const READ: &str = "SELECT * FROM windlass.progress_of($1)";
 
 struct Target {
     member: Weak<Member>,
@@ -29,15 +30,22 @@ struct Target {
 }
 
 impl Target {
-    async fn add(self: Arc<Self>, Settlements { settled, retried }: Settlements) -> Result<bool> {
+    async fn add(
+        self: Arc<Self>,
+        Settlements { settled, retried, dead_lettered }: Settlements,
+    ) -> Result<bool> {
         let connection = self.member.upgrade().ok_or_else(closed)?.connection()?;
         if !self.has_function.swap(false, Ordering::Relaxed)
             && !may_call(&connection, "windlass.add_progress").await?
         {
             return Ok(false);
         }
-        let values =
-            [(&self.queue as _, Type::TEXT), (&settled as _, Type::INT8), (&retried as _, Type::INT8)];
+        let values = [
+            (&self.queue as _, Type::TEXT),
+            (&settled as _, Type::INT8),
+            (&retried as _, Type::INT8),
+            (&dead_lettered as _, Type::INT8),
+        ];
         connection.query(OPERATION, ADD, &values).await?;
         self.has_function.store(true, Ordering::Relaxed);
         Ok(true)
@@ -62,6 +70,8 @@ pub(super) async fn read(connection: &Connection, queue: &str) -> Result<Option<
     Ok(rows.first().map(|row| {
         let retries = Retries::Counted(row.get::<_, i64>("retried").unsigned_abs());
         Totals {
+            is_partial: true,
+            dead_lettered: Some(row.get::<_, i64>("dead_lettered").unsigned_abs()),
             published: row.get::<_, Option<i64>>("published").map(i64::unsigned_abs),
             quiet_for: Duration::try_from_secs_f64(row.get("quiet_seconds")).ok(),
             ..Totals::new(row.get::<_, i64>("settled").unsigned_abs(), retries)

@@ -44,7 +44,7 @@ type Lane = (String, Vec<Entry>);
 type Member = (String, String, String, Fields);
 
 /// The reply of `activity.lua`.
-type Activity = (Option<u64>, String, Vec<String>, bool, bool, Option<(u64, u64)>);
+type Activity = (Option<u64>, String, Vec<String>, bool, bool, Option<(u64, u64, u64, u64)>);
 
 /// Finds the streams that are queues, and their groups.
 pub(super) async fn list(connection: &Connection, in_cluster: bool) -> Result<Vec<ListedQueue>> {
@@ -85,7 +85,7 @@ impl Queue {
     }
 
     pub(super) async fn survey(&self) -> Result<Survey> {
-        let counted = self.count().await?;
+        let mut counted = self.count().await?;
         let activity = self.run::<Activity>("stats", &self.script(&scripts::ACTIVITY)).await;
         let Some((oldest, presence, mut others, is_keyed, has_group, totals)) = optional(activity)? else {
             return Ok(counted);
@@ -95,13 +95,21 @@ impl Queue {
             "silent" => Presence::Silent,
             _ => Presence::Unknown,
         };
+        // All leases have ended, and no consumer is left to return their messages.
+        if presence == Presence::Silent && !is_keyed {
+            counted.stats.ready += counted.stats.in_flight.replace(0).unwrap_or(0);
+        }
         others.sort();
         others.truncate(5);
         let remark = (!others.is_empty()).then_some(Remark::NewGroup(others));
         let survey = Survey {
             presence,
             oldest_other: oldest.map(Duration::from_millis),
-            totals: totals.map(|(settled, retried)| Totals::new(settled, Retries::Counted(retried))),
+            totals: totals.map(|(settled, retried, dead, position)| Totals {
+                dead_lettered: Some(dead),
+                position: Some(position),
+                ..Totals::new(settled, Retries::Counted(retried))
+            }),
             purpose: if has_group { Purpose::Work } else { Purpose::Unread },
             remark,
             ..counted

@@ -29,6 +29,7 @@ impl RedisRegistry {
         let (stream, group) = (self.stream(ownership), DEFAULT_GROUP);
         let mut keys = vec![stream.key.clone(), stream.owner(), stream.trim(), stream.swept(group)];
         keys.extend([stream.delayed(), stream.delayed_for(group), stream.retries(group), stream.keys()]);
+        keys.push(stream.failures(group));
         keys.extend([stream.signal(), stream.expiring(group), stream.expired(group)]);
         keys.extend(ownership.topic.iter().map(|topic| Stream::of(topic, self.in_cluster).subscribers()));
         let mut script = cmd("EVAL");

@@ -10,6 +10,7 @@
 //! | `{orders}.delayed@billing` | a sorted set with the delayed retries of a group; `windlass` as the only group of a queue from `create_queue` uses `{orders}.delayed` |
 //! | `{orders}.expiring`, `{orders}.expiring@billing` | a mark that lasts 1 s after each search of a group for expired leases |
 //! | `{orders}.expired`, `{orders}.expired@billing` | for the time of one lease, the latest entries whose lease has ended, if they stay in the stream |
+//! | `{orders}.failures`, `{orders}.failures@billing` | the numbers of retries and dead letters, for an hour after the last one |
 //! | `{orders}.swept`, `{orders}.swept@billing` | the consumers of a group at its last search, to notice deleted ones; it lasts 30 days, or for ever after skipped entries |
 //! | `{orders}.delayed.<uuid>` | in a cluster, a mark for each concurrent publish, which lasts 10 s, so that a repeated command adds no duplicate |
 //! | `{orders}.keys` | a sorted set with the keys of `publish_once`, and the ends of their windows; new keys remove expired ones, and the set expires with its last key |
@@ -123,9 +124,9 @@ impl Stream {
         for_group(format!("{}.expired", self.prefix), group)
     }
 
-    /// Returns the key that counts the retries of a group. `retried.lua` derives the same name.
-    pub(super) fn retried(&self, group: &str) -> String {
-        format!("{}.retried", self.swept(group))
+    /// Returns the key that counts the retries and the dead letters of a group.
+    pub(super) fn failures(&self, group: &str) -> String {
+        for_group(format!("{}.failures", self.prefix), group)
     }
 
     /// Returns the key with the state of a group at its last sweep.

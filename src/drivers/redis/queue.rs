@@ -51,6 +51,7 @@ impl Queue {
             stream.expired(group),
             stream.swept(group),
             stream.limit(),
+            stream.failures(group),
             stream.owner(),
         ];
         let mut command = self.short_script(script, &keys);
@@ -160,7 +161,7 @@ impl Queue {
             .arg(stream.owner());
         for group in groups.iter().map(|group| group.name.as_str()).chain([DEFAULT_GROUP]) {
             unlink.arg(stream.retries(group)).arg(stream.delayed_for(group)).arg(stream.expiring(group));
-            unlink.arg(stream.expired(group)).arg(stream.swept(group)).arg(stream.retried(group));
+            unlink.arg(stream.expired(group)).arg(stream.swept(group)).arg(stream.failures(group));
         }
         self.run("delete queue", &unlink).await
     }

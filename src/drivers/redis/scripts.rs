@@ -13,14 +13,14 @@ macro_rules! scripts {
 
 scripts! {
     ACK = "stream" "ack";
-    ACTIVITY = "stream" "now" "claimed" "ids" "queue" "retried" "activity";
+    ACTIVITY = "stream" "now" "claimed" "ids" "queue" "failures" "activity";
     BROADCAST = "now" "broadcast";
     BROWSE = "stream" "now" "claimed" "ids" "queue" "browse";
     CHANGE = "stream" "now" "claimed" "ids" "queue" "signal" "change";
     COUNT = "count";
     CREATE = "stream" "claimed" "unclaimed" "create";
     DELAYED_PAGE = "stream" "now" "claimed" "ids" "queue" "delayed_page";
-    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "retried" "sweep" "read" "outlook" "fetch";
+    FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "read" "outlook" "fetch";
     HOLD = "stream" "now" "claimed" "ids" "queue" "hold";
     IN_FLIGHT = "stream" "now" "claimed" "ids" "queue" "in_flight";
     JOIN = "stream" "now" "claimed" "ids" "queue" "join";
@@ -28,10 +28,10 @@ scripts! {
     KEYED_CONVERT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "keyed/admit" "keyed/convert";
     KEYED_COUNT = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/count";
     KEYED_CREATE = "stream" "now" "claimed" "ids" "queue" "unclaimed" "keyed/state" "keyed/create";
-    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "retried" "sweep" "outlook"
+    KEYED_FETCH = "stream" "now" "claimed" "ids" "queue" "signal" "dropped" "failures" "sweep" "outlook"
         "keyed/state" "keyed/turns" "keyed/admit" "keyed/fetch";
     KEYED_PAGE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/page";
-    KEYED_SETTLE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "retried" "keyed/settle";
+    KEYED_SETTLE = "stream" "now" "claimed" "ids" "queue" "keyed/state" "keyed/turns" "failures" "keyed/settle";
     OLDEST = "stream" "now" "claimed" "ids" "queue" "oldest";
     OWNER = "stream" "owner";
     OWNERSHIP = "now" "ownership";
@@ -44,7 +44,7 @@ scripts! {
     REPUBLISH = "stream" "claimed" "ids" "queue" "republish";
     RESERVE = "reserve";
     RETENTION = "stream" "now" "ids" "retention";
-    SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "retried" "settle";
+    SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "failures" "settle";
     STATS = "stream" "now" "claimed" "ids" "queue" "stats";
 }
 

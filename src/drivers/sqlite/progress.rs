@@ -15,11 +15,11 @@ use crate::error::Result;
 
 const ADD: &str = "
 INSERT OR REPLACE INTO windlass_progress
-SELECT name, coalesce(settled, 0) + ?2, coalesce(retried, 0) + ?3, ?4
+SELECT name, coalesce(settled, 0) + ?2, coalesce(retried, 0) + ?3, coalesce(dead_lettered, 0) + ?4, ?5
 FROM windlass_queues LEFT JOIN windlass_progress ON queue = name WHERE name = ?1";
 
 const READ: &str = "
-SELECT settled, retried, (SELECT seq FROM sqlite_sequence WHERE name = 'windlass_messages'), max(0, ?2 - updated_at)
+SELECT settled, retried, dead_lettered, (SELECT seq FROM sqlite_sequence WHERE name = 'windlass_messages'), max(0, ?2 - updated_at)
 FROM windlass_progress WHERE queue = ?1";
 
 pub(super) fn writer(database: &Arc<Database>, queue: &str) -> ProgressWriter {
@@ -32,12 +32,12 @@ pub(super) fn writer(database: &Arc<Database>, queue: &str) -> ProgressWriter {
 async fn add(
     database: Weak<Database>,
     queue: Arc<str>,
-    Settlements { settled, retried }: Settlements,
+    Settlements { settled, retried, dead_lettered }: Settlements,
 ) -> Result<bool> {
     let Some(database) = database.upgrade() else { return Ok(false) };
     let added = database.run(Call::of_source("count settlements", Access::Write), move |transaction| {
         Ok(has_table(transaction)?
-            && transaction.execute(ADD, (&*queue, settled, retried, transaction.now))? > 0)
+            && transaction.execute(ADD, (&*queue, settled, retried, dead_lettered, transaction.now))? > 0)
     });
     added.await
 }
@@ -49,8 +49,10 @@ pub(super) fn read(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option
     }
     let row = transaction
         .prepare(READ)?
-        .query_row((queue, transaction.now), |row| <(i64, i64, Option<i64>, i64)>::try_from(row));
-    Ok(row.optional()?.map(|(settled, retried, published, quiet)| Totals {
+        .query_row((queue, transaction.now), |row| <(i64, i64, i64, Option<i64>, i64)>::try_from(row));
+    Ok(row.optional()?.map(|(settled, retried, dead_lettered, published, quiet)| Totals {
+        is_partial: true,
+        dead_lettered: Some(dead_lettered.unsigned_abs()),
         published: published.map(i64::unsigned_abs),
         quiet_for: Some(Duration::from_millis(quiet.unsigned_abs())),
         ..Totals::new(settled.unsigned_abs(), Retries::Counted(retried.unsigned_abs()))

@@ -73,6 +73,7 @@ CREATE TABLE IF NOT EXISTS windlass_progress (
     -- Acks, retries and dead letters.
     settled INTEGER NOT NULL,
     retried INTEGER NOT NULL,
+    dead_lettered INTEGER NOT NULL,
     updated_at INTEGER NOT NULL
 );
 

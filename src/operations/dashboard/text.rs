@@ -53,8 +53,8 @@ pub(super) fn cell(count: Count) -> String {
 
 pub(super) fn rate(per_second: f64) -> String {
     match per_second {
-        0.0 | 10.0.. => format!("~{}", number(per_second.round() as u64)),
-        1.0.. => format!("~{per_second:.1}"),
+        0.0 | 9.95.. => format!("~{}", number(per_second.round() as u64)),
+        0.995.. => format!("~{per_second:.1}"),
         _ => format!("~{per_second:.2}"),
     }
 }

@@ -255,6 +255,9 @@ impl Plan {
     fn plan_deletion(messages: WaitingMessages) -> Precompiled<'static, Result<Self>> {
         Box::pin(async move {
             let content = Content::of(&messages).await?;
+            if let Some(refusal) = content.survey.no_deletion {
+                return Err(refusal);
+            }
             let caveats = [
                 content.breakdown(),
                 content.has_consumer().then(|| "the queue has a consumer".to_owned()),

@@ -88,12 +88,16 @@ impl Entry {
         };
         let has_letters_of_others = location.is_some_and(|location| location.queue == self.queue.name)
             || origin_of(&self.queue.name).is_some();
+        // A dead-letter queue of its own shows that a queue is meant for a consumer.
+        let purpose =
+            if found_letters.is_some() { Purpose::Work } else { self.purpose(broker, &survey).await? };
         let signs = Signs {
             totals: survey.totals.filter(|_| broker.live_facts().has_totals),
             key_wait,
-            // A dead-letter queue of its own shows that a queue is meant for a consumer.
             is_storage: has_letters_of_others
-                || found_letters.is_none() && self.is_storage(broker, &survey).await?,
+                || purpose == Purpose::Log
+                || purpose != Purpose::Work && !self.is_named,
+            may_be_timer: purpose == Purpose::Timer,
             is_paused: survey.remark == Some(Remark::Paused),
             has_unsent: survey.oldest_retry >= Some(WINDOW) && self.is_outbox(broker).await?,
             shares_dead_letters: self.options.dead_letter_queue.is_some(),
@@ -162,13 +166,12 @@ impl Entry {
         Ok(optional(oldest, "the age of the oldest message")?.flatten())
     }
 
-    async fn is_storage(&self, broker: &Broker, survey: &Survey) -> Result<bool> {
+    async fn purpose(&self, broker: &Broker, survey: &Survey) -> Result<Purpose> {
         let looks_abandoned = survey.presence == Presence::Absent && survey.stats.ready > 0;
-        let purpose = match self.queue.report {
-            None if looks_abandoned && broker.system() == "rabbitmq" => self.probe_purpose(broker).await?,
-            _ => survey.purpose,
-        };
-        Ok(matches!(purpose, Purpose::Log | Purpose::Timer) || purpose == Purpose::Unread && !self.is_named)
+        match self.queue.report {
+            None if looks_abandoned && broker.system() == "rabbitmq" => self.probe_purpose(broker).await,
+            _ => Ok(survey.purpose),
+        }
     }
 
     /// Reads the arguments of a RabbitMQ queue without the management API.

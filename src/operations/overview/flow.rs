@@ -5,7 +5,7 @@
 //! | RabbitMQ over `amqp://` | `message_stats` | publishes to its wait queues, while a consumer marks the queue as failing |
 //! | PostgreSQL, SQLite | a row to which each source adds once a second | the same row |
 //! | Redis 7 | the entries that were added, without those that remain | a key that each retry raises |
-//! | BullMQ | the counter of job ids, without the jobs that remain | the last start of a delayed job |
+//! | BullMQ | the counter of job ids, without the jobs that remain | the last start of a delayed job, and the last event `failed` |
 //! | NATS | the deliveries, without the unacked ones | those beyond the new messages of the stream |
 //! | Kafka | the committed offsets | the end offsets of the retry topic |
 
@@ -35,21 +35,77 @@ pub struct Flow {
     pub in_per_second: f64,
     /// Messages that have left the queue, with an ack or as dead letters. On RabbitMQ, a retry can count as out and in.
     pub out_per_second: f64,
+    /// The dead letters among those. Only on PostgreSQL, SQLite and Redis, and in memory.
+    pub dead_per_second: Option<f64>,
 }
 
 struct Reading {
     at: Instant,
     totals: Totals,
-    /// Counted by the broker, or else the number of readings that have found a new retry.
-    retried: u64,
+    sums: Sums,
     unfinished: u64,
+    delayed: u64,
     dead_letters: Option<u64>,
+}
+
+/// The events since the first reading.
+#[derive(Clone, Copy, Default)]
+struct Sums {
+    settled: u64,
+    /// Counted by the broker, or else the number of readings that have found a new failure.
+    retried: u64,
+    /// Those for which the broker has another sign than the length of their queue.
+    dead_lettered: u64,
+    /// Messages that have left without a consumer: trimmed, deleted, or dropped as duplicates.
+    removed: u64,
+}
+
+impl Reading {
+    /// Returns the highest number of retries that this reading can have seen without their settlements, as before a commit
+    /// on Kafka. A later reading takes those for acks.
+    fn most_half_counted(&self, later: &Self) -> u64 {
+        let has_one_record = self.totals.dead_lettered.is_some();
+        if has_one_record { 0 } else { (self.unfinished - self.delayed).min(self.delayed.max(later.delayed)) }
+    }
+
+    /// Adds the events up to the next reading. Returns `None` if a counter has started again.
+    fn sums_until(&self, next: &Totals, now: Instant) -> Option<Sums> {
+        let mut sums = self.sums;
+        let ended = next.settled.checked_sub(self.totals.settled)?;
+        let mut is_removal = next.position.is_some() && next.position == self.totals.position;
+        sums.dead_lettered +=
+            next.dead_lettered.unwrap_or(0).checked_sub(self.totals.dead_lettered.unwrap_or(0))?;
+        match (self.totals.retries, next.retries) {
+            (
+                Retries::Counted(before) | Retries::OrDelays(before),
+                Retries::Counted(count) | Retries::OrDelays(count),
+            ) => {
+                sums.retried += count.checked_sub(before)?;
+            }
+            (_, Retries::Last(age)) => {
+                // The broker has answered a moment before each reading.
+                let elapsed = now - self.at;
+                let has_no_ack = next.quiet_for > Some(elapsed + SHORTEST);
+                let has_failed = age.is_some_and(|age| age < elapsed);
+                sums.retried += u64::from(has_failed);
+                sums.dead_lettered += if has_no_ack && has_failed { ended } else { 0 };
+                is_removal = has_no_ack && !has_failed;
+            }
+            _ => {}
+        }
+        if is_removal {
+            sums.removed += ended
+        } else {
+            sums.settled += ended
+        }
+        Some(sums)
+    }
 }
 
 /// The difference between two readings.
 #[derive(Default)]
 pub(super) struct Traffic {
-    arrived: u64,
+    pub(super) arrived: u64,
     pub(super) acked: u64,
     dead_lettered: u64,
     retried: u64,
@@ -59,8 +115,8 @@ pub(super) struct Traffic {
 
 impl Traffic {
     fn between(first: &Reading, last: &Reading) -> Self {
-        let settled = last.totals.settled - first.totals.settled;
-        let counted = last.retried - first.retried;
+        let settled = last.sums.settled - first.sums.settled;
+        let counted = last.sums.retried - first.sums.retried;
         let (dead_before, dead_now) = first.dead_letters.zip(last.dead_letters).unwrap_or_default();
         let (mut left, mut retried) = match last.totals.retries {
             Retries::Counted(_) => {
@@ -75,21 +131,31 @@ impl Traffic {
         if let Some((before, now)) = first.totals.published.zip(last.totals.published) {
             left = left.min((first.unfinished + now.saturating_sub(before)).saturating_sub(last.unfinished));
         }
-        if last.totals.quiet_for > Some(last.at - first.at + SHORTEST) {
-            left = 0;
-        }
         if last.totals.retries == Retries::Uncounted {
+            if last.totals.quiet_for > Some(last.at - first.at + SHORTEST) {
+                left = 0;
+            }
             retried = settled - left;
         }
-        left = left.max(first.unfinished.saturating_sub(last.unfinished));
-        let dead_lettered = dead_now.saturating_sub(dead_before).min(left);
+        let mut dead_lettered = last.sums.dead_lettered - first.sums.dead_lettered;
+        if last.totals.dead_lettered.is_none() {
+            dead_lettered = dead_lettered.max(dead_now.saturating_sub(dead_before));
+        }
+        dead_lettered = dead_lettered.min(left);
+        let removed = last.sums.removed - first.sums.removed;
+        // RabbitMQ does not count the messages that expire or are rejected.
+        let published = first
+            .totals
+            .reported
+            .zip(last.totals.reported)
+            .map_or(0, |(before, now)| now.published.saturating_sub(before.published));
         Self {
-            arrived: (left + last.unfinished).saturating_sub(first.unfinished),
-            // A message that has expired or was deleted has left without a settlement.
-            acked: (left - dead_lettered).min(settled),
+            arrived: (left + removed + last.unfinished).saturating_sub(first.unfinished).max(published),
+            acked: left - dead_lettered,
             dead_lettered,
             retried,
-            is_doubtful: matches!(last.totals.retries, Retries::OrDelays(_)) && counted * 2 > settled,
+            is_doubtful: matches!(last.totals.retries, Retries::OrDelays(_)) && counted * 2 > settled
+                || left <= first.most_half_counted(last),
         }
     }
 
@@ -108,31 +174,32 @@ impl Traffic {
 pub(super) struct Meter(VecDeque<Reading>);
 
 impl Meter {
-    /// Adds a reading. Returns false only if the counters show that nothing was settled since the last one.
+    /// Adds a reading. Returns true if a consumer may have settled a message since the last one.
     pub(super) fn record(&mut self, totals: Totals, counts: &Counts, now: Instant) -> bool {
         let last = self.0.back();
-        let retried = match totals.retries {
-            Retries::Counted(count) | Retries::OrDelays(count) => count,
-            Retries::Last(age) => {
-                last.map_or(0, |last| last.retried + u64::from(age.is_some_and(|age| age < now - last.at)))
-            }
-            Retries::Uncounted => 0,
-        };
-        let has_changed = last.is_some_and(|last| last.totals.settled != totals.settled);
-        let has_retried =
-            matches!(totals.retries, Retries::Last(_)) && last.is_some_and(|last| last.retried != retried);
+        let sums = last.and_then(|last| last.sums_until(&totals, now));
+        let has_moved = last.is_some_and(|last| {
+            // A counter of retries can also grow with redrives and delays.
+            let is_sign = matches!(totals.retries, Retries::Last(_));
+            last.totals.position != totals.position
+                || sums.is_none_or(|sums| {
+                    sums.settled > last.sums.settled || is_sign && sums.retried > last.sums.retried
+                })
+        });
         // An average over a long gap would pass old acks off as recent ones.
-        if last.is_some_and(|last| {
-            totals.settled < last.totals.settled
-                || retried < last.retried
-                || now - last.at > 2 * WINDOW + SHORTEST
-        }) {
+        if sums.is_none() || last.is_some_and(|last| now - last.at > 2 * WINDOW + SHORTEST) {
             self.0.clear();
         }
         self.0.retain(|reading| now - reading.at <= MEMORY);
-        let unfinished = counts.unfinished();
-        self.0.push_back(Reading { at: now, totals, retried, unfinished, dead_letters: counts.dead_letters });
-        has_changed || has_retried
+        self.0.push_back(Reading {
+            at: now,
+            totals,
+            sums: sums.unwrap_or_default(),
+            unfinished: counts.unfinished(),
+            delayed: counts.delayed.unwrap_or(0),
+            dead_letters: counts.dead_letters,
+        });
+        has_moved
     }
 
     /// Returns the readings at both ends of the last minute, or of as much of it as there is.
@@ -145,7 +212,8 @@ impl Meter {
     /// Returns the rates of the broker itself, while the window is too short for its counters.
     fn reported(&self) -> Option<(u64, u64)> {
         let (first, last) = self.window()?;
-        last.totals.per_minute.filter(|_| last.at - first.at < WINDOW / 2)
+        let flow = last.totals.reported.filter(|_| last.at - first.at < WINDOW / 2)?;
+        Some((flow.in_per_minute, flow.out_per_minute))
     }
 
     /// Returns the traffic of the last minute.
@@ -153,7 +221,8 @@ impl Meter {
         let (first, last) = self.window()?;
         if let Some((arrived, acked)) = self.reported() {
             // These rates cannot tell an ack from a failure.
-            let is_doubtful = last.retried > 0 || last.dead_letters > first.dead_letters;
+            let is_doubtful =
+                last.totals.retries != Retries::Counted(0) || last.dead_letters > first.dead_letters;
             return Some(Traffic { arrived, acked, is_doubtful, ..Traffic::default() });
         }
         (last.at - first.at >= SHORTEST).then(|| Traffic::between(first, last))
@@ -166,6 +235,10 @@ impl Meter {
         Some(Flow {
             in_per_second: traffic.arrived as f64 / span.as_secs_f64(),
             out_per_second: (traffic.acked + traffic.dead_lettered) as f64 / span.as_secs_f64(),
+            dead_per_second: last
+                .totals
+                .dead_lettered
+                .map(|_| traffic.dead_lettered as f64 / span.as_secs_f64()),
         })
     }
 

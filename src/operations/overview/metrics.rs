@@ -22,6 +22,7 @@ const QUEUE_UP: Gauge = ("windlass_queue_up", "1 if the queue could be counted")
 const IN: Gauge = ("windlass_queue_in_per_second", "new messages per second, over the last minute");
 const OUT: Gauge =
     ("windlass_queue_out_per_second", "acks and dead letters per second, over the last minute");
+const DEAD: Gauge = ("windlass_queue_dead_per_second", "new dead letters per second, over the last minute");
 const VERDICT: Gauge = ("windlass_queue_verdict", "1 for the current verdict about the queue");
 const ACCURACY: Gauge = ("windlass_queue_accuracy", "1 for the current accuracy of each count");
 
@@ -92,7 +93,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
 /// | `windlass_queue_oldest_age_seconds` | [`Counts::oldest_unfinished`], or 0 if there is no such message; on NATS, [`Counts::oldest`] |
 /// | `windlass_queue_oldest_retry_age_seconds` | [`Counts::oldest_retry`] |
 /// | `windlass_queue_has_consumers` | [`Counts::has_consumers`] |
-/// | `windlass_queue_in_per_second`, `windlass_queue_out_per_second` | the [`Flow`](super::Flow), from the second scrape on |
+/// | `windlass_queue_in_per_second`, `windlass_queue_out_per_second`, `windlass_queue_dead_per_second` | the [`Flow`](super::Flow), from the second scrape on |
 /// | `windlass_queue_verdict` | 1, with the [name](super::Verdict::name) in the label `verdict` |
 /// | `windlass_queue_accuracy` | 1, with the [`accuracy`](Count::accuracy) for each `state`: `ready`, `delayed`, `in_flight` and `dead` |
 ///
@@ -208,6 +209,7 @@ fn samples_of_queue(system: &str, status: &QueueStatus) -> Vec<Sample> {
     let mut values = vec![(QUEUE_UP, 1.0)];
     values.extend(OF_COUNTS.iter().filter_map(|(gauge, value)| Some((*gauge, value(counts)?))));
     values.extend(status.flow.iter().flat_map(|flow| [(IN, flow.in_per_second), (OUT, flow.out_per_second)]));
+    values.extend(status.flow.and_then(|flow| Some((DEAD, flow.dead_per_second?))));
     let mut samples = Vec::from_iter(values.into_iter().map(|(gauge, value)| Sample {
         gauge,
         labels: labels.clone(),

@@ -16,6 +16,8 @@ pub(super) struct Signs {
     /// The age of the oldest message that waits for its key.
     pub(super) key_wait: Option<Duration>,
     pub(super) is_storage: bool,
+    /// True for a queue with a TTL, which may delay its messages, or have lost its consumers.
+    pub(super) may_be_timer: bool,
     pub(super) is_paused: bool,
     pub(super) has_unsent: bool,
     /// True if new dead letters can come from other queues.
@@ -97,6 +99,13 @@ impl Tracker {
         status.flow = self.meter.flow();
         status.verdict = self.verdict(&sample);
         status.stuck = if let Verdict::Stuck(reason) = status.verdict { Some(reason) } else { None };
+        // Messages that expire or wait for a retry are no reason to promise an end.
+        if status.stuck.is_some()
+            && let Some(trend) = &mut status.trend
+            && trend.gone_in.take().is_some()
+        {
+            trend.per_second = 0.0;
+        }
     }
 
     fn record(&mut self, sample @ Sample { at, counts, signs }: Sample) {
@@ -113,21 +122,22 @@ impl Tracker {
         self.growth.record(if signs.delays_are_retries { counts.unfinished() } else { counts.backlog() }, at);
         let Some(last) = self.last.replace(sample) else { return };
         let elapsed = at - last.at;
-        // The counters can miss a consumer of another protocol or an earlier release, so any other sign counts, too.
-        self.has_moved = has_settled
-            || counts.backlog() < last.counts.backlog()
+        // Messages also leave when they expire. So these signs count only if the counters can miss a consumer.
+        let has_lost_some = counts.backlog() < last.counts.backlog()
             || is_replaced(last.counts.oldest_unfinished, counts.oldest_unfinished, elapsed);
+        self.has_moved = has_settled || has_lost_some && signs.totals.is_none_or(|totals| totals.is_partial);
         let is_quiet = !self.has_moved
-            && last.counts.backlog() > 0
-            && last.counts.has_consumers != Some(false)
+            && last.counts.backlog().min(counts.backlog()) > 0
             && last.signs.totals.is_some() == signs.totals.is_some();
+        // A new consumer gets its full time. One that keeps crashing gets it only once.
+        let attended = if last.counts.has_consumers == Some(false) { Duration::ZERO } else { elapsed };
         let is_same = counts.ready == last.counts.ready && counts.in_flight == last.counts.in_flight;
         let is_key_held =
             last.signs.key_wait.is_some() && !is_replaced(last.signs.key_wait, signs.key_wait, elapsed);
         self.watched += elapsed;
-        self.quiet.extend_if(is_quiet, elapsed);
-        self.untouched.extend_if(is_quiet && counts.ready > 0 && counts.in_flight == Some(0), elapsed);
-        self.unchanged.extend_if(is_quiet && counts.ready > 0 && is_same, elapsed);
+        self.quiet.extend_if(is_quiet, attended);
+        self.untouched.extend_if(is_quiet && counts.ready > 0 && counts.in_flight == Some(0), attended);
+        self.unchanged.extend_if(is_quiet && counts.ready > 0 && is_same, attended);
         self.key_held.extend_if(is_key_held, elapsed);
     }
 
@@ -137,7 +147,11 @@ impl Tracker {
         }
         // Between two fetches, a consumer can be invisible for a moment.
         if counts.backlog() > 0 && counts.has_consumers == Some(false) && !self.has_moved {
-            return Verdict::Stuck(StuckReason::NoConsumer);
+            return if signs.may_be_timer {
+                Verdict::Unknown
+            } else {
+                Verdict::Stuck(StuckReason::NoConsumer)
+            };
         }
         if signs.has_unsent {
             return Verdict::Stuck(StuckReason::Unsent);
@@ -189,7 +203,7 @@ impl Tracker {
         match (traffic.acked, counts.backlog(), counts.unfinished()) {
             _ if traffic.is_mostly_failures() || traffic.acked > 0 && traffic.is_doubtful => Verdict::Unknown,
             (1.., ..) => Verdict::Moving,
-            (0, 0, 0) if !self.has_moved => Verdict::Idle,
+            (0, 0, 0) if !self.has_moved && traffic.arrived == 0 => Verdict::Idle,
             (0, 0, 1..) => Verdict::Waiting,
             _ => Verdict::Unknown,
         }

@@ -4,8 +4,8 @@ use windlass::Broker;
 use windlass::source::Nack;
 
 use crate::support::rabbit::stored::{
-    ANNOTATED_ATTEMPT_2, ATTEMPT_2, annotated_dead_letter, assert_reads_both_formats, assert_stored, store,
-    take,
+    ANNOTATED_ATTEMPT_2, ATTEMPT_2, annotated_dead_letter, assert_published, assert_reads_both_formats,
+    assert_stored, store, take,
 };
 use crate::support::rabbit::{Node, Raw};
 use crate::support::stored::{assert_order, cause, nack_next, order, recent};
@@ -28,7 +28,7 @@ async fn the_headers_of_both_formats_are_read() {
 async fn messages_retries_and_dead_letters_are_written_as_in_format_2() {
     let (broker, raw) = set_up("stored").await;
     broker.publish("stored", order()).await.unwrap();
-    assert_stored(&take(&raw, "stored").await, b"");
+    assert_published(&take(&raw, "stored").await);
 
     store(&raw, "stored", b"").await;
     nack_next(&broker, "stored", Nack::retry("test")).await;

@@ -210,6 +210,7 @@ async fn the_tools_name_the_system_and_list_the_messages_in_flight_where_the_bro
             .rsplit('@')
             .next()
             .unwrap();
+        let location = if site.name() == "sqlite" { "/queue.db" } else { location };
         assert!(
             page.contains(location) && !page.contains("guest") && !page.contains("test:"),
             "{location}: {page}"

@@ -16,6 +16,7 @@ mod keyed;
 mod kinds;
 mod listing;
 mod live;
+mod losses;
 mod moving;
 mod pages;
 mod program;

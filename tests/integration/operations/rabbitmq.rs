@@ -218,7 +218,7 @@ async fn a_stream_a_delay_queue_and_an_error_queue_are_not_stuck() {
     for program in [&site.program, &Program::new(&site.url)] {
         assert_eq!(
             verdicts(program.json("status delays errors log").await),
-            json!(["storage", "no_consumer", "storage"])
+            json!(["unknown", "no_consumer", "storage"])
         );
     }
 }

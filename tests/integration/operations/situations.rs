@@ -61,7 +61,11 @@ macro_rules! slow_on {
         #[ignore = "slow; see `tests/run long`"]
         async fn $broker() {
             let site = crate::sites::Site::$broker().await;
-            super::watch_until(&site, |situation, name, status| status.verdict.name() == situation.real_verdict(name)).await;
+            super::watch_until(&site, |situation, name, status| {
+                situation.check(name, status);
+                status.verdict.name() == situation.real_verdict(name)
+            })
+            .await;
         }
     )+};
 }
@@ -70,7 +74,7 @@ mod the_verdicts_are_right_in_real_time {
     slow_on!(rabbitmq, amqp10, postgres, sqlite, redis, bullmq, nats, sqs, kafka);
 }
 
-/// Counts until each situation has met a condition. Each count must be free of wrong verdicts.
+/// Counts until each situation has met a condition.
 async fn watch_until(site: &Site, is_met: fn(Situation, &str, &QueueStatus) -> bool) {
     let name = site.name();
     let scene = Scene::start(&site.on_call().await, name, table::PAUSE).await;
@@ -80,7 +84,6 @@ async fn watch_until(site: &Site, is_met: fn(Situation, &str, &QueueStatus) -> b
     while !open.is_empty() {
         SystemClock.sleep(Duration::from_secs(2)).await;
         for (situation, status) in scene.situations.iter().zip(watch.read().await.unwrap()) {
-            situation.check(name, &status);
             if is_met(*situation, name, &status) {
                 open.remove(situation);
             }

@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 use windlass::source::Nack;
 
+use crate::program::Program;
 use crate::sites::{Site, numbered};
-use crate::support::{Proxy, receive};
+use crate::support::nats::Nats;
+use crate::support::{Proxy, receive, until};
 
 async fn with_five_messages() -> Site {
     let site = Site::nats().await;
@@ -47,4 +52,26 @@ async fn the_messages_of_a_killed_nats_consumer_have_no_consumer() {
         site.status_until("orders", "it stands out", |status| status["stuck"] == "no_consumer").await;
     assert_eq!(status["ready"], 5);
     assert_eq!(site.program.json("empty orders --yes").await["deleted"], 5);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_nats_stream_of_another_program_shows_its_stranded_messages_and_cannot_be_deleted() {
+    let nats = Nats::start().await;
+    let plain = nats.plain().await;
+    plain.add_stream("JOBS", json!({ "subjects": ["jobs"], "retention": "workqueue" })).await;
+    plain.add_consumer("JOBS", "app", json!({ "max_deliver": 1, "ack_wait": 100_000_000 })).await;
+    plain.publish("jobs", "{}").await;
+    let mut client = TcpStream::connect(nats.url().trim_start_matches("nats://")).await.unwrap();
+    client
+        .write_all(b"CONNECT {}\r\nSUB inbox 1\r\nPUB $JS.API.CONSUMER.MSG.NEXT.JOBS.app inbox 1\r\n2\r\n")
+        .await
+        .unwrap();
+
+    let program = Program::new(&nats.url());
+    until("it is stranded", async || {
+        program.run("status JOBS --group app --json").await.notes.contains("max_deliver")
+    })
+    .await;
+    assert_eq!(program.json("messages list JOBS --group app").await, json!([]));
+    program.run("delete JOBS --group app --dry-run").await.expect(1, &["delete queue"]);
 }

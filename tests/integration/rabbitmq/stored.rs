@@ -9,7 +9,7 @@ use windlass::source::Nack;
 
 use crate::broker_with;
 use crate::support::rabbit::stored::{
-    ATTEMPT_2, assert_reads_both_formats, assert_stored, dead_letter, store, take,
+    ATTEMPT_2, assert_published, assert_reads_both_formats, assert_stored, dead_letter, store, take,
 };
 use crate::support::rabbit::{Node, QueueType, Raw};
 use crate::support::stored::{assert_order, cause, nack_next, order, recent};
@@ -67,7 +67,7 @@ async fn messages_and_retries_are_written_as_in_both_formats() {
     let (node, broker) = broker_with("stored").await;
     let raw = Raw::connect(&node.uri()).await;
     broker.publish("stored", order()).await.unwrap();
-    assert_stored(&take(&raw, "stored").await, b"");
+    assert_published(&take(&raw, "stored").await);
 
     store(&raw, "stored", b"").await;
     nack_next(&broker, "stored", Nack::retry_after(Duration::from_secs(3_500), "test")).await;
@@ -94,7 +94,7 @@ async fn a_wait_queue_of_format_2_keeps_working() {
     let arguments = with_delivery_limit(wait_arguments("limited-wait", 100));
     raw.declare("limited-wait.wait.100", QueueType::Quorum, arguments).await;
     broker.publish_after("limited-wait", order(), Duration::from_millis(100)).await.unwrap();
-    assert_stored(&take(&raw, "limited-wait").await, b"");
+    assert_published(&take(&raw, "limited-wait").await);
 }
 
 /// Format 1 declares a wait queue before its first use, and cannot retry if that fails. Format 2 declares only missing ones.

@@ -96,6 +96,7 @@ async fn delayed_messages_are_written_as_in_format_2() {
     let mut keys: BTreeSet<String> = run(&redis, "KEYS *").await;
     keys.remove("{orders}.expiring"); // exists for only 1 s
     keys.remove("{orders}.swept"); // for 30 days
+    keys.remove("{orders}.failures"); // for an hour
     keys.remove("{orders}.delayed.signal"); // for 10 s
     assert_eq!(Vec::from_iter(keys), ["orders", "{orders}.delayed", "{orders}.dlq"]);
     let retry = (HOUR, &*retry_properties(), &[("attempt", "2"), ("unsettled", "0")][..]);

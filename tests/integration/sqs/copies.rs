@@ -218,7 +218,8 @@ async fn an_edit_of_an_export_is_not_undone_by_its_envelope() {
     let mut line: Value = serde_json::from_str(&json_lines::write(&message)).unwrap();
     line["body"] = json!("corrected");
     json_lines::Import::new(&broker, &next.name).run(line.to_string().as_bytes()).await.unwrap();
-    assert_eq!(next.peek().await.body(), Some("corrected"));
+    let envelope: Value = serde_json::from_str(next.peek().await.body().unwrap()).unwrap();
+    assert_eq!(envelope["Message"], "corrected");
 }
 
 #[tokio::test]

@@ -147,7 +147,7 @@ async fn a_standard_queue_gets_the_group_and_a_copy_keeps_the_trace() {
     assert_eq!(handled.metadata::<Properties>().unwrap().trace_header.as_deref(), Some("Root=1"));
     let sent = gateway.calls("SendMessage");
     let groups: Vec<_> = sent.iter().map(|call| call.input["MessageGroupId"].as_str()).collect();
-    assert_eq!(groups, [Some("acme"), None, Some("acme")]);
+    assert_eq!(groups, [Some("acme"), Some("d5428162-dbdd-5fb8-ab09-4b562200cf2f"), Some("acme")]);
     assert_eq!(sent[2].input["MessageSystemAttributes"]["AWSTraceHeader"]["StringValue"], "Root=1");
 }
 

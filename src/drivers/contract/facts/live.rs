@@ -13,11 +13,7 @@ pub(super) const BULLMQ: LiveFacts = LiveFacts {
     ..LiveFacts::ALL
 };
 
-pub(super) const NATS: LiveFacts = LiveFacts {
-    deletion_caveat: Some("only the stream of a queue from `create_queue` can be deleted"),
-    retries: RetryPlace::InFlight,
-    ..LiveFacts::ALL
-};
+pub(super) const NATS: LiveFacts = LiveFacts { retries: RetryPlace::InFlight, ..LiveFacts::ALL };
 
 pub(super) const RABBITMQ: LiveFacts = LiveFacts {
     no_listing: Some(

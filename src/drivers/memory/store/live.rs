@@ -140,7 +140,10 @@ impl Queue {
             presence: Presence::known(!self.received_before.is_empty()),
             oldest_other: oldest.map(|time| now.saturating_duration_since(time)),
             oldest_retry: self.oldest_retry().map(|time| now.saturating_duration_since(time)),
-            totals: Some(Totals::new(self.settled, Retries::Counted(self.retried))),
+            totals: Some(Totals {
+                dead_lettered: Some(self.settled - self.acked - self.retried),
+                ..Totals::new(self.settled, Retries::Counted(self.retried))
+            }),
             keys: self.turns.count(now),
             hides_retries: hides_retries && stats.in_flight > Some(0),
             ..stats.into()

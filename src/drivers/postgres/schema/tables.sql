@@ -72,5 +72,6 @@ CREATE TABLE IF NOT EXISTS windlass.progress (
     -- Acks, retries and dead letters.
     settled bigint NOT NULL,
     retried bigint NOT NULL,
+    dead_lettered bigint NOT NULL,
     updated_at timestamptz NOT NULL
 ) WITH (fillfactor = 50);

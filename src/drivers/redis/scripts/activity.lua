@@ -31,6 +31,13 @@ local function finished_in(key)
   return fields['entries-added'] and fields['entries-added'] - fields.length
 end
 
-local finished, replaced, kept = finished_in(stream), retried()
-local totals = finished and { finished + (finished_in(retries) or 0) + kept, replaced + kept }
+local finished, replaced, kept, dead = finished_in(stream), failures()
+-- Trimming also removes entries, but changes none of these.
+local position = tostring(replaced + kept)
+for _, key in ipairs(lanes()) do
+  local state = groups_of(key)[group]
+  if state then position = position .. ' ' .. state.last .. ' ' .. state.pending end
+end
+position = tonumber(string.sub(redis.sha1hex(position), 1, 8), 16)
+local totals = finished and { finished + (finished_in(retries) or 0) + kept, replaced + kept, dead, position }
 return { oldest, presence, others, exists(limit_key), groups[group] ~= nil, totals or false }

@@ -5,8 +5,10 @@ local key, budget = ARGV[4] == '1' and retries or stream, tonumber(ARGV[7])
 local page, position = {}, false
 for _, pending in ipairs(groups_of(key)[group] and redis.call('XPENDING', key, group, '(' .. ARGV[5], '+', ARGV[6]) or {}) do
   position = pending[1]
-  local entry = redis.call('XRANGE', key, position, position)[1]
-  page[#page + 1] = entry
+  -- Another program may keep a message for any time.
+  local has_ended = pending[2] == prefix .. lease_of(pending[2]) and pending[3] >= tonumber(lease_of(pending[2]))
+  local entry = not has_ended and redis.call('XRANGE', key, position, position)[1]
+  page[#page + 1] = entry or nil
   for _, text in ipairs(entry and entry[2] or {}) do budget = budget - #text end
   if budget <= 0 then break end
 end

@@ -6,7 +6,7 @@
 -- dead-letter queue does not exist, or the text of an error.
 allow_writes()
 local has_group = { [stream] = groups[group], [retries] = exists(retries) }
-local returned = 0
+local returned, dead = 0, 0
 
 -- Adds the next delivery of a message. Returns false if its stream does not exist.
 local function forward(action, id, delay, message)
@@ -60,7 +60,7 @@ local function settle(action, is_retry, id, delay, changes, copy, is_held)
       for name, value in pairs(cmsgpack.unpack(changes)[2]) do message[name] = value end
     end
     if not forward(action, id, delay, message) then return -1 end
-    if action ~= 'dead-letter' then returned = returned + 1 end
+    if action == 'dead-letter' then dead = dead + 1 else returned = returned + 1 end
   end
   if is_parked then redis.call('ZREM', own_delayed, copy) else remove(key, id) end
   return success
@@ -71,5 +71,5 @@ for i = 4, #ARGV, 7 do
   local _, result = pcall(settle, unpack(ARGV, i, i + 6))
   results[#results + 1] = type(result) == 'table' and result.err or result
 end
-count_retries(returned, 0)
+count_failures(returned, 0, dead)
 return results

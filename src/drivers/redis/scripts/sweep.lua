@@ -55,7 +55,7 @@ if sweeps then
       if message then requeue(message) end
       remove(key, id)
     end
-    count_retries(#ids, 0)
+    count_failures(#ids, 0, 0)
     if #ids > 0 and key == stream and not is_exclusive then
       -- These entries stay in the stream, so only this record shows `settle.lua` that they have a copy.
       local record = ' ' .. table.concat(ids, ' ') .. (redis.call('GET', expired_key) or ' ')

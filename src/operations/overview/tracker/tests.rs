@@ -68,10 +68,27 @@ fn a_queue_recovers_from_failures_and_from_a_restart_of_its_counters() {
 
 #[test]
 fn consumers_that_the_counters_miss_are_not_stuck() {
-    let stale = Totals { quiet_for: Some(Duration::from_secs(9_000)), ..Totals::new(7, Retries::Counted(0)) };
+    let stale = Totals {
+        quiet_for: Some(Duration::from_secs(9_000)),
+        is_partial: true,
+        ..Totals::new(7, Retries::Counted(0))
+    };
     let aged =
         |ready, age| Counts { oldest_unfinished: Some(Duration::from_secs(age)), ..with_backlog(ready) };
     assert_eq!(verdicts(|time| (aged(900 - time, 600 + time), stale)), [""; 0]);
     assert_eq!(verdicts(|time| (aged(time, 600 + time / 2), stale)), [""; 0]);
     assert_eq!(verdicts(|time| (aged(time, 600 + time), stale)), ["no_progress"]);
+}
+
+#[test]
+fn messages_that_leave_without_a_consumer_are_no_progress() {
+    let trimmed = |time| Totals { position: Some(7), ..Totals::new(time, Retries::Counted(0)) };
+    assert_eq!(verdicts(|time| (with_backlog(20 + time % 2), trimmed(time))), ["no_ack", "no_progress"]);
+}
+
+#[test]
+fn a_consumer_that_keeps_crashing_makes_no_progress() {
+    let counts = |time| Counts { has_consumers: Some(time % 60 != 30), ..with_backlog(time % 2) };
+    let found = verdicts(|time| (counts(time), Totals::new(0, Retries::Counted(0))));
+    assert!(found.contains(&"no_progress") && !found.contains(&"moving"), "{found:?}");
 }

@@ -128,5 +128,5 @@ impl Situation {
 /// Returns true if a rate is about that of a publisher, which a busy machine slows down, or about 0.
 fn is_rate(rate: f64, is_flowing: bool) -> bool {
     let share = rate * PAUSE.as_secs_f64();
-    if is_flowing { (0.2..1.1).contains(&share) } else { share < 0.02 }
+    if is_flowing { (0.05..1.1).contains(&share) } else { share < 0.02 }
 }

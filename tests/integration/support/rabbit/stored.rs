@@ -6,7 +6,7 @@ use lapin::types::FieldTable;
 use windlass::Broker;
 use windlass::dead_letters::DeadLetters;
 
-use super::super::stored::{AT, BODY, assert_dead_letter, assert_order};
+use super::super::stored::{AT, BODY, assert_dead_letter, assert_order, recent};
 use super::Raw;
 use super::raw::RawMessage;
 use super::wait::{receive, until, until_some};
@@ -67,12 +67,27 @@ pub async fn take(raw: &Raw, queue: &str) -> RawMessage {
 /// `windlass-counted-for`, which released processes only pass on.
 #[track_caller]
 pub fn assert_stored(message: &RawMessage, headers: &[u8]) {
+    assert_properties(message, &properties(headers));
+}
+
+/// Like [`assert_stored`], for a new message. It also has its time, which all releases read as that of another producer.
+#[track_caller]
+pub fn assert_published(message: &RawMessage) {
+    const HAS_TIMESTAMP: u8 = 0x40;
+    let mut expected = properties(b"");
+    expected[1] |= HAS_TIMESTAMP;
+    expected.extend(recent(message.properties.timestamp().unwrap()).to_be_bytes());
+    assert_properties(message, &expected);
+}
+
+#[track_caller]
+fn assert_properties(message: &RawMessage, expected: &[u8]) {
     let mut own = message.properties.headers().as_ref().unwrap().inner().clone();
     own.retain(|name, _| !name.as_str().starts_with("x-") || name.as_str().starts_with("x-opt-header-"));
     own.retain(|name, _| !name.as_str().ends_with("windlass-counted-for"));
     let found = message.properties.clone().with_headers(FieldTable::from(own));
     let found: Vec<u8> = gen_properties(&found)(Vec::new().into()).unwrap().into_inner().0;
-    assert_eq!(found.escape_ascii().to_string(), properties(headers).escape_ascii().to_string());
+    assert_eq!(found.escape_ascii().to_string(), expected.escape_ascii().to_string());
     assert_eq!(message.body, BODY);
 }
 

@@ -1,7 +1,7 @@
 -- Carries out actions in a keyed queue. From `ARGV[4]` on, each has: its name, its member of `leases`, a delay in
 -- milliseconds, and the new fields as MessagePack, or nothing. Returns the results of `settle.lua`.
 check_permissions()
-local replaced, kept = 0, 0
+local replaced, kept, dead = 0, 0, 0
 
 local function changed(ticket, changes)
   local _, place, key, id = parts_of(ticket)
@@ -24,6 +24,7 @@ local function settle(action, member, delay, changes)
   local message = changes ~= '' and changed(ticket, changes)
   if action == 'dead-letter' then
     if not add(dead_letters, message) then return -1 end
+    dead = dead + 1
     retire(ticket, true)
   elseif action == 'retry' and (limit > 1 or tag == '') then
     redis.call('ZADD', delayed, now + delay, cmsgpack.pack({ id, message }))
@@ -45,6 +46,6 @@ for i = 4, #ARGV, 4 do
   local _, result = pcall(settle, unpack(ARGV, i, i + 3))
   results[#results + 1] = type(result) == 'table' and result.err or result
 end
-count_retries(replaced, kept)
+count_failures(replaced, kept, dead)
 finish()
 return results
