@@ -158,6 +158,7 @@ pub(crate) enum Retries {
 pub(crate) enum Purpose {
     Work,
     /// Nothing has ever consumed the queue. It may be the error queue of another program.
+    #[cfg_attr(not(feature = "admin"), allow(dead_code))]
     Unread,
     /// Its messages expire, and nothing has ever consumed it. It may be the delay queue of another program.
     Timer,

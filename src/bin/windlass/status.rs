@@ -30,6 +30,8 @@ pub(crate) async fn run(overview: Overview, command: &Status, as_json: bool) -> 
     if !interval.is_zero() && statuses.iter().any(QueueStatus::has_counters) {
         SystemClock.sleep(interval).await;
         statuses = check(watch.read().await, has_names)?;
+        // Two counts cannot tell a trend from a backlog that wavers.
+        statuses.iter_mut().for_each(|status| status.trend = None);
     }
     Ok(describe(&statuses))
 }
