@@ -104,7 +104,8 @@ async fn prometheus_has_each_metric_of_the_alerts_the_panels_and_the_scaler() {
     for name in BTreeSet::from_iter(
         words.filter(|word| word.starts_with("windlass_") && !AFTER_FAULTS.contains(word)),
     ) {
-        prometheus.until_known(name).await;
+        // The series of an earlier verdict is NaN.
+        prometheus.until_known(&format!("{name} >= 0")).await;
     }
     for panel in serde_json::from_str::<Value>(&grafana).unwrap()["panels"].as_array().unwrap() {
         let query = panel["targets"][0]["expr"].as_str().unwrap();
