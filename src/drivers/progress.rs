@@ -13,12 +13,17 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::{Clock, SystemClock};
 use crate::engine::Action;
-use crate::error::{Chain, Escaped, Result};
+use crate::error::{Chain, Error, Escaped, Result};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a write has failed or found an old schema.
 const LONG_PAUSE: Duration = Duration::from_secs(15);
+
+/// The number of failed writes in a row that gets a warning.
+///
+/// An outage, which the source reports by itself, causes at most two: it also stops the settlements that need a write.
+const FAILURES_TO_WARN: u32 = 3;
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Settlements {
@@ -32,6 +37,7 @@ pub(super) struct Settlements {
 type Write = dyn Fn(Settlements) -> BoxFuture<'static, Result<bool>> + Send + Sync;
 
 pub(super) struct ProgressWriter {
+    queue: Arc<str>,
     write: Arc<Write>,
     state: Arc<Mutex<State>>,
 }
@@ -41,6 +47,8 @@ struct State {
     unwritten: Option<Settlements>,
     /// Runs while there is something to write.
     task: Option<AbortOnDropHandle<()>>,
+    /// The number of failed writes in a row.
+    failures: u32,
     has_delivered: bool,
     is_closed: bool,
 }
@@ -51,9 +59,14 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 
 impl ProgressWriter {
     pub(super) fn new<F: Future<Output = Result<bool>> + Send + 'static>(
+        queue: &str,
         write: impl Fn(Settlements) -> F + Send + Sync + 'static,
     ) -> Self {
-        Self { write: Arc::new(move |settlements| write(settlements).boxed()), state: Arc::default() }
+        Self {
+            queue: queue.into(),
+            write: Arc::new(move |settlements| write(settlements).boxed()),
+            state: Arc::default(),
+        }
     }
 
     /// The first delivery creates the row, so that handlers that hang from the start have a counter, too.
@@ -82,8 +95,9 @@ impl ProgressWriter {
         sum.retried += new.retried;
         sum.dead_lettered += new.dead_lettered;
         if !state.is_closed && state.task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-            let task = tokio::spawn(write_until_idle(Arc::clone(&self.state), Arc::clone(&self.write)));
-            state.task = Some(AbortOnDropHandle::new(task));
+            let writing =
+                write_until_idle(Arc::clone(&self.queue), Arc::clone(&self.state), Arc::clone(&self.write));
+            state.task = Some(AbortOnDropHandle::new(tokio::spawn(writing)));
         }
     }
 
@@ -101,15 +115,36 @@ impl Drop for ProgressWriter {
     }
 }
 
-async fn write_until_idle(state: Arc<Mutex<State>>, write: Arc<Write>) {
+/// Repeats no failed write: it may have been applied, and late settlements would look like present progress.
+async fn write_until_idle(queue: Arc<str>, state: Arc<Mutex<State>>, write: Arc<Write>) {
     SystemClock.sleep(INTERVAL).await;
     while let Some(settlements) = take_or_end(&state) {
-        let is_written = write(settlements).await.unwrap_or_else(|error| {
-            // The source reports an outage by itself.
-            tracing::debug!(target: "windlass::source", error = %Escaped(Chain(&error)), "some settlements are not counted");
-            false
-        });
-        SystemClock.sleep(if is_written { INTERVAL } else { LONG_PAUSE }).await;
+        let result = write(settlements).await;
+        match &result {
+            Ok(_) => lock(&state).failures = 0,
+            Err(error) => report_failure(&queue, &state, error),
+        }
+        SystemClock.sleep(if matches!(result, Ok(true)) { INTERVAL } else { LONG_PAUSE }).await;
+    }
+}
+
+fn report_failure(queue: &str, state: &Mutex<State>, error: &Error) {
+    let failures = {
+        let mut state = lock(state);
+        state.failures = state.failures.saturating_add(1);
+        state.failures
+    };
+    if failures == FAILURES_TO_WARN {
+        tracing::warn!(
+            target: "windlass::source", queue = %Escaped(queue), error = %Escaped(Chain(error)),
+            "cannot record progress, so `windlass status` and the metrics miss this consumer; messages are not affected; \
+             check the progress table for locks and permissions"
+        );
+    } else {
+        tracing::debug!(
+            target: "windlass::source", queue = %Escaped(queue), error = %Escaped(Chain(error)),
+            "some settlements are not counted"
+        );
     }
 }
 
@@ -119,4 +154,50 @@ fn take_or_end(state: &Mutex<State>) -> Option<Settlements> {
         state.task = None;
     }
     take(&mut state.unwritten)
+}
+
+#[cfg(test)]
+#[path = "../../tests/support/logs.rs"]
+#[allow(unreachable_pub)]
+mod logs;
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::sync::Mutex;
+
+    use super::logs::{Logs, log_to};
+    use super::{Action, Clock, Error, LONG_PAUSE, ProgressWriter, SystemClock};
+    use crate::error::ErrorKind;
+
+    /// Returns the logs of a source that acks one message for each write, and is idle in between.
+    async fn logs_of(successes: &'static [bool]) -> Logs {
+        let logs = Logs::default();
+        let _logging = log_to(logs.clone());
+        let remaining = Mutex::new(successes.iter());
+        let writer = ProgressWriter::new("orders", move |_| {
+            ready(match remaining.lock().unwrap().next().unwrap() {
+                true => Ok(true),
+                false => Err(Error::new(ErrorKind::Timeout, "count").with_message("the table is locked")),
+            })
+        });
+        for _ in successes {
+            writer.note_batch(&[((), Action::Remove)], &[Ok(())]);
+            SystemClock.sleep(LONG_PAUSE * 2).await;
+        }
+        logs
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_that_keep_failing_get_one_warning_with_the_queue_and_the_cause() {
+        let logs = logs_of(&[false; 7]).await.text();
+        let warnings = Vec::from_iter(logs.lines().filter(|line| line.starts_with("WARN")));
+        let [warning] = warnings[..] else { panic!("{logs}") };
+        assert!(warning.contains("orders") && warning.contains("the table is locked"), "{warning}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outages_get_no_warning_about_progress() {
+        assert_eq!(logs_of(&[false, false, true, false, false]).await.count("WARN"), 0);
+    }
 }

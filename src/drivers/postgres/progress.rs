@@ -58,7 +58,7 @@ pub(super) fn writer(member: &Arc<Member>, queue: &str) -> ProgressWriter {
         queue: queue.to_owned(),
         has_function: false.into(),
     });
-    ProgressWriter::new(move |settlements| Arc::clone(&target).add(settlements))
+    ProgressWriter::new(queue, move |settlements| Arc::clone(&target).add(settlements))
 }
 
 /// Returns `None` until a source of this version has received a message, because earlier ones count nothing.

@@ -25,8 +25,8 @@ FROM windlass_progress WHERE queue = ?1";
 pub(super) fn writer(database: &Arc<Database>, queue: &str) -> ProgressWriter {
     // The last handle of the program must still close the file.
     let database = Arc::downgrade(database);
-    let queue = Arc::<str>::from(queue);
-    ProgressWriter::new(move |settlements| add(Weak::clone(&database), Arc::clone(&queue), settlements))
+    let name = Arc::<str>::from(queue);
+    ProgressWriter::new(queue, move |settlements| add(Weak::clone(&database), Arc::clone(&name), settlements))
 }
 
 async fn add(
