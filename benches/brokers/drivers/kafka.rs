@@ -14,7 +14,7 @@ use windlass::Broker;
 use super::{Driver, Plain, Server};
 use crate::consumer::work;
 use crate::support::Ports;
-use crate::support::kafka::Kafka;
+use crate::support::kafka::{Kafka, client_config};
 use crate::tally::Tally;
 use crate::traffic::{Traffic, body};
 
@@ -100,8 +100,7 @@ struct Topic {
 }
 
 async fn connect(port: u16, name: String) -> Box<dyn Plain> {
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", format!("127.0.0.1:{port}"));
+    let config = client_config(port);
     Box::new(Topic { config, name, producer: OnceCell::new(), consumer: OnceCell::new() })
 }
 

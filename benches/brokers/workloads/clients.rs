@@ -1,8 +1,8 @@
 //! The connections and the threads that Kafka clients need for many queues.
 
 use futures::future::try_join_all;
+use rdkafka::Message;
 use rdkafka::consumer::{Consumer, StreamConsumer};
-use rdkafka::{ClientConfig, Message};
 use windlass::clock::{Clock, SystemClock};
 use windlass::overview::Overview;
 
@@ -14,6 +14,7 @@ use crate::job::{Job, Task};
 use crate::meter::{Measurement, Meter, count_threads};
 use crate::stage::Stage;
 use crate::support::bounded;
+use crate::support::kafka::client_config;
 use crate::support::kafka::cluster::Cluster;
 use crate::tally::Tally;
 use crate::traffic::{Traffic, body};
@@ -107,8 +108,7 @@ pub(crate) async fn run_start(job: &Job) -> Measurement {
 
 /// Reads all topics with one consumer.
 async fn consume_plainly(job: &Job, topics: &[String], tally: &Tally) {
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", format!("127.0.0.1:{}", job.address.port));
+    let mut config = client_config(job.address.port);
     config.set("group.id", &job.queue).set("auto.offset.reset", "earliest");
     let consumer: StreamConsumer = config.create().unwrap();
     consumer.subscribe(&Vec::from_iter(topics.iter().map(String::as_str))).unwrap();

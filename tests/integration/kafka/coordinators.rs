@@ -7,6 +7,7 @@ use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::DefaultProducerContext;
 use windlass::{Broker, MessageSource};
 
+use crate::support::kafka::mock_cluster;
 use crate::support::{Logs, log_to, until, until_at_most};
 use crate::{ack_numbers, number};
 
@@ -19,7 +20,7 @@ const LEADER: i32 = 1;
 const COORDINATOR: i32 = 2;
 
 async fn start(parameters: &str) -> (Cluster, Broker) {
-    let cluster = MockCluster::new(2).unwrap();
+    let cluster = mock_cluster(2);
     for queue in ["orders", "refunds"] {
         for topic in ["", ".billing.retry", ".billing.dlq"].map(|suffix| format!("{queue}{suffix}")) {
             cluster.create_topic(&topic, 1, 1).unwrap();

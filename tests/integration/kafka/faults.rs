@@ -4,20 +4,19 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
-use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use windlass::clock::{SystemClock, within};
 use windlass::source::Health;
 
 use crate::steps::bodies;
-use crate::support::kafka::Kafka;
+use crate::support::kafka::{Kafka, mock_cluster};
 use crate::support::{Logs, Ports, bounded, log_to, receive, until, until_some};
 use crate::{ack_numbers, number};
 
 /// Only the mock cluster of librdkafka can refuse a commit on request.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_commit_is_repeated_while_the_consumer_runs_on() {
-    let cluster = MockCluster::new(1).unwrap();
+    let cluster = mock_cluster(1);
     for topic in ["orders", "orders.billing.retry", "orders.billing.dlq"] {
         cluster.create_topic(topic, 1, 1).unwrap();
     }
@@ -38,7 +37,7 @@ async fn a_refused_commit_is_repeated_while_the_consumer_runs_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counting_follows_a_coordinator_that_has_moved() {
-    let cluster = MockCluster::new(1).unwrap();
+    let cluster = mock_cluster(1);
     cluster.create_topic("orders", 1, 1).unwrap();
     let broker =
         windlass::open(&format!("kafka://{}?group=billing", cluster.bootstrap_servers())).await.unwrap();

@@ -12,6 +12,7 @@ mod coordinators;
 mod copies;
 mod corruption;
 mod dead_letters;
+mod exit;
 mod faults;
 mod foreign;
 mod gate;

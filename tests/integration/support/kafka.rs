@@ -10,13 +10,32 @@ use std::time::Duration;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
-use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::mocking::MockCluster;
+use rdkafka::producer::{DefaultProducerContext, FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::sync::OnceCell;
 use windlass::Broker;
 
 use super::wait::{LIMIT, until, until_some};
 use super::{Ports, Server};
+
+/// Returns the settings of a plain client for the broker at this port.
+pub fn client_config(port: u16) -> ClientConfig {
+    keep_openssl_at_exit();
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", format!("127.0.0.1:{port}"));
+    config
+}
+
+pub fn mock_cluster(brokers: i32) -> MockCluster<'static, DefaultProducerContext> {
+    keep_openssl_at_exit();
+    MockCluster::new(brokers).unwrap()
+}
+
+/// Prevents a crash at the exit of the process. windlass does the same, but only the first use of OpenSSL counts.
+fn keep_openssl_at_exit() {
+    openssl_sys::init();
+}
 
 pub struct Kafka {
     pub server: Server,
@@ -59,9 +78,7 @@ impl Kafka {
     }
 
     pub fn config(&self) -> ClientConfig {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", self.address());
-        config
+        client_config(self.server.port())
     }
 
     pub fn admin(&self) -> AdminClient<DefaultClientContext> {
