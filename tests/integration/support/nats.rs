@@ -14,10 +14,13 @@ use windlass::clock::{SystemClock, within};
 use super::ports::Ports;
 use super::processes::Process;
 use super::server::Server;
-use super::wait::{bounded, until, until_some};
+use super::wait::{LIMIT, bounded, until, until_at_most, until_some};
 
 /// The time limit for a question that is repeated.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The time after the first election in which all nodes must have joined their cluster.
+const JOIN_LIMIT: Duration = Duration::from_secs(10);
 
 pub struct Nats {
     pub server: Server,
@@ -122,6 +125,17 @@ impl Nats {
         within(&SystemClock, PATIENCE, ask).await.flatten().unwrap_or_default()
     }
 
+    async fn until_healthy(&self) {
+        let check = async || (self.monitor("healthz").await["status"] == "ok").then_some(());
+        if until_at_most(LIMIT, check).await.is_none() {
+            let health = self.monitor("healthz").await;
+            let log = self.server.log();
+            // Each check adds a line.
+            let lines = Vec::from_iter(log.lines().filter(|line| !line.contains("Healthcheck failed")));
+            panic!("a node is not healthy after {LIMIT:?}: {health}\n{}", lines.join("\n"));
+        }
+    }
+
     /// Publishes header lines that the crate `async-nats` would refuse, and waits until a stream has the message.
     pub async fn publish_raw(&self, subject: &[u8], lines: &[u8], body: &[u8]) {
         let mut socket = BufReader::new(TcpStream::connect(self.address()).await.unwrap());
@@ -161,9 +175,29 @@ impl Cluster {
 
     /// Starts the nodes with more configuration for each number, and waits until they can store three replicas.
     pub async fn with_config(config: impl Fn(usize) -> String, files: &[(&str, &str)]) -> Self {
-        let cluster = Self::start_unchecked(config, files).await;
-        cluster.until_whole().await;
-        cluster
+        // About one in 20 new clusters of NATS 2.10 settles on two members, before any client has connected. The third node
+        // then stays out for minutes, so such a cluster is replaced.
+        until_some("a cluster has three members", async || {
+            let cluster = Self::start_unchecked(&config, files).await;
+            cluster.admits_all_nodes().await.then_some(cluster)
+        })
+        .await
+    }
+
+    /// Waits for the first election. Returns true if the third node joins soon after it.
+    async fn admits_all_nodes(&self) -> bool {
+        until("there is a leader", async || self.count_followers().await > 0).await;
+        let has_all = async || {
+            for node in &self.nodes {
+                let view = node.monitor("jsz").await["meta_cluster"].take();
+                if view["cluster_size"] != self.nodes.len() || node.monitor("healthz").await["status"] != "ok"
+                {
+                    return None;
+                }
+            }
+            (self.count_followers().await >= 2).then_some(())
+        };
+        until_at_most(JOIN_LIMIT, has_all).await.is_some()
     }
 
     /// Starts the nodes, and does not wait for their election.
@@ -185,18 +219,19 @@ impl Cluster {
     /// Waits until all nodes run, know a leader, and are up to date with their streams and consumers.
     pub async fn until_whole(&self) {
         for node in &self.nodes {
-            until("a node is healthy", async || node.monitor("healthz").await["status"] == "ok").await;
+            node.until_healthy().await;
         }
-        until("the leader knows all nodes", async || {
-            let mut known = 0;
-            for node in &self.nodes {
-                let peers = node.monitor("jsz").await["meta_cluster"]["replicas"].take();
-                known +=
-                    peers.as_array().into_iter().flatten().filter(|peer| peer["current"] == true).count();
-            }
-            known >= 2
-        })
-        .await;
+        until("the leader knows all nodes", async || self.count_followers().await >= 2).await;
+    }
+
+    /// Returns the number of nodes that the leader reports as up to date.
+    async fn count_followers(&self) -> usize {
+        let mut known = 0;
+        for node in &self.nodes {
+            let peers = node.monitor("jsz").await["meta_cluster"]["replicas"].take();
+            known += peers.as_array().into_iter().flatten().filter(|peer| peer["current"] == true).count();
+        }
+        known
     }
 
     /// Returns a URL with all nodes, and with these parameters.

@@ -57,6 +57,12 @@ impl Server {
         Self::folder(self.port()).join("data")
     }
 
+    /// Returns all that the server has printed.
+    pub fn log(&self) -> String {
+        let log = std::fs::read(Self::folder(self.port()).join("log/startup")).expect("its log");
+        String::from_utf8_lossy(&log).into()
+    }
+
     /// Kills the server, as `kill -9` does.
     pub fn kill(&self) {
         self.lock().kill();
@@ -68,8 +74,7 @@ impl Server {
         let accepts = async {
             while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port())).await.is_err() {
                 if Process::alive(pid).is_none() {
-                    let log = std::fs::read(Self::folder(self.port()).join("log/startup")).expect("its log");
-                    panic!("the server ended while it started:\n{}", String::from_utf8_lossy(&log));
+                    panic!("the server ended while it started:\n{}", self.log());
                 }
                 SystemClock.sleep(Duration::from_millis(20)).await;
             }
