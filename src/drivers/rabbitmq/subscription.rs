@@ -106,6 +106,8 @@ pub(super) struct Subscription {
     pub(super) may_have_returns: bool,
     /// The number of requeued messages that have not arrived again, and that no other source had returned before.
     pub(super) own_returns: usize,
+    /// True if the last message was the last of those. Returns arrive in their order, so no earlier one is left.
+    pub(super) has_own_returns_back: bool,
     /// True after a fixed consumer has tried to get all returned messages.
     pub(super) has_sought_returns: bool,
     /// The time from which the prefetch of a fixed consumer may grow. `None` while it is high enough.
@@ -168,6 +170,7 @@ impl Subscription {
             round_time: None,
             may_have_returns: true,
             own_returns: 0,
+            has_own_returns_back: false,
             has_sought_returns: false,
             grows_at: None,
             events: 0,
@@ -321,6 +324,7 @@ impl Subscription {
         let is_own_return =
             is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);
         self.own_returns -= usize::from(is_own_return);
+        self.has_own_returns_back = is_own_return && self.own_returns == 0;
         let is_returned_by_other = is_redelivered && !is_own_return;
         self.last_failures = Some(message.unsettled_deliveries());
         // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.

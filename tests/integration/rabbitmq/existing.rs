@@ -77,8 +77,32 @@ async fn an_ordered_source_warns_if_and_only_if_the_queue_requeues_at_its_end() 
         source.release().await.unwrap();
         queue.until_counts(90, 0).await;
         let is_first = receive(&source).await.message.id() == "10";
-        assert_eq!(logs.count("lose their order") - before, usize::from(!is_first), "{limit:?}");
+        assert_eq!(
+            logs.count("lose their order") - before,
+            usize::from(!is_first),
+            "{limit:?}: {}",
+            logs.text()
+        );
     }
+}
+
+#[tokio::test]
+async fn a_source_that_has_its_own_requeue_back_stops_without_a_warning() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let queue =
+        Foreign::new("own-requeue", json!({"x-queue-type": "quorum", "x-delivery-limit": 1_000})).await;
+    queue.fill(0..10, 1).await;
+    let broker = queue.connect(ALL).await;
+    let source = broker.source(&queue.name).await.unwrap();
+    source.set_prefetch(Prefetch::default().with_messages(1).with_ordered(true));
+    source.nack(receive(&source).await.receipt, Nack::requeue_now("test")).await.unwrap();
+    let again = receive(&source).await;
+    assert_eq!(again.message.id(), "0");
+    source.release().await.unwrap();
+    source.ack(again.receipt).await.unwrap();
+    ack_in_order(&source, 1..10).await;
+    assert_eq!(logs.count("lose their order"), 0, "{}", logs.text());
 }
 
 #[tokio::test]

@@ -29,7 +29,7 @@ impl RabbitDriver {
                 take_requeued(|most| self.take_step(most)).await?
             }
             // Each further requeue would delay its message, or count towards the delivery limit.
-            _ => self.count_ready().await? == 0,
+            _ => self.on_open(|open| open.has_own_returns_back)? || self.count_ready().await? == 0,
         };
         if !keeps_order {
             tracing::warn!(target: LOG, queue = self.queue, "{REQUEUED_OUT_OF_ORDER}");

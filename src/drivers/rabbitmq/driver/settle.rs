@@ -127,6 +127,7 @@ impl RabbitDriver {
         }
         self.with(token, |open| {
             open.own_returns += usize::from(!token.is_returned_by_other);
+            open.has_own_returns_back = false;
             open.requeue(token.tag)
         })
     }
