@@ -74,7 +74,7 @@ pub(super) enum Change {
 impl Cluster {
     pub(super) fn new(mut endpoint: Endpoint) -> Result<Arc<Self>> {
         // By default, OpenSSL frees its state when the process exits, which crashes the threads of librdkafka that still run.
-        // They use it even without TLS, for random numbers. This call turns that off, if it is the first use of OpenSSL.
+        // They use it even without TLS, for random numbers. This call disables the cleanup, unless OpenSSL is already in use.
         // https://github.com/openssl/openssl/issues/6214
         openssl_sys::init();
         let extensions = endpoint.url.take(EXTENSIONS).unwrap_or_default();

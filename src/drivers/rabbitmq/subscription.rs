@@ -106,7 +106,7 @@ pub(super) struct Subscription {
     pub(super) may_have_returns: bool,
     /// The number of requeued messages that have not arrived again, and that no other source had returned before.
     pub(super) own_returns: usize,
-    /// True if the last message was the last of those. Returns arrive in their order, so no earlier one is left.
+    /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one is left.
     pub(super) has_own_returns_back: bool,
     /// True after a fixed consumer has tried to get all returned messages.
     pub(super) has_sought_returns: bool,
