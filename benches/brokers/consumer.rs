@@ -1,5 +1,6 @@
 //! The measured consumer, in the client process.
 
+use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,9 @@ use bytes::Bytes;
 use windlass::clock::{Clock, SystemClock, within};
 use windlass::codec::Raw;
 use windlass::source::Nack;
-use windlass::{ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer};
+use windlass::{
+    BatchConsumer, BatchContext, ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer,
+};
 
 use crate::job::Job;
 use crate::meter::{Measurement, Meter};
@@ -66,6 +69,9 @@ pub(crate) fn start(
     traffic: Traffic,
     tally: &'static Tally,
 ) -> ConsumerHandle {
+    if traffic.is_batched {
+        return start_batched(source, traffic, tally);
+    }
     let handler = traffic.handler;
     let handle = move |body: Bytes, _: Context| async move {
         if body == BAD {
@@ -95,8 +101,21 @@ pub(crate) fn start(
     consumer.start().unwrap()
 }
 
+fn start_batched(source: Arc<dyn MessageSource>, traffic: Traffic, tally: &'static Tally) -> ConsumerHandle {
+    let handle = move |bodies: Vec<Bytes>, _: BatchContext| async move {
+        bodies.iter().for_each(|body| tally.add(body));
+        Ok::<_, HandlerError>(())
+    };
+    // With the default, the wait of the last, incomplete batch would be a tenth of the turn.
+    let consumer = BatchConsumer::with_codec(source, Raw, handle).max_batch_wait(Duration::from_millis(5));
+    consumer.max_concurrent(traffic.workers).start().unwrap()
+}
+
 /// Takes as long as the handler needs for this body.
 pub(crate) async fn work(handler: Handler, body: &[u8]) {
+    if handler == Handler::Json {
+        black_box(serde_json::from_slice::<String>(body).unwrap());
+    }
     let time = handler.time(body);
     if !time.is_zero() {
         SystemClock.sleep(time).await;

@@ -21,11 +21,13 @@ pub(crate) const FLAG: &str = "--job";
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Task {
     Consume(Traffic),
-    Publish(Publishing, Duration),
-    /// Publishes with the keys of the traffic, to its kind of queue.
-    PublishWithKeys(Publishing, Duration, Traffic),
+    /// Publishes the messages of the traffic, to its kind of queue.
+    Publish(Publishing, Duration, Traffic),
     /// Publishes this many messages at once.
-    Burst(usize),
+    Burst {
+        count: usize,
+        bytes: usize,
+    },
     Latency(latency::Pace),
     /// Publishes for the task `Latency` of another process.
     PublishOnDemand,
@@ -65,7 +67,7 @@ impl Task {
     /// Returns true if the client must pass the delay line at any distance, because the line counts its traffic.
     pub(crate) fn is_counted(&self) -> bool {
         match self {
-            Self::Idle(_) | Self::Burst(_) => true,
+            Self::Idle(_) | Self::Burst { .. } => true,
             #[cfg(feature = "kafka")]
             Self::Status => true,
             _ => false,
@@ -75,7 +77,7 @@ impl Task {
     /// Returns true if the measured messages end up in the queue.
     pub(crate) fn fills_queue(&self) -> bool {
         match self {
-            Self::Publish(..) | Self::PublishWithKeys(..) | Self::Burst(_) => true,
+            Self::Publish(..) | Self::Burst { .. } => true,
             #[cfg(feature = "postgres")]
             Self::Relay { .. } => true,
             _ => false,
@@ -86,7 +88,7 @@ impl Task {
     pub(crate) fn traffic(&self) -> Traffic {
         match self {
             Self::Consume(traffic)
-            | Self::PublishWithKeys(_, _, traffic)
+            | Self::Publish(_, _, traffic)
             | Self::KeyLatency(traffic, _)
             | Self::KeyBacklog(traffic)
             | Self::SharedLimit(traffic) => *traffic,
@@ -110,10 +112,8 @@ impl Job {
     pub(crate) async fn run(&self) -> Measurement {
         let measurement = match self.task {
             Task::Consume(traffic) => consumer::run(self, traffic).boxed_local(),
-            Task::Publish(publishing, time) | Task::PublishWithKeys(publishing, time, _) => {
-                publish::run(self, publishing, time).boxed_local()
-            }
-            Task::Burst(count) => publish::run_burst(self, count).boxed_local(),
+            Task::Publish(publishing, time, _) => publish::run(self, publishing, time).boxed_local(),
+            Task::Burst { count, bytes } => publish::run_burst(self, count, bytes).boxed_local(),
             Task::Latency(pace) => latency::run(self, pace).boxed_local(),
             Task::PublishOnDemand => latency::publish_on_demand(self).boxed_local(),
             Task::KeyLatency(traffic, time) => keyed::run_latency(self, traffic, time).boxed_local(),

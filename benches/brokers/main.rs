@@ -26,6 +26,7 @@ mod side;
 mod stage;
 mod tally;
 mod traffic;
+mod valgrind;
 mod workloads;
 
 use std::panic::AssertUnwindSafe;

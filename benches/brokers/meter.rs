@@ -17,6 +17,8 @@ pub(crate) struct Measurement {
     pub(crate) messages: usize,
     pub(crate) seconds: f64,
     pub(crate) cpu_seconds: f64,
+    /// The CPU time of the rest of the machine. On a quiet one, that is the broker.
+    pub(crate) broker_seconds: f64,
     /// The peak of the resident memory.
     pub(crate) megabytes: f64,
     /// The number of messages that were published before the measurement.
@@ -44,6 +46,7 @@ impl Measurement {
 pub(crate) struct Meter {
     process: u32,
     cpu: BTreeMap<PathBuf, u64>,
+    machine_seconds: f64,
     pub(crate) started: Instant,
 }
 
@@ -54,7 +57,12 @@ impl Meter {
     }
 
     pub(crate) fn start_for(process: u32) -> Self {
-        Self { process, cpu: cpu_of_threads(process), started: SystemClock.now() }
+        Self {
+            process,
+            cpu: cpu_of_threads(process),
+            machine_seconds: cpu_of_machine(),
+            started: SystemClock.now(),
+        }
     }
 
     /// Returns the measurement so far. It lacks the CPU time of threads that have ended.
@@ -62,8 +70,9 @@ impl Meter {
         let seconds = (SystemClock.now() - self.started).as_secs_f64();
         let used = |(thread, now): (PathBuf, u64)| now.saturating_sub(*self.cpu.get(&thread).unwrap_or(&0));
         let cpu_seconds = cpu_of_threads(self.process).into_iter().map(used).sum::<u64>() as f64 / 1e9;
+        let broker_seconds = cpu_of_machine() - self.machine_seconds - cpu_seconds;
         let megabytes = peak_megabytes(self.process);
-        Measurement { messages, seconds, cpu_seconds, megabytes, ..Measurement::default() }
+        Measurement { messages, seconds, cpu_seconds, broker_seconds, megabytes, ..Measurement::default() }
     }
 }
 
@@ -78,4 +87,14 @@ fn cpu_of_threads(process: u32) -> BTreeMap<PathBuf, u64> {
         Some((thread.path(), times.split(' ').next()?.parse().ok()?))
     };
     fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten().filter_map(read).collect()
+}
+
+/// Returns the seconds for which all cores have been busy.
+fn cpu_of_machine() -> f64 {
+    let stat = fs::read_to_string("/proc/stat").unwrap();
+    let ticks = Vec::from_iter(stat.split_whitespace().skip(1).map_while(|ticks| ticks.parse::<f64>().ok()));
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else {
+        panic!("cannot read {stat}")
+    };
+    (user + nice + system + irq + softirq) / 100.0
 }

@@ -6,7 +6,7 @@ use crate::stage::Stage;
 
 pub(crate) fn line(stage: &Stage<'_>, case: &str, side: &str, figures: &str) {
     let (broker, millis, workload) = (stage.driver.name, stage.round_trip.as_millis(), stage.workload);
-    println!("{broker:<8} {millis:>2} ms  {workload:<13} {case:<28} {side:<15} {figures}");
+    println!("{broker:<8} {millis:>2} ms  {workload:<13} {case:<28} {side:<19} {figures}");
 }
 
 /// Prints the rate of each side. The first side is windlass.
@@ -22,7 +22,9 @@ pub(crate) fn rate(turns: &[Measurement]) -> String {
     let rates = Sorted::new(turns.iter().map(Measurement::rate));
     let range = format!("({:.0} to {:.0})", rates.quantile(0.0), rates.quantile(1.0));
     let cpu = median(turns, Measurement::cpu_per_message);
-    format!("{:>8.0}/s {range:<20} {cpu:>7.2} us CPU/message", rates.quantile(0.5))
+    let broker = median(turns, |turn| turn.broker_seconds * 1e6 / turn.messages as f64);
+    let broker = if broker > 0.0 { format!(", broker {broker:.1}") } else { String::new() };
+    format!("{:>8.0}/s {range:<20} {cpu:>7.2} us CPU/message{broker:<14}", rates.quantile(0.5))
 }
 
 /// Describes the figure of windlass, divided by that of another side.

@@ -13,6 +13,7 @@ use windlass::clock::{SystemClock, within};
 use crate::job::{self, Job, Task};
 use crate::meter::Measurement;
 use crate::options::Options;
+use crate::traffic::{MEDIUM_BYTES, Traffic};
 use crate::workloads::latency::Pace;
 use crate::workloads::publish::Publishing;
 
@@ -71,11 +72,14 @@ impl Side {
 /// Returns the name of a task, its messages or milliseconds, and the milliseconds of rest.
 fn peer_task(task: Task) -> (&'static str, u128, u128) {
     match task {
+        Task::Consume(Traffic { bytes: MEDIUM_BYTES, small, .. }) => ("drain-32k", small as u128, 0),
+        Task::Publish(Publishing::Bulk, time, Traffic { bytes: MEDIUM_BYTES, .. }) => {
+            ("bulk-32k", time.as_millis(), 0)
+        }
         Task::Consume(traffic) => ("drain", traffic.small as u128, 0),
-        Task::Publish(Publishing::Single, time) => ("single", time.as_millis(), 0),
-        Task::Publish(Publishing::Concurrent, time) => ("concurrent", time.as_millis(), 0),
-        Task::Publish(Publishing::Bulk, time) => ("bulk", time.as_millis(), 0),
-        Task::PublishWithKeys(publishing, time, _) => peer_task(Task::Publish(publishing, time)),
+        Task::Publish(Publishing::Single, time, _) => ("single", time.as_millis(), 0),
+        Task::Publish(Publishing::Concurrent, time, _) => ("concurrent", time.as_millis(), 0),
+        Task::Publish(Publishing::Bulk, time, _) => ("bulk", time.as_millis(), 0),
         Task::Latency(Pace { time, rest, .. }) => ("latency", time.as_millis(), rest.as_millis()),
         _ => panic!("peers do not have this task"),
     }

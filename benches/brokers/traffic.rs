@@ -9,7 +9,8 @@ use windlass::{Broker, Message};
 
 use crate::recent_api;
 
-const SMALL_BYTES: usize = 200;
+pub(crate) const SMALL_BYTES: usize = 200;
+pub(crate) const MEDIUM_BYTES: usize = 32_000;
 const LARGE_BYTES: usize = 1_000_000;
 const DIGITS: usize = 8;
 
@@ -49,6 +50,8 @@ pub(crate) enum Order {
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Handler {
     Empty,
+    /// Decodes the body as JSON. The publisher encodes it, too.
+    Json,
     Millis(u64),
     UpToMillis(u64),
     /// Only the messages of the large tenant take time.
@@ -65,6 +68,8 @@ pub(crate) struct Traffic {
     /// The number of messages of one large tenant. The measurement does not wait for them.
     pub(crate) crowd: usize,
     pub(crate) small: usize,
+    /// The size of a small message.
+    pub(crate) bytes: usize,
     pub(crate) large: usize,
     /// The time from the start of the consumer to the healthy messages. With `None`, they wait in the queue.
     pub(crate) healthy_after: Option<Duration>,
@@ -76,6 +81,8 @@ pub(crate) struct Traffic {
 
     pub(crate) handler: Handler,
     pub(crate) workers: usize,
+    /// True for a `BatchConsumer`, which has only healthy messages and an empty handler.
+    pub(crate) is_batched: bool,
     /// The number of parallel loops of the plain client. Only for SQS.
     pub(crate) loops: usize,
     pub(crate) order: Order,
@@ -91,6 +98,7 @@ impl Traffic {
         bad: 0,
         crowd: 0,
         small: 0,
+        bytes: SMALL_BYTES,
         large: 0,
         healthy_after: None,
         keys: Keys::None,
@@ -98,6 +106,7 @@ impl Traffic {
         is_compressed: false,
         handler: Handler::Empty,
         workers: 16,
+        is_batched: false,
         loops: 1,
         order: Order::None,
         max_per_key: None,
@@ -126,17 +135,20 @@ impl Traffic {
 
     pub(crate) fn healthy_messages(self) -> impl Iterator<Item = (Option<String>, Vec<u8>)> {
         (0..self.healthy()).map(move |number| {
-            let bytes = if number < self.small { SMALL_BYTES } else { LARGE_BYTES };
+            let bytes = if number < self.small { self.bytes } else { LARGE_BYTES };
             (self.keys.of(number), sized_body(number, bytes))
         })
     }
 
     pub(crate) fn small_message(&self, number: usize) -> Message {
-        self.message(self.keys.of(number), body(number))
+        self.message(self.keys.of(number), sized_body(number, self.bytes))
     }
 
     fn message(&self, key: Option<String>, body: Vec<u8>) -> Message {
-        let message = Message::new(body);
+        let message = match self.handler {
+            Handler::Json => Message::json(str::from_utf8(&body).unwrap().trim_matches('"')).unwrap(),
+            _ => Message::new(body),
+        };
         let Some(key) = key else { return message };
         match self.order {
             Order::None | Order::ByKey | Order::Strict => message.with_header(KEY, key),
@@ -173,8 +185,8 @@ impl Handler {
     /// Returns the time that the handler takes for this body.
     pub(crate) fn time(self, body: &[u8]) -> Duration {
         Duration::from_millis(match self {
-            _ if body.len() > SMALL_BYTES => 20,
-            Self::Empty | Self::Failing => 0,
+            _ if body.len() == LARGE_BYTES => 20,
+            Self::Empty | Self::Json | Self::Failing => 0,
             Self::Millis(millis) => millis,
             Self::CrowdMillis(millis) if body == CROWD.as_bytes() => millis,
             Self::CrowdMillis(_) => 0,
@@ -189,7 +201,7 @@ pub(crate) fn body(number: usize) -> Vec<u8> {
 }
 
 /// Returns a JSON string that starts with the number. SQS and BullMQ would store binary data in Base64.
-fn sized_body(mut number: usize, bytes: usize) -> Vec<u8> {
+pub(crate) fn sized_body(mut number: usize, bytes: usize) -> Vec<u8> {
     let mut body = vec![b'x'; bytes];
     (body[0], body[bytes - 1]) = (b'"', b'"');
     for digit in body[1..=DIGITS].iter_mut().rev() {

@@ -7,11 +7,14 @@ mod backlog;
 pub(crate) mod batches;
 #[cfg(feature = "kafka")]
 pub(crate) mod clients;
+mod copies;
+mod cost;
 #[cfg(feature = "all")]
 mod dead_letters;
 mod drain;
 pub(crate) mod idle;
 mod inbox;
+mod json;
 pub(crate) mod keyed;
 pub(crate) mod latency;
 mod limits;
@@ -61,10 +64,34 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         measure: |stage| Box::pin(drain::measure_keys(stage)),
     },
     Workload {
+        name: "drain-batches",
+        summary: "the same with a `BatchConsumer`",
+        runs_on: |_| true,
+        measure: |stage| Box::pin(drain::measure_batches(stage)),
+    },
+    Workload {
+        name: "json",
+        summary: "drain and bulk publish of JSON with 200 B and 32 kB, encoded and decoded",
+        runs_on: |_| true,
+        measure: |stage| Box::pin(json::measure(stage)),
+    },
+    Workload {
         name: "overhead",
-        summary: "CPU time, instructions and allocations on a driver that costs nothing; 16 workers",
+        summary: "CPU time on a driver that costs nothing; 16 workers",
         runs_on: |broker| broker == "memory",
         measure: |stage| Box::pin(overhead::measure(stage)),
+    },
+    Workload {
+        name: "cost",
+        summary: "its instructions and allocations; fails at 5 % more than the baseline; needs valgrind",
+        runs_on: |broker| broker == "memory",
+        measure: |stage| Box::pin(cost::measure(stage)),
+    },
+    Workload {
+        name: "copies",
+        summary: "the copies of a body in the client, for a drain and a publish; needs valgrind",
+        runs_on: |broker| broker != "memory",
+        measure: |stage| Box::pin(copies::measure(stage)),
     },
     Workload {
         name: "publish",

@@ -16,7 +16,7 @@ use crate::consumer::work;
 use crate::support::Ports;
 use crate::support::kafka::{Kafka, client_config};
 use crate::tally::Tally;
-use crate::traffic::{Traffic, body};
+use crate::traffic::{Handler, Traffic, body};
 
 pub(super) const DRIVER: Driver = Driver {
     name: "kafka",
@@ -67,6 +67,10 @@ impl Server for Cluster {
         Box::pin(async move {
             self.kafka.create_topic(queue, traffic.partitions, &[]).await;
             broker.create_queue(queue).await.unwrap();
+            // The peers also read the headers of their own publishers.
+            if traffic.handler == Handler::Json {
+                return traffic.publish(broker, queue, traffic.backlog()).await;
+            }
             let mut config = self.kafka.config();
             config.set("compression.type", if traffic.is_compressed { "zstd" } else { "none" });
             config.set("enable.idempotence", "true").set("message.max.bytes", "1040000");

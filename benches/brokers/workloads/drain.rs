@@ -22,6 +22,10 @@ pub(super) async fn measure_one_worker(stage: &Stage<'_>) {
     compare(stage, "1 worker", &stage.sides(), Traffic { workers: 1, ..uniform(stage) }).await;
 }
 
+pub(super) async fn measure_batches(stage: &Stage<'_>) {
+    compare(stage, "batches of 100", &stage.sides(), Traffic { is_batched: true, ..uniform(stage) }).await;
+}
+
 pub(super) async fn measure_keys(stage: &Stage<'_>) {
     let keyed = Traffic { keys: Keys::Cycle(1_000), ..uniform(stage) };
     compare(stage, "1,000 keys in order", &stage.sides(), Traffic { order: Order::ByKey, ..keyed }).await;
@@ -38,7 +42,7 @@ pub(super) fn uniform(stage: &Stage<'_>) -> Traffic {
     Traffic { small: stage.driver.max_rate, ..Traffic::EMPTY }
 }
 
-async fn compare(stage: &Stage<'_>, case: &str, sides: &[Side], traffic: Traffic) {
+pub(super) async fn compare(stage: &Stage<'_>, case: &str, sides: &[Side], traffic: Traffic) {
     let mut entries = Vec::new();
     for side in sides {
         entries.push((side.clone(), Task::Consume(fit(stage, side, traffic).await)));

@@ -39,7 +39,7 @@ pub(super) async fn measure(stage: &Stage<'_>) {
     for (case, publishing) in
         [("publish, 256 in flight", Publishing::Concurrent), ("publish, bulk", Publishing::Bulk)]
     {
-        compare(stage, case, |traffic| Task::PublishWithKeys(publishing, time, traffic)).await;
+        compare(stage, case, |traffic| Task::Publish(publishing, time, traffic)).await;
     }
 }
 

@@ -1,7 +1,6 @@
 //! The cost of the engine and the consumer alone, beside the loop that users write by hand.
 
 use std::hint::black_box;
-use std::process::Command;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -24,18 +23,6 @@ const KEYS: usize = 1_000;
 /// The number of messages for each second of a turn.
 const RATE: f64 = 300_000.0;
 
-/// The lengths of two runs under valgrind. Their difference leaves out the start of the process.
-const COUNTED_LENGTHS: [usize; 2] = [5_000, 25_000];
-
-const INSTRUCTIONS: Counter = Counter {
-    options: &["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"],
-    label: "refs:",
-};
-const ALLOCATIONS: Counter = Counter {
-    options: &["--tool=memcheck", "--undef-value-errors=no", "--leak-check=no", "--keep-stacktraces=none"],
-    label: "total heap usage:",
-};
-
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Case {
     messages: usize,
@@ -46,25 +33,32 @@ pub(crate) struct Case {
     yields: bool,
 }
 
+impl Case {
+    const PLAIN: Self = Self { messages: 0, threads: 1, has_keys: false, yields: false };
+
+    pub(super) const ALL: [(&str, Self); 4] = [
+        ("no keys", Self::PLAIN),
+        ("keys", Self { has_keys: true, ..Self::PLAIN }),
+        ("no keys, yield", Self { yields: true, ..Self::PLAIN }),
+        ("keys, yield", Self { has_keys: true, yields: true, ..Self::PLAIN }),
+    ];
+
+    pub(super) fn with_messages(self, messages: usize) -> Self {
+        Self { messages, ..self }
+    }
+}
+
+pub(super) fn sides(stage: &Stage<'_>) -> Vec<Side> {
+    stage.versions().into_iter().chain((!stage.options.is_alone).then_some(Side::Plain)).collect()
+}
+
 pub(super) async fn measure(stage: &Stage<'_>) {
-    let mut sides = stage.versions();
-    sides.extend((!stage.options.is_alone).then_some(Side::Plain));
+    let sides = sides(stage);
     let messages = (RATE * stage.options.turn_time().as_secs_f64()).ceil() as usize;
-    let has_valgrind = Command::new("valgrind").arg("--version").output().is_ok();
-    for (name, has_keys, yields) in [
-        ("no keys", false, false),
-        ("keys", true, false),
-        ("no keys, yield", false, true),
-        ("keys, yield", true, true),
-    ] {
-        let case = Case { messages, threads: 1, has_keys, yields };
+    for (name, case) in Case::ALL {
+        let case = case.with_messages(messages);
         report_times(stage, &format!("{name}, 1 thread"), &sides, case).await;
         report_times(stage, &format!("{name}, 2 threads"), &sides, Case { threads: 2, ..case }).await;
-        if has_valgrind {
-            report_counts(stage, &format!("{name}, counted"), &sides, case).await;
-        } else {
-            report::line(stage, &format!("{name}, counted"), "", "SKIPPED: install valgrind");
-        }
     }
 }
 
@@ -77,39 +71,8 @@ async fn report_times(stage: &Stage<'_>, name: &str, sides: &[Side], case: Case)
     }
 }
 
-async fn report_counts(stage: &Stage<'_>, name: &str, sides: &[Side], case: Case) {
-    for side in sides {
-        let instructions = INSTRUCTIONS.per_message(stage, side, case).await;
-        let allocations = ALLOCATIONS.per_message(stage, side, case).await;
-        let figures = format!("{instructions:>8.0} instructions, {allocations:.1} allocations/message");
-        report::line(stage, name, side_name(side), &figures);
-    }
-}
-
-fn side_name(side: &Side) -> &'static str {
+pub(super) fn side_name(side: &Side) -> &'static str {
     if *side == Side::Plain { "plain loop" } else { side.name() }
-}
-
-/// A tool of valgrind, and the text before the total in its summary.
-struct Counter {
-    options: &'static [&'static str],
-    label: &'static str,
-}
-
-impl Counter {
-    async fn per_message(&self, stage: &Stage<'_>, side: &Side, case: Case) -> f64 {
-        let [short, long] = COUNTED_LENGTHS.map(|n| if stage.options.is_quick { n / 10 } else { n });
-        let total = |messages| self.total(stage, side, Case { messages, ..case });
-        (total(long).await - total(short).await) / (long - short) as f64
-    }
-
-    async fn total(&self, stage: &Stage<'_>, side: &Side, case: Case) -> f64 {
-        let valgrind = [&["valgrind", "--log-fd=1"], self.options].concat();
-        let client = side.spawn_under(&valgrind, &stage.job(side, Task::Overhead(case)), 0);
-        let output = client.output().await;
-        let total = output.iter().find_map(|line| line.split_once(self.label)?.1.split_whitespace().next());
-        total.expect("valgrind prints a summary").replace(',', "").parse().unwrap()
-    }
 }
 
 /// Consumes the messages of a case on a runtime with its number of threads.

@@ -11,7 +11,7 @@ use crate::job::{Job, Task};
 use crate::meter::{Measurement, Meter};
 use crate::report;
 use crate::stage::Stage;
-use crate::traffic::body;
+use crate::traffic::{SMALL_BYTES, Traffic, sized_body};
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Publishing {
@@ -38,13 +38,15 @@ pub(super) async fn measure(stage: &Stage<'_>) {
         ("256 in flight", Publishing::Concurrent),
         ("bulk", Publishing::Bulk),
     ] {
-        let results = stage.compare(&sides, Task::Publish(publishing, time), stage.options.turns()).await;
+        let task = Task::Publish(publishing, time, Traffic::EMPTY);
+        let results = stage.compare(&sides, task, stage.options.turns()).await;
         report::rates(stage, case, &sides, &results);
     }
     if let ("sqs", Some(host)) = (stage.driver.name, stage.host) {
         for side in stage.versions() {
             let before = host.line.counts().http_requests;
-            let millis = stage.turn(&side, Task::Burst(300)).await.seconds * 1e3;
+            let millis =
+                stage.turn(&side, Task::Burst { count: 300, bytes: SMALL_BYTES }).await.seconds * 1e3;
             let requests = host.line.counts().http_requests - before;
             let figures =
                 format!("{requests:>8} requests, with those that find the queue, in {millis:.0} ms");
@@ -87,9 +89,11 @@ pub(crate) async fn run(job: &Job, publishing: Publishing, time: Duration) -> Me
     measurement
 }
 
-pub(crate) async fn run_burst(job: &Job, count: usize) -> Measurement {
+pub(crate) async fn run_burst(job: &Job, count: usize, bytes: usize) -> Measurement {
     let (broker, meter) = (job.open().await, Meter::start());
-    try_join_all((0..count).map(|number| broker.publish(&job.queue, body(number)))).await.unwrap();
+    try_join_all((0..count).map(|number| broker.publish(&job.queue, sized_body(number, bytes))))
+        .await
+        .unwrap();
     meter.read(count)
 }
 

@@ -15,6 +15,7 @@ use crate::report::{self, median};
 use crate::side::Side;
 use crate::stage::{Host, Stage};
 use crate::support::bounded;
+use crate::traffic::Traffic;
 use crate::traffic::body;
 
 const OUTBOX: Outbox = Outbox::new("outbox");
@@ -26,7 +27,11 @@ pub(super) async fn measure(stage: &Stage<'_>) {
     let backlog = fit(&database, &Side::Windlass, uniform(&database)).await;
     let entries = [
         ("drain of PostgreSQL", &database, Task::Consume(backlog)),
-        ("publish in bulk", stage, Task::Publish(Publishing::Bulk, stage.options.turn_time())),
+        (
+            "publish in bulk",
+            stage,
+            Task::Publish(Publishing::Bulk, stage.options.turn_time(), Traffic::EMPTY),
+        ),
         ("relay", stage, Task::Relay { port: host.server.port(), count: backlog.small }),
     ];
     let mut results = [const { Vec::new() }; 3];
