@@ -198,7 +198,8 @@ impl Message {
 
     /// Returns the size of the id, the headers and the body, for limits in bytes.
     pub(crate) fn size(&self) -> usize {
-        self.id().len() + self.headers().size() + self.body().len()
+        let headers = if self.headers().is_empty() { 0 } else { self.headers().size() };
+        self.id().len() + headers + self.body().len()
     }
 
     /// Returns the type of the body, such as `application/json`.

@@ -184,7 +184,7 @@ fn settlement(
 ///
 /// A message that waits for the handler of its earlier delivery leaves `batch`, and returns to the scheduler.
 pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state: &mut State, now: Instant) {
-    let mut results = Batch::new();
+    let mut results = Batch::with_capacity(batch.len());
     batch.iter().for_each(|in_flight| results.push(result(control, in_flight, state)));
     let is_last_attempt = |place: usize| control.retry_policy.is_last_attempt(&batch[place].message);
     let delay = state.scheduler.finish(batch, CallResult::of_batch(&results, is_last_attempt), now);

@@ -336,8 +336,12 @@ impl Scheduler {
 
     /// Returns true if the next message gets no call now, because its route is suspected.
     fn postpones_next(&self) -> bool {
-        let next = self.backlog.peek().map(|next| &next.place);
-        next.is_some_and(|next| next.turn == Turn::None && self.routes.suspected().contains(&next.route))
+        let suspected = self.routes.suspected();
+        !suspected.is_empty()
+            && self
+                .backlog
+                .peek()
+                .is_some_and(|next| next.place.turn == Turn::None && suspected.contains(&next.place.route))
     }
 
     /// Returns true if the messages that wait for a turn leave no room for others. `None` if there are none.
@@ -419,27 +423,31 @@ impl Scheduler {
 
     /// Returns the next time at which an answer can change by itself.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let isolation = self.isolator.deadline();
-        let review = self.review.map(|review| review.at);
+        let mut next = self.review.map(|review| review.at);
+        next = earliest(next, self.gate.deadline(now));
+        next = earliest(next, self.backlog.next_due());
+        next = earliest(next, self.isolator.deadline());
+        next = earliest(next, self.sharing.deadline());
+        if self.rules.batch_size > 1 {
+            next = earliest(next, self.batch_due(now));
+        }
+        if self.has_rate_limit() {
+            next = earliest(next, self.rate_deadline(now));
+        }
+        if !self.routes.suspected().is_empty() {
+            next = earliest(next, self.next_turn().map(|(at, _)| at).filter(|at| *at > now));
+            next = earliest(next, self.routes.next_end());
+        }
+        next
+    }
+
+    /// Returns the next time at which a rate limit lets a worker receive or start.
+    fn rate_deadline(&self, now: Instant) -> Option<Instant> {
         let start = self.next_start(now);
         let receive = start.and_then(|start| start.checked_sub(LOOKAHEAD)).filter(|at| *at > now);
         let start = start.filter(|_| self.backlog.ready() > 0 || self.backlog.holds_any());
-        let routes = self.routes.suspected().first().and_then(|_| {
-            earliest(self.next_turn().map(|(at, _)| at).filter(|at| *at > now), self.routes.next_end())
-        });
-        let times = [
-            routes,
-            self.gate.deadline(now),
-            self.backlog.next_due(),
-            isolation,
-            review,
-            self.sharing.deadline(),
-            start,
-            receive,
-            self.permits.as_ref().and_then(|permits| permits.next_start(now)),
-            self.batch_due(now),
-        ];
-        times.into_iter().fold(None, earliest)
+        let permit = self.permits.as_ref().and_then(|permits| permits.next_start(now));
+        earliest(earliest(start, receive), permit)
     }
 }
 
@@ -620,10 +628,15 @@ impl Scheduler {
         }
     }
 
+    #[inline]
     fn take_turns(&mut self, now: Instant) {
-        if !self.has_failing_route() && !self.backlog.holds_any() {
-            return;
+        if self.has_failing_route() || self.backlog.holds_any() {
+            self.hold_and_grant(now);
         }
+    }
+
+    #[cold]
+    fn hold_and_grant(&mut self, now: Instant) {
         let has_rate_limit = self.has_rate_limit();
         let rate_allows_call = self.next_start(now).is_none() && self.has_permit(now);
         let Self { rules, routes, backlog, isolator, .. } = self;
@@ -634,8 +647,11 @@ impl Scheduler {
         }
     }
 
+    #[inline]
     fn isolate(&mut self, now: Instant) {
-        if self.isolator.advance(&mut self.backlog, &self.rules, self.started == 0, now) {
+        if self.isolator.has_work(&self.backlog)
+            && self.isolator.advance(&mut self.backlog, &self.rules, self.started == 0, now)
+        {
             self.release_bystanders();
         }
     }

@@ -28,6 +28,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::{Cause, DeadLetter};
 
+/// The content type of a typed message. Most messages have no other property, so they need no JSON parser.
+const JSON: &str = "application/json";
+const ONLY_JSON: &str = r#"{"content_type":"application/json"}"#;
+
 /// Returns the properties and headers of a message, or `None` if it has none.
 ///
 /// # Errors
@@ -39,6 +43,9 @@ pub fn write(message: &Message) -> Result<Option<String>> {
         ("content_encoding", message.content_encoding()),
         ("correlation_id", message.correlation_property()),
     ];
+    if message.headers().is_empty() && texts.map(|(_, text)| text) == [Some(JSON), None, None] {
+        return Ok(Some(ONLY_JSON.to_owned()));
+    }
     let texts = texts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?.into())));
     let mut properties: Map<_, Value> = texts.collect();
     if !message.headers().is_empty() {
@@ -90,6 +97,9 @@ pub fn read(mut message: Message, properties: &str) -> Result<Message> {
 )]
 pub(crate) fn received(message: Message, properties: Option<&str>, queue: &str) -> Message {
     let Some(properties) = properties else { return message };
+    if properties == ONLY_JSON {
+        return message.with_content_type(JSON);
+    }
     read(message.clone(), properties).unwrap_or_else(|error| {
         let cause = Cause::new("invalid_properties").with_detail(error.to_string());
         let letter =

@@ -81,11 +81,16 @@ impl<V: Copy + Default> RecentMessages<V> {
     }
 
     /// Returns `None` in the usual case that there is nothing to find.
+    #[inline]
     fn key(&self, message: &Message) -> Option<u64> {
-        let may_have = |Generation { quick_hashes, .. }: &Generation<V>| {
-            !quick_hashes.is_empty() && quick_hashes.contains(&message.quick_hash())
-        };
-        let may_be_known = message.may_be_redelivered() && (may_have(&self.newer) || may_have(&self.older));
+        let is_empty = self.newer.quick_hashes.is_empty() && self.older.quick_hashes.is_empty();
+        if is_empty { None } else { self.key_if_known(message) }
+    }
+
+    fn key_if_known(&self, message: &Message) -> Option<u64> {
+        let hash = message.quick_hash();
+        let may_be_known = message.may_be_redelivered()
+            && (self.newer.quick_hashes.contains(&hash) || self.older.quick_hashes.contains(&hash));
         may_be_known.then(|| message.fingerprint())
     }
 }

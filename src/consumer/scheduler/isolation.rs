@@ -110,6 +110,14 @@ impl Isolator {
         was_alone
     }
 
+    /// Returns false in the usual case that [`advance`](Self::advance) would do nothing.
+    #[inline]
+    pub(super) fn has_work(&self, backlog: &Backlog) -> bool {
+        self.isolation.is_some()
+            || backlog.has_prime_suspect()
+            || backlog.peek().is_some_and(|next| next.place.suspicion.is_some())
+    }
+
     /// Moves the isolation on as far as it can go now. Returns true if the other messages must be released.
     ///
     /// `is_quiet` is true if no message runs or settles.

@@ -29,7 +29,9 @@ pub(crate) fn current() -> Option<SpanContext> {
 
 /// Makes the span that sent `message` the parent of `span`.
 pub(crate) fn set_sender(span: &Span, message: &Message) {
-    if let (false, Some(sender)) = (span.is_disabled(), sender(message)) {
+    if !span.is_disabled()
+        && let Some(sender) = sender(message)
+    {
         // This fails only if no layer records the span.
         let _ = span.set_parent(Context::new().with_remote_span_context(sender));
     }
