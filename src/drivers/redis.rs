@@ -3,6 +3,7 @@
 mod backend;
 mod browse;
 mod checks;
+mod direct;
 mod driver;
 mod dropped;
 mod exclusive;
@@ -17,6 +18,7 @@ mod message;
 mod names;
 mod publisher;
 mod queue;
+mod receiver;
 mod records;
 mod retention;
 mod scripts;

@@ -62,6 +62,14 @@ pub(crate) struct Fetch {
     pub(crate) bytes: usize,
 }
 
+#[cfg(feature = "redis")]
+impl Fetch {
+    /// Returns the limits that remain after `count` messages with a total size of `bytes`.
+    pub(crate) fn minus(self, count: usize, bytes: usize) -> Self {
+        Self { max: self.max.saturating_sub(count), bytes: self.bytes.saturating_sub(bytes) }
+    }
+}
+
 /// The number of unsettled messages that a broker may push, and the limits of the source.
 #[derive(Clone, Copy)]
 pub(crate) struct Credit {

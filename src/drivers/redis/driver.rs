@@ -1,61 +1,43 @@
-//! Fetches and settles the messages of one group.
+//! The driver of a source. Settles the messages of one group, and leaves their fetching to a [`Receiver`].
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use redis::cluster_routing::Slot;
 use redis::{Cmd, cmd};
 
 use super::checks::Checks;
-use super::dropped::{self, Dropped};
 use super::group::Group;
-use super::idle::{Outlook, POLL_INTERVAL, Reported};
-use super::message::{self, Entry, GROUP_HEADER};
+use super::message::{self, GROUP_HEADER};
 use super::names::dead_letters_of;
 use super::queue::Queue;
+use super::receiver::Receiver;
 use super::token::Token;
-use super::{LOG, keyed, scripts};
-use crate::clock::{Clock, SystemClock};
-use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
+use super::{dropped, scripts};
+use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
 use crate::drivers::redis_client::connection::Connection;
 use crate::drivers::redis_client::errors::{Reply, is_worth_repeating};
-use crate::drivers::redis_client::listener::{Listener, SAFETY_INTERVAL};
+use crate::drivers::redis_client::listener::SAFETY_INTERVAL;
 use crate::drivers::redis_client::lua::milliseconds;
 use crate::drivers::retention::trimmer::Trimmer;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::queue::missing;
-use crate::source::{Capabilities, KeyFacts, LastKeyFacts};
+use crate::source::Capabilities;
 
 /// The number of deliveries that one script settles. The server does nothing else meanwhile.
 const BATCH: usize = 1_000;
 
 type Step = (Arc<Token>, Action);
 
-type Deliveries = Vec<(Message, Arc<Token>)>;
-
-/// The reply of `fetch.lua`.
-type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<Reported>, Option<Dropped>);
-
 pub(super) struct RedisDriver {
     queue: Queue,
-    listener: Listener,
-    /// The state of the queue, if the last fetch was empty.
-    outlook: Mutex<Option<Outlook>>,
+    receiver: Receiver,
     /// The dead-letter queue, if the options name one.
     chosen: Option<Queue>,
-    group: Group,
     checks: Checks,
     trimmer: Trimmer,
-    /// True if the next fetch is likely to find entries, and unlikely to need a sweep.
-    is_quiet: AtomicBool,
-    /// Changes with each fetch, so that neither retries nor new entries hold up the others.
-    starts_with_retries: AtomicBool,
-    missing_body: Once,
-    keys: LastKeyFacts,
 }
 
 impl RedisDriver {
@@ -72,121 +54,9 @@ impl RedisDriver {
         {
             queue.dead_letters.clone_from(&chosen.stream.key);
         }
-        Self {
-            listener: Listener::new(waiting),
-            outlook: Mutex::default(),
-            // The first dead letter of an exclusive queue creates their queue.
-            group: Group::new(chosen.is_none() && !queue.is_owner),
-            trimmer,
-            checks,
-            queue,
-            chosen,
-            is_quiet: AtomicBool::new(false),
-            starts_with_retries: AtomicBool::new(false),
-            missing_body: Once::new(),
-            keys: LastKeyFacts::default(),
-        }
-    }
-
-    fn outlook(&self) -> MutexGuard<'_, Option<Outlook>> {
-        self.outlook.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Tries the kind of queue that the last fetch has found, and then the other one.
-    async fn read(&self, max: usize, bytes: usize) -> Result<Deliveries> {
-        let was_keyed = self.keys.get().max_per_key.is_some();
-        for is_keyed in [was_keyed, !was_keyed] {
-            let fetched =
-                if is_keyed { self.read_keyed(max, bytes).await } else { self.read_plain(max, bytes).await };
-            if let Some(messages) = fetched? {
-                return Ok(messages);
-            }
-        }
-        Ok(Vec::new())
-    }
-
-    /// Returns `None` if the queue is plain.
-    async fn read_keyed(&self, max: usize, bytes: usize) -> Result<Option<Deliveries>> {
-        let script = self
-            .queue
-            .script(&scripts::KEYED_FETCH)
-            .arg(max)
-            .arg(bytes)
-            .arg(false)
-            .arg(self.queue.is_owner)
-            .take();
-        let fetched: Option<keyed::Fetched> =
-            self.queue.run("receive", &script).await.map_err(keyed::explain)?;
-        self.group.note_limit(fetched.as_ref().map(|(limit, ..)| *limit));
-        let Some((limit, has_waiting, entries, leases, outlook)) = fetched else {
-            self.keys.set(KeyFacts::default());
-            return Ok(None);
-        };
-        self.keys.set(KeyFacts { max_per_key: Some(limit), has_waiting });
-        *self.outlook() = outlook.map(|reported| Outlook::new(reported, &self.queue));
-        let entries = self.unpack(&entries)?.into_iter().zip(leases);
-        Ok(Some(entries.map(|(entry, lease)| self.deliver(entry, false, Some(lease))).collect()))
-    }
-
-    fn unpack(&self, part: &[u8]) -> Result<Vec<Entry>> {
-        message::unpack(part).ok_or_else(|| {
-            let text = "the `cmsgpack` of the server returned invalid data; use Redis 6.2 or later";
-            self.queue.explain(Error::new(ErrorKind::Other, "receive").with_message(text))
-        })
-    }
-
-    /// Returns `None` if the queue is keyed.
-    async fn read_plain(&self, max: usize, bytes: usize) -> Result<Option<Deliveries>> {
-        let starts_with_retries = self.starts_with_retries.fetch_not(Ordering::Relaxed);
-        let fetch = |script: &str| {
-            self.queue
-                .script(script)
-                .arg(max)
-                .arg(bytes)
-                .arg(starts_with_retries)
-                .arg(self.queue.is_owner)
-                .take()
-        };
-        let mut fetched: Option<Fetched> = None;
-        if self.is_quiet.load(Ordering::Relaxed) {
-            fetched = self.queue.run("receive", &fetch(&scripts::QUICK_FETCH)).await?;
-        }
-        if fetched.is_none() {
-            fetched = self.queue.run("receive", &fetch(&scripts::FETCH)).await?;
-        }
-        let Some((is_exclusive, is_quiet, new, retries, outlook, dropped)) = fetched else { return Ok(None) };
-        self.is_quiet.store(is_quiet, Ordering::Relaxed);
-        if let Some(dropped) = dropped {
-            dropped::report(&self.queue, dropped);
-        }
-        let mut messages = Vec::new();
-        for (index, part) in retries.iter().chain(&new).enumerate() {
-            let entries = self.unpack(part)?;
-            messages
-                .extend(entries.into_iter().map(|entry| self.deliver(entry, index < retries.len(), None)));
-        }
-        let last =
-            messages.last().filter(|(_, token)| !token.is_retry).map(|(_, token)| token.entry.as_str());
-        let outlook = outlook.map(|reported| Outlook::new(reported, &self.queue));
-        self.group.advance(is_exclusive, last.or(outlook.as_ref().map(Outlook::last_delivered)));
-        *self.outlook() = outlook;
-        Ok(Some(messages))
-    }
-
-    fn deliver(&self, (entry, fields): Entry, is_retry: bool, lease: Option<Bytes>) -> (Message, Arc<Token>) {
-        let Queue { name, body, .. } = &self.queue;
-        if message::lacks_body(&fields, body) {
-            self.missing_body.call_once(|| {
-                let fields: Vec<_> = fields.iter().take(20).map(|(name, _)| message::text(name)).collect();
-                tracing::warn!(
-                    target: LOG, queue = name, ?fields,
-                    "an entry has no body; set `SourceOptions::body` to `Body::Field` with one of its fields, or to \
-                     `Body::AllFields`"
-                );
-            });
-        }
-        let message = message::read(&entry, fields, body, name).with_returns(0);
-        (message.clone(), Arc::new(Token::new(entry, is_retry, lease, message)))
+        // The first dead letter of an exclusive queue creates their queue.
+        let group = Group::new(chosen.is_none() && !queue.is_owner);
+        Self { receiver: Receiver::new(queue.clone(), group, waiting), trimmer, checks, queue, chosen }
     }
 
     /// Settles in one script. Repeats the actions whose entry, group or dead-letter queue is gone.
@@ -207,7 +77,7 @@ impl RedisDriver {
             return Ok(results);
         }
         if results.iter().any(|result| has(result, ErrorKind::NotFound)) {
-            self.group.join("settle", &self.queue).await?;
+            self.receiver.group.join("settle", &self.queue).await?;
         }
         let again: Vec<_> = open.iter().map(|index| steps[*index]).collect();
         let repeated = self.act(&again, true).await.unwrap_or_else(|error| vec![Err(error); again.len()]);
@@ -349,21 +219,19 @@ impl BuiltinDriver for RedisDriver {
             is_worth_repeating,
             poll_interval: SAFETY_INTERVAL,
             looks: true,
-            keys: self.keys.get(),
+            keys: self.receiver.keys.get(),
             lost_connections: self.queue.connection.lost_connections(),
             ..SourceFacts::new("redis", capabilities)
         }
     }
 
-    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Arc<Token>)>> {
-        let fetched = match self.read(max, bytes).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                *self.outlook() = None;
-                self.group.join("receive", &self.queue).await.map(|_| Vec::new())
-            }
-            fetched => fetched,
-        };
-        fetched.inspect_err(|error| self.checks.note(error))
+    async fn fetch(&self, room: Fetch) -> Result<Vec<(Message, Arc<Token>)>> {
+        self.receiver.fetch(room).await.inspect_err(|error| self.checks.note(error))
+    }
+
+    async fn prefetch(&self, credit: Credit) -> Result<()> {
+        self.receiver.set_ordered(credit.limits.ordered);
+        Ok(())
     }
 
     async fn settle(&self, batch: &[Step]) -> Result<Vec<Result<()>>> {
@@ -391,7 +259,8 @@ impl BuiltinDriver for RedisDriver {
     }
 
     async fn look(&self, request: Look) -> Result<Findings> {
-        let findings = self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.group).await?;
+        let findings =
+            self.checks.look(request, &self.queue, self.chosen.as_ref(), &self.receiver.group).await?;
         self.trimmer.wake();
         Ok(findings)
     }
@@ -408,17 +277,12 @@ impl BuiltinDriver for RedisDriver {
     }
 
     async fn wait(&self) {
-        let outlook = self.outlook().take();
-        match outlook {
-            Some(outlook) => outlook.wait(&self.queue, &self.listener).await,
-            // The fetch has only created the group.
-            None => SystemClock.sleep(POLL_INTERVAL).await,
-        }
+        self.receiver.wait().await;
     }
 
     async fn close(&self) -> Result<()> {
         self.trimmer.close().await;
-        self.listener.close();
+        self.receiver.close();
         self.queue.connection.close();
         Ok(())
     }

@@ -31,12 +31,18 @@ use redis::streams::StreamInfoGroup;
 
 use super::LOG;
 use super::queue::Queue;
-use crate::clock::{Clock, SystemClock, after};
+use crate::clock::{Clock, SystemClock, after, earliest};
 use crate::drivers::redis_client::listener::Listener;
 use crate::error::{Chain, Escaped, Result};
 
 /// The time between two fetches while listening fails.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The longest time for which a fetch waits on the server. A release has to wait for that fetch.
+const LONG_POLL: Duration = Duration::from_secs(1);
+
+/// The time by which the server can exceed the timeout of a blocked command, with its default `hz`.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(100);
 
 /// The name of a group, its number of pending entries, and its last delivered entry.
 type Progress = (Bytes, usize, String);
@@ -74,6 +80,22 @@ impl Outlook {
         &self.ids[0]
     }
 
+    /// Returns the time for which the next fetch can wait on the server, without being late for a delay or a lease.
+    pub(super) fn long_poll_time(&self, queue: &Queue) -> Option<Duration> {
+        let left = earliest(self.due, self.lease_end)
+            .map_or(Duration::MAX, |end| end.saturating_duration_since(SystemClock.now()));
+        // The engine counts a lease from the start of its fetch.
+        let time = left.saturating_sub(TIMER_RESOLUTION).min(LONG_POLL).min(queue.lease / 8);
+        (time >= TIMER_RESOLUTION).then_some(time)
+    }
+
+    /// Holds up the later commands on the connection of `listener` until a fetch may find something, for at most `time`.
+    pub(super) async fn block(&self, queue: &Queue, listener: &Listener, time: Duration) {
+        if let Err(error) = listener.read(&watched_keys(queue), &self.ids, time).await {
+            tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot wait for entries");
+        }
+    }
+
     /// Waits until a fetch may find something, or has work to do. Cancel safe.
     pub(super) async fn wait(&self, queue: &Queue, listener: &Listener) {
         let has_pending = AtomicBool::new(true);
@@ -94,10 +116,8 @@ impl Outlook {
                 || queue.connection.lost_connections() != self.lost_connections)
         };
         let listen = async {
-            let Queue { name, stream, group, .. } = queue;
-            let keys = [stream.key.clone(), stream.retries(group), stream.signal()];
-            if let Err(error) = listener.wait(&keys, &self.ids, has_changed).await {
-                tracing::debug!(target: LOG, queue = name, error = %Escaped(Chain(&error)), "cannot wait for entries; polling instead");
+            if let Err(error) = listener.wait(&watched_keys(queue), &self.ids, has_changed).await {
+                tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot wait for entries; polling instead");
                 SystemClock.sleep(POLL_INTERVAL).await;
             }
         };
@@ -131,6 +151,10 @@ impl Outlook {
         };
         !self.readers.iter().all(is_unchanged)
     }
+}
+
+fn watched_keys(Queue { stream, group, .. }: &Queue) -> [String; 3] {
+    [stream.key.clone(), stream.retries(group), stream.signal()]
 }
 
 async fn sleep_until(time: Option<Instant>) {

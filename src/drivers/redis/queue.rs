@@ -67,6 +67,12 @@ impl Queue {
         command
     }
 
+    /// Returns the name of the consumer, as `queue.lua` forms it.
+    pub(super) fn consumer(&self) -> String {
+        let prefix = if self.group == DEFAULT_GROUP { "" } else { "windlass:" };
+        format!("{prefix}{}", milliseconds(self.lease))
+    }
+
     pub(super) async fn run<T: FromRedisValue>(&self, operation: &'static str, command: &Cmd) -> Result<T> {
         self.connection.run(operation, &self.stream.key, command).await.map_err(|error| self.explain(error))
     }

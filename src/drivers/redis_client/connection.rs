@@ -41,6 +41,8 @@ pub(crate) struct Link {
     /// Cancelled when any link to this server of a cluster has timed out.
     silence: CancellationToken,
     servers: Arc<Servers>,
+    /// The shortest time in which a command was answered.
+    round_trip: Mutex<Option<Duration>>,
     _monitor: AbortOnDropHandle<()>,
 }
 
@@ -59,7 +61,15 @@ impl Link {
             reporter.lose(closed().with_message("a Sentinel names another primary"));
             replacement.cancel();
         });
-        Ok(Self { session, watch, replaced, silence, servers, _monitor: AbortOnDropHandle::new(monitor) })
+        Ok(Self {
+            session,
+            watch,
+            replaced,
+            silence,
+            servers,
+            round_trip: Mutex::default(),
+            _monitor: AbortOnDropHandle::new(monitor),
+        })
     }
 
     /// Gives up all links to this server, if it is part of a cluster. Otherwise, each link and the next connect would
@@ -72,17 +82,34 @@ impl Link {
     }
 
     pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
-        self.session.send(request).await.inspect_err(|error| {
-            // A shorter limit is the choice of a publisher, and says little about the server.
-            if error.kind() == ErrorKind::Timeout && request.limit >= LIMIT {
-                self.leave_silent_server();
-            }
-            // A token can expire.
-            if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized)
-            {
-                self.watch.lose(error.clone());
-            }
-        })
+        let sent_at = SystemClock.now();
+        let reply = self.session.send(request).await.inspect_err(|error| self.note(error, request.limit))?;
+        let took = SystemClock.now() - sent_at;
+        let mut round_trip = self.round_trip.lock().unwrap_or_else(PoisonError::into_inner);
+        *round_trip = Some(round_trip.map_or(took, |shortest| shortest.min(took)));
+        Ok(reply)
+    }
+
+    /// See [`Session::send_all`].
+    #[cfg(feature = "redis")]
+    pub(crate) async fn send_all<T: FromRedisValue>(
+        &self,
+        operation: &'static str,
+        commands: &redis::Pipeline,
+    ) -> Result<T> {
+        self.session.send_all(operation, commands).await.inspect_err(|error| self.note(error, LIMIT))
+    }
+
+    /// Gives up the link if an error shows that it no longer works. `limit` is the timeout of the failed command.
+    fn note(&self, error: &Error, limit: Duration) {
+        // A shorter limit is the choice of a publisher, and says little about the server.
+        if error.kind() == ErrorKind::Timeout && limit >= LIMIT {
+            self.leave_silent_server();
+        }
+        // A token can expire.
+        if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout | ErrorKind::Unauthorized) {
+            self.watch.lose(error.clone());
+        }
     }
 }
 
@@ -144,10 +171,20 @@ impl Connection {
         self.servers.dialer.lost_connections()
     }
 
+    fn routed_link(&self, key: &str) -> Option<Arc<Link>> {
+        self.routes().by_slot.get(&Slot::for_key(key)).and_then(|node| node.current())
+    }
+
+    /// Returns the round trip to the server of a key, once that has answered on its present connection.
+    #[cfg(feature = "redis")]
+    pub(crate) fn round_trip(&self, key: &str) -> Option<Duration> {
+        let link = self.routed_link(key).or_else(|| self.first.current())?;
+        *link.round_trip.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the link on which to try a key. Connects if necessary.
     pub(crate) async fn link(&self, key: &str) -> Result<Arc<Link>> {
-        let known = self.routes().by_slot.get(&Slot::for_key(key)).and_then(|node| node.current());
-        match known {
+        match self.routed_link(key) {
             Some(link) => Ok(link),
             None => self.first.get().await,
         }

@@ -43,7 +43,7 @@ impl Listener {
         ids: &[String],
         has_changed: impl Fn() -> F,
     ) -> Result<()> {
-        while !self.read(keys, ids).await? && !has_changed().await? {}
+        while !self.read(keys, ids, BLOCK).await? && !has_changed().await? {}
         Ok(())
     }
 
@@ -51,23 +51,30 @@ impl Listener {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns true if another command on this connection would have to wait.
+    #[cfg(feature = "redis")]
+    pub(crate) fn is_blocked(&self) -> bool {
+        let latest = self.latest().clone();
+        latest.as_ref().is_some_and(is_pending)
+    }
+
     /// Returns the read that still blocks, or else a new one.
-    fn read(&self, keys: &[String], ids: &[String]) -> Read {
+    pub(crate) fn read(&self, keys: &[String], ids: &[String], block: Duration) -> Read {
         let latest = self.latest().take();
-        let read = latest.filter(|read| read.clone().now_or_never().is_none()).unwrap_or_else(|| {
+        let read = latest.filter(is_pending).unwrap_or_else(|| {
             let (connection, key) = (Arc::clone(&self.connection), keys.first().cloned().unwrap_or_default());
             let mut command = cmd("XREAD");
             command
                 .arg("COUNT")
                 .arg(1)
                 .arg("BLOCK")
-                .arg(milliseconds(BLOCK))
+                .arg(milliseconds(block))
                 .arg("STREAMS")
                 .arg(keys)
                 .arg(ids);
             let read = async move {
                 let link = connection.link(&key).await?;
-                let request = Request { limit: BLOCK + LIMIT, ..Request::new("wait", &command) };
+                let request = Request { limit: block + LIMIT, ..Request::new("wait", &command) };
                 // An old primary would keep the read blocked while entries arrive at the new one.
                 let replaced = link.replaced.clone();
                 let reply = replaced.run_until_cancelled(connection.send(link, &key, request)).await;
@@ -84,4 +91,8 @@ impl Listener {
         // It keeps its socket open.
         let _read = self.latest().take();
     }
+}
+
+fn is_pending(read: &Read) -> bool {
+    read.clone().now_or_never().is_none()
 }

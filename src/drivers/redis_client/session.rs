@@ -115,6 +115,19 @@ impl Session {
         self.exchange(request).await
     }
 
+    /// Sends commands with no other one between them. Follows no redirection.
+    #[cfg(feature = "redis")]
+    pub(super) async fn send_all<T: FromRedisValue>(
+        &self,
+        operation: &'static str,
+        commands: &redis::Pipeline,
+    ) -> Result<T> {
+        let reply = within(&SystemClock, LIMIT, commands.query_async(&mut self.redis.clone())).await;
+        reply
+            .ok_or_else(|| Error::new(ErrorKind::Timeout, operation))?
+            .map_err(|error| classify(operation, error))
+    }
+
     async fn exchange<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         let Request { operation, command, limit, asking, .. } = request;
         let mut redis = self.redis.clone();

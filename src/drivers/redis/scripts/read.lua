@@ -1,5 +1,7 @@
 -- Reads up to `ARGV[4]` entries in all, and stops when they have `ARGV[5]` bytes.
 local left, budget = tonumber(ARGV[4]), tonumber(ARGV[5])
+-- Entries of the stream with this size or more are left to `direct.rs`. Optional.
+local direct_size = tonumber(ARGV[8]) or math.huge
 
 local function is_full() return left <= 0 or budget <= 0 end
 
@@ -14,6 +16,7 @@ local function read(key, group, consumer)
     local part = cmsgpack.pack(entries)
     parts[#parts + 1] = part
     left, budget = left - #entries, budget - #part
+    if key == KEYS[1] and #part >= direct_size * #entries then left = 0 end
     count = math.min(32, left, math.ceil(budget * #entries / #part))
   end
   return parts
