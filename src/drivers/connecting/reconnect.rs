@@ -68,9 +68,14 @@ impl<L: Link> Reconnecting<L> {
 
     /// Returns the connection. Connects first if necessary. Cancel safe.
     pub(crate) async fn get(&self) -> Result<Arc<L>> {
-        if let Some(link) = self.current() {
-            return Ok(link);
+        match self.current() {
+            Some(link) => Ok(link),
+            // Boxed, because each publish would otherwise have room for it.
+            None => Box::pin(self.await_attempt()).await,
         }
+    }
+
+    async fn await_attempt(&self) -> Result<Arc<L>> {
         let mut outcome = self.attempt()?;
         let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match ended {

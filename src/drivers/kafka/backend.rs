@@ -172,13 +172,17 @@ impl Kafka {
 
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
         if is_dead_letter_queue(queue) {
-            return self.republish(View { queue, options: &SourceOptions::default() }, message).await;
+            // The rare paths are boxed, because thousands of publishes would each have room for them.
+            let republish =
+                async { self.republish(View { queue, options: &SourceOptions::default() }, message).await };
+            return Box::pin(republish).await;
         }
         let queue = topic_of(queue)?;
         let (mut record, first) =
             (Outgoing::original(&message)?, message.metadata::<Record>().filter(|_| message.is_copy()));
         if let Some(time) = first.and_then(|first| first.timestamp) {
-            record.set_first_time(time, self.timestamps.can_keep(&self.clients.cluster, queue, time).await);
+            let can_keep = Box::pin(self.timestamps.can_keep(&self.clients.cluster, queue, time)).await;
+            record.set_first_time(time, can_keep);
         }
         // Records without a key have only the order of their partition.
         let partition = first.filter(|_| record.key.is_none()).map(|first| first.partition);

@@ -278,6 +278,11 @@ impl<T: Send + Sync> Context<T> {
         drop(self.outage.subscribe().wait_for(Option::is_none).await);
     }
 
+    /// Returns true if [`until_connected`](Self::until_connected) would not wait.
+    pub(super) fn is_connected(&self) -> bool {
+        self.outage.borrow().is_none()
+    }
+
     fn note_failure(&self, error: &Error) {
         lock(&self.connection).failure = Some(error.clone());
         *lock(&self.cluster.failure) = Some((error.clone(), SystemClock.now()));

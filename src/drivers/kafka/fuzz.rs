@@ -73,8 +73,8 @@ fn check_record(input: &[u8]) -> Option<()> {
         Topic { name: "orders.dlq".into(), role: Role::DeadLetters, group: "g".into(), owner: "o".into() };
     let message = receive(record, &topic)?;
     let copy = Outgoing::copy(&message, &topic, None).ok()?;
-    let headers: Vec<_> = copy.headers.iter().map(|(name, value)| (&**name, value.as_deref())).collect();
-    let found = receive(Packed::of([copy.key.as_deref(), copy.value.as_deref()], &headers), &topic);
+    let headers: Vec<_> = copy.headers.iter().map(|(name, value)| (*name, value.as_deref())).collect();
+    let found = receive(Packed::of([copy.key.as_deref(), copy.value], &headers), &topic);
     let found = must("read the copy", found.ok_or(()));
     assert_eq!(
         (found.id(), found.body(), found.attempt()),

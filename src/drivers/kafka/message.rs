@@ -16,12 +16,12 @@
 //!
 //! A retry has its cause in `windlass-last-error`.
 
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use uuid::Uuid;
 
 use super::names::{Role, Topic};
@@ -77,22 +77,25 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     }
 }
 
-/// A record to send.
-pub(super) struct Outgoing {
-    pub(super) key: Option<Bytes>,
-    pub(super) value: Option<Bytes>,
-    pub(super) headers: Vec<(String, Option<Bytes>)>,
+/// The name and the value of a header to send.
+type OutgoingHeader<'a> = (&'a str, Option<Cow<'a, [u8]>>);
+
+/// A record to send. It borrows from its message, because the client copies all of it.
+pub(super) struct Outgoing<'a> {
+    pub(super) key: Option<Cow<'a, [u8]>>,
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) headers: Vec<OutgoingHeader<'a>>,
     /// In milliseconds since the Unix epoch. `None` for the current time.
     pub(super) timestamp: Option<i64>,
     /// True if the record gets the header [`ID_TOPIC`] when it is sent.
     names_topic: bool,
 }
 
-impl Outgoing {
+impl<'a> Outgoing<'a> {
     /// Creates the record for a topic that other programs may read.
-    pub(super) fn original(message: &Message) -> Result<Self> {
+    pub(super) fn original(message: &'a Message) -> Result<Self> {
         let key = message.headers().get(KEY).map(|key| to_bytes(KEY, key)).transpose()?.flatten();
-        let value = (!message.is_tombstone()).then(|| message.body().clone());
+        let value = (!message.is_tombstone()).then(|| &message.body()[..]);
         let headers = write_headers(message, &[KEY, TOMBSTONE])?;
         Ok(Self { key, value, headers, timestamp: None, names_topic: true })
     }
@@ -101,26 +104,29 @@ impl Outgoing {
     pub(super) fn set_first_time(&mut self, time: SystemTime, can_keep: bool) {
         if can_keep {
             self.timestamp = Some(millis(time));
-        } else if !self.headers.iter().any(|(name, _)| name == TIMESTAMP) {
-            self.headers.push((TIMESTAMP.into(), Some(millis(time).to_string().into())));
+        } else if !self.headers.iter().any(|(name, _)| *name == TIMESTAMP) {
+            self.headers.push((TIMESTAMP, Some(millis(time).to_string().into_bytes().into())));
         }
     }
 
     /// Creates a retry or a dead letter.
-    pub(super) fn copy(message: &Message, topic: &Topic, due: Option<SystemTime>) -> Result<Self> {
+    pub(super) fn copy(message: &'a Message, topic: &Topic, due: Option<SystemTime>) -> Result<Self> {
         let origin = message.metadata().map(|Record { partition, offset, timestamp, .. }| {
             format!("{partition}:{offset}:{}", timestamp.map_or(-1, millis))
         });
         let mut headers = write_headers(message, &[])?;
-        headers.extend(present([
+        let texts = [
             (OWNER, Some(topic.owner.clone())),
             (ATTEMPT, Some(message.attempt().to_string())),
             (DUE, due.map(|due| millis(due).to_string())),
             (ORIGIN, origin),
-        ]));
+        ];
+        headers.extend(
+            texts.into_iter().filter_map(|(name, text)| Some((name, Some(text?.into_bytes().into())))),
+        );
         Ok(Self {
             key: Some(write_identity(Uuid::new_v4())),
-            value: Some(message.body().clone()),
+            value: Some(&message.body()[..]),
             headers,
             timestamp: None,
             names_topic: false,
@@ -128,8 +134,8 @@ impl Outgoing {
     }
 
     /// Returns all headers that the record has in a topic.
-    pub(super) fn headers_in<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = RawHeader<'a>> {
-        let headers = self.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
+    pub(super) fn headers_in<'b>(&'b self, topic: &'b str) -> impl Iterator<Item = RawHeader<'b>> {
+        let headers = self.headers.iter().map(|(name, value)| (*name, value.as_deref()));
         headers.chain(self.names_topic.then_some((ID_TOPIC, Some(topic.as_bytes()))))
     }
 
@@ -137,7 +143,7 @@ impl Outgoing {
     pub(super) fn size_in(&self, topic: &str) -> usize {
         let length = |field: Option<&[u8]>| field.map_or(0, <[u8]>::len);
         let headers = self.headers_in(topic).map(|(name, value)| name.len() + length(value));
-        length(self.key.as_deref()) + length(self.value.as_deref()) + headers.sum::<usize>()
+        length(self.key.as_deref()) + length(self.value) + headers.sum::<usize>()
     }
 
     /// Creates the record that deletes a dead letter.
@@ -146,7 +152,7 @@ impl Outgoing {
         let is_offset = identity.as_u64_pair().0 == 0;
         Self {
             key: Some(write_identity(identity)),
-            value: is_offset.then(Bytes::new),
+            value: is_offset.then_some(&[]),
             headers: Vec::new(),
             timestamp: None,
             names_topic: false,
@@ -154,16 +160,17 @@ impl Outgoing {
     }
 }
 
-fn write_identity(identity: Uuid) -> Bytes {
-    format!("{COPY_PREFIX}{identity}").into()
+fn write_identity(identity: Uuid) -> Cow<'static, [u8]> {
+    format!("{COPY_PREFIX}{identity}").into_bytes().into()
 }
 
 fn read_identity(key: &[u8]) -> Option<Uuid> {
     Uuid::try_parse_ascii(key.strip_prefix(COPY_PREFIX.as_bytes())?).ok()
 }
 
-fn write_headers(message: &Message, without: &[&str]) -> Result<Vec<(String, Option<Bytes>)>> {
-    let (mut wanted, mut as_json) = (BTreeMap::new(), Vec::new());
+fn write_headers<'a>(message: &'a Message, without: &[&str]) -> Result<Vec<OutgoingHeader<'a>>> {
+    let mut wanted = BTreeMap::new();
+    let mut as_json = Vec::new();
     // A released process passes on `ID_TOPIC` in its moves and exports, so that name is no error.
     let is_wanted = |name: &str| name != ID_TOPIC && !without.contains(&name);
     for (name, value) in message.headers().iter().filter(|(name, _)| is_wanted(name)) {
@@ -171,28 +178,31 @@ fn write_headers(message: &Message, without: &[&str]) -> Result<Vec<(String, Opt
             let text = format!("the header name {name:?} is reserved or has a null character; rename it");
             return Err(Error::new(ErrorKind::Invalid, "publish").with_message(text));
         }
-        wanted.insert(name.to_owned(), to_bytes(name, value)?);
+        wanted.insert(name, to_bytes(name, value)?);
         as_json.extend(plain(value).is_none().then_some(name));
     }
-    wanted.extend(present([
-        (CONTENT_TYPE, message.content_type().map(Into::into)),
-        (CONTENT_ENCODING, message.content_encoding().map(Into::into)),
-        (ID, Some(message.id().into())),
-        (CORRELATION_ID, message.correlation_property().map(Into::into)),
-        (JSON_HEADERS, (!as_json.is_empty()).then(|| serde_json::json!(as_json).to_string())),
-    ]));
-    // Received headers keep their order and their repetitions, unless the program has changed them.
-    let received = message.metadata::<Record>().map_or(&[][..], |record| &record.headers);
-    let mut unchanged: BTreeMap<_, _> = received.iter().map(|(name, value)| (name, value)).collect();
-    unchanged.retain(|name, last| wanted.get(*name) == Some(last));
-    wanted.retain(|name, _| !unchanged.contains_key(name));
-    Ok(received.iter().filter(|(name, _)| unchanged.contains_key(name)).cloned().chain(wanted).collect())
-}
+    let properties = [
+        (CONTENT_TYPE, message.content_type()),
+        (CONTENT_ENCODING, message.content_encoding()),
+        (ID, Some(message.id())),
+        (CORRELATION_ID, message.correlation_property()),
+    ];
+    wanted.extend(
+        properties.into_iter().filter_map(|(name, text)| Some((name, Some(text?.as_bytes().into())))),
+    );
+    if !as_json.is_empty() {
+        wanted.insert(JSON_HEADERS, Some(serde_json::json!(as_json).to_string().into_bytes().into()));
+    }
+    let Some(Record { headers: received, .. }) = message.metadata() else {
+        return Ok(Vec::from_iter(wanted));
+    };
 
-fn present<const N: usize>(
-    headers: [(&str, Option<String>); N],
-) -> impl Iterator<Item = (String, Option<Bytes>)> {
-    headers.into_iter().filter_map(|(name, text)| Some((name.to_owned(), Some(text?.into()))))
+    // Received headers keep their order and their repetitions, unless the program has changed them.
+    let received = received.iter().map(|(name, value)| (name.as_str(), value.as_deref().map(Cow::from)));
+    let mut unchanged = BTreeMap::from_iter(received.clone());
+    unchanged.retain(|name, last| wanted.get(name) == Some(last));
+    wanted.retain(|name, _| !unchanged.contains_key(name));
+    Ok(received.filter(|(name, _)| unchanged.contains_key(name)).chain(wanted).collect())
 }
 
 /// Returns the stored form of a value, unless it needs JSON.
@@ -205,10 +215,10 @@ pub(super) fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
     }
 }
 
-pub(super) fn to_bytes(name: &str, value: &HeaderValue) -> Result<Option<Bytes>> {
+pub(super) fn to_bytes<'a>(name: &str, value: &'a HeaderValue) -> Result<Option<Cow<'a, [u8]>>> {
     match plain(value) {
-        Some(bytes) => Ok(bytes.map(Bytes::copy_from_slice)),
-        None => Ok(Some(write_value(name, value)?.to_string().into())),
+        Some(bytes) => Ok(bytes.map(Cow::from)),
+        None => Ok(Some(write_value(name, value)?.to_string().into_bytes().into())),
     }
 }
 

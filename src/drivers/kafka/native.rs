@@ -6,12 +6,14 @@
 
 mod codes;
 pub(super) mod commits;
+mod flush;
 mod headers;
 mod logs;
 mod requests;
 mod token;
 mod topic_ids;
 
+pub(super) use flush::skip_linger;
 pub(super) use headers::raw_headers;
 pub(super) use logs::Logs;
 pub(super) use requests::Patience;

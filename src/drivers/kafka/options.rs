@@ -89,9 +89,11 @@ const REFUSED: [(&str, &str); 5] = [
     ("transactional.id", "remove it, because windlass does not publish in transactions"),
 ];
 
+pub(super) const DEFAULT_LINGER_MS: &str = "1";
+
 const PRODUCER: [(&str, &str); 4] = [
     ("enable.idempotence", "true"),
-    ("linger.ms", "1"),
+    ("linger.ms", DEFAULT_LINGER_MS),
     // The broker decides, because its limit applies after compression.
     ("message.max.bytes", "100000000"),
     // The hash of the Java client.

@@ -1,6 +1,7 @@
 //! Sends records, and waits until all replicas have them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
+use rustc_hash::FxHashMap;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +18,8 @@ use super::connection::{Cluster, Context, partitions, persist};
 use super::errors::{Request, of_start};
 use super::message::Outgoing;
 use super::names::Role;
+use super::native::skip_linger;
+use super::options::DEFAULT_LINGER_MS;
 use super::threads::{TICK, Thread, end_here, lock};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::connecting::reconnect::{Link, Reconnecting};
@@ -48,6 +52,10 @@ pub(super) struct Producer {
     limit: Duration,
     /// The `message.max.bytes` of the client. The limit of a topic applies after compression, so the broker checks that.
     max_bytes: usize,
+    /// False if the user has chosen another `linger.ms`, which then applies to each record.
+    may_skip_linger: bool,
+    /// True if the previous record has found no other one in flight.
+    was_alone: AtomicBool,
 }
 
 /// A client, and the thread that polls it. The thread owns the client, because its end blocks.
@@ -55,7 +63,7 @@ struct Connection {
     client: Weak<Client>,
     context: Arc<Context<()>>,
     thread: Thread,
-    topics: Mutex<HashMap<String, Arc<Destination>>>,
+    topics: Mutex<FxHashMap<String, Arc<Destination>>>,
 }
 
 /// The state of a topic. Its queues are fair, so records keep their order.
@@ -66,6 +74,14 @@ struct Destination {
     partitions: Mutex<Option<i32>>,
     /// Has [`WINDOW`] permits, which the records in flight share.
     in_flight: Semaphore,
+}
+
+impl Destination {
+    /// Returns `None` while earlier records wait for a search, because the next one must not overtake them.
+    fn known_partitions(&self) -> Option<i32> {
+        let _turn = self.search.try_lock().ok()?;
+        *lock(&self.partitions)
+    }
 }
 
 impl Default for Destination {
@@ -92,6 +108,7 @@ impl Producer {
         // The client refuses an invalid value when it connects.
         let max_bytes =
             config.get("message.max.bytes").and_then(|text| text.parse().ok()).unwrap_or(usize::MAX);
+        let may_skip_linger = config.get("linger.ms") == Some(DEFAULT_LINGER_MS);
         let shared = Arc::clone(cluster);
         let connect = move || Connection::open(Arc::clone(&shared), config.clone(), purpose);
         Self {
@@ -99,6 +116,8 @@ impl Producer {
             window: Window::new(WINDOW),
             limit,
             max_bytes,
+            may_skip_linger,
+            was_alone: AtomicBool::new(true),
         }
     }
 
@@ -111,7 +130,7 @@ impl Producer {
         &self,
         topic: &str,
         role: Role,
-        record: &Outgoing,
+        record: &Outgoing<'_>,
         choose: impl FnOnce(i32) -> Option<i32>,
     ) -> Result<()> {
         // The setting in the URL does not apply to copies.
@@ -120,6 +139,7 @@ impl Producer {
         check_size("publish", record.size_in(topic), self.max_bytes, fix)
             .map_err(|error| error.with_context("topic", topic))?;
         let request = Request::new("publish", "Write", topic, role);
+        let is_urgent = self.comes_alone() && self.may_skip_linger;
         let prepare = async {
             let connection = self.connection.get().await?;
             let (destination, partitions) = connection.find(topic, role).await?;
@@ -129,14 +149,14 @@ impl Producer {
             let mut sent = Ok(());
             for records in IN_FLIGHT {
                 let _share = destination.in_flight.acquire_many(WINDOW / records).await;
-                sent = connection.send(request, partition, record, &place).await;
+                sent = connection.send(request, partition, record, &place, is_urgent).await;
                 if !sent.as_ref().is_err_and(Error::refuses_message) {
                     break;
                 }
             }
             sent
         };
-        let weight = record.value.as_ref().map_or(0, |value| value.len() / 1024).try_into().unwrap_or(WINDOW);
+        let weight = record.value.map_or(0, |value| value.len() / 1024).try_into().unwrap_or(WINDOW);
         // tokio would make the records of a burst yield before they are in a queue, and wake them in another order.
         unconstrained(self.window.publish(self.limit, weight, prepare, send)).await.inspect_err(|error| {
             // The client remembers these errors until it is asked for the topic again.
@@ -144,6 +164,13 @@ impl Producer {
                 self.forget(topic);
             }
         })
+    }
+
+    /// Notes a new record. Returns true if records come one at a time, so that waiting for a batch would be in vain.
+    fn comes_alone(&self) -> bool {
+        let is_alone = self.window.is_empty();
+        // The first record of a burst is alone, too.
+        self.was_alone.swap(is_alone, Ordering::Relaxed) && is_alone
     }
 
     /// Returns the number of partitions that a topic has now.
@@ -201,12 +228,26 @@ impl Connection {
     }
 
     fn destination(&self, topic: &str) -> Arc<Destination> {
-        Arc::clone(lock(&self.topics).entry(topic.into()).or_default())
+        let mut topics = lock(&self.topics);
+        match topics.get(topic) {
+            Some(known) => Arc::clone(known),
+            None => Arc::clone(topics.entry(topic.into()).or_default()),
+        }
     }
 
     /// Looks for a topic before its first record, because librdkafka would wait for a missing one to appear.
     async fn find(&self, topic: &str, role: Role) -> Result<(Arc<Destination>, i32)> {
-        let (destination, waits_since) = (self.destination(topic), SystemClock.now());
+        let destination = self.destination(topic);
+        let partitions = match destination.known_partitions().filter(|_| self.context.is_connected()) {
+            Some(partitions) => partitions,
+            None => Box::pin(self.search(&destination, topic, role)).await?,
+        };
+        Ok((destination, partitions))
+    }
+
+    /// Waits behind the earlier records of a topic, and until the end of an outage. Returns the number of partitions.
+    async fn search(&self, destination: &Destination, topic: &str, role: Role) -> Result<i32> {
+        let waits_since = SystemClock.now();
         let mut failure = destination.search.lock().await;
         self.thread.stopping().run_until_cancelled(self.context.until_connected()).await;
         self.client()?;
@@ -221,7 +262,7 @@ impl Connection {
                 *lock(&destination.partitions).insert(found?)
             }
         };
-        Ok((Arc::clone(&destination), partitions))
+        Ok(partitions)
     }
 
     async fn look_up(&self, topic: &str, role: Role, permission: &'static str) -> Result<i32> {
@@ -233,14 +274,28 @@ impl Connection {
         found.await
     }
 
+    /// Sends the waiting records at once. `linger.ms=0` would do that, too, but halves the throughput of concurrent ones.
+    fn flush(&self) {
+        let client = Weak::clone(&self.client);
+        self.context.cluster.threads.spawn_brief(move || {
+            if let Some(client) = client.upgrade() {
+                skip_linger(client.client());
+            }
+        });
+    }
+
     async fn send(
         &self,
         request: Request<'_>,
         partition: Option<i32>,
-        record: &Outgoing,
+        record: &Outgoing<'_>,
         place: &Arc<Place>,
+        is_urgent: bool,
     ) -> Result<()> {
         let confirmed = enqueue(&*self.client()?, request.topic, partition, record, Some(Arc::clone(place)));
+        if is_urgent {
+            self.flush();
+        }
         let sent = async { confirmed?.await.unwrap_or(Err(KafkaError::Canceled)) }.await;
         sent.map_err(|error| match self.client.upgrade().and_then(|client| client.client().fatal_error()) {
             // The client of a user who may write to no topic discards its records, with other codes.
@@ -304,7 +359,7 @@ pub(super) fn enqueue(
     client: &Client,
     topic: &str,
     partition: Option<i32>,
-    record: &Outgoing,
+    record: &Outgoing<'_>,
     place: Option<Arc<Place>>,
 ) -> KafkaResult<oneshot::Receiver<KafkaResult<()>>> {
     let Outgoing { key, value, headers, timestamp, .. } = record;
@@ -312,12 +367,7 @@ pub(super) fn enqueue(
     let headers = record.headers_in(topic).fold(empty, |all, (key, value)| all.insert(Header { key, value }));
     let (sender, confirmed) = oneshot::channel();
     let record = BaseRecord::with_opaque_to(topic, Box::new((sender, place))).headers(headers);
-    let record = BaseRecord {
-        partition,
-        key: key.as_deref(),
-        payload: value.as_deref(),
-        timestamp: *timestamp,
-        ..record
-    };
+    let record =
+        BaseRecord { partition, key: key.as_deref(), payload: *value, timestamp: *timestamp, ..record };
     client.send(record).map(|()| confirmed).map_err(|(error, _)| error)
 }

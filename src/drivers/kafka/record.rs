@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::message::{plain, to_bytes};
+use super::message::to_bytes;
 #[cfg(feature = "json")]
 use crate::message::HeaderValue;
 use crate::message::Message;
@@ -32,10 +32,7 @@ pub const TOMBSTONE: &str = Message::TOMBSTONE;
 /// The text is [escaped](slice::escape_ascii), so that binary keys stay distinct.
 pub fn record_key(message: &Message) -> Option<String> {
     let key = message.headers().get(KEY)?;
-    Some(match plain(key) {
-        Some(bytes) => escape(bytes?),
-        None => escape(&to_bytes(KEY, key).ok()??),
-    })
+    Some(escape(&to_bytes(KEY, key).ok()??))
 }
 
 fn escape(key: &[u8]) -> String {
@@ -89,7 +86,10 @@ pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message
     let HeaderValue::List(list) = exported else { return None };
     let [partition, offset, timestamp, headers @ ..] = &list[..] else { return None };
     let header = |pair: &[HeaderValue]| {
-        Some((pair.first()?.as_str()?.to_owned(), plain(pair.get(1)?)?.map(Bytes::copy_from_slice)))
+        Some((
+            pair.first()?.as_str()?.to_owned(),
+            super::message::plain(pair.get(1)?)?.map(Bytes::copy_from_slice),
+        ))
     };
     Some(message.with_metadata(Record {
         topic: Arc::default(),

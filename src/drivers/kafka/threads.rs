@@ -52,6 +52,11 @@ impl Threads {
         Ok(Thread { thread: spawned.map_err(cannot_spawn)?.thread().clone(), stop, ended })
     }
 
+    /// Runs a call on tokio's blocking pool, if it is too short and frequent for a thread of its own.
+    pub(super) fn spawn_brief(&self, call: impl FnOnce() + Send + 'static) {
+        self.tracker.spawn_blocking(call);
+    }
+
     /// Starts a thread, and waits for its reply.
     pub(super) async fn start<T: Send + 'static>(
         &self,

@@ -1,8 +1,12 @@
 //! Decides if a publish has failed, or has an unknown outcome.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Instant;
 
-use crate::clock::{Clock, SystemClock, within};
+use futures::FutureExt;
+
+use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind};
 
 /// Returns true if the broker may have stored a message despite this error.
@@ -15,8 +19,15 @@ pub(crate) fn after_sending(error: Error) -> Error {
     if is_unknown(&error) { Error::new(ErrorKind::Unconfirmed, "publish").with_source(error) } else { error }
 }
 
-pub(super) fn until<F: Future>(end: Instant, work: F) -> impl Future<Output = Option<F::Output>> {
-    within(&SystemClock, end.saturating_duration_since(SystemClock.now()), work)
+/// Runs `work` until `end`. The caller pins it, because a large future would otherwise take its room several times.
+pub(super) fn until<F: Future + Unpin>(end: Instant, mut work: F) -> impl Future<Output = Option<F::Output>> {
+    let mut timer = None;
+    poll_fn(move |context| match work.poll_unpin(context) {
+        Poll::Ready(output) => Poll::Ready(Some(output)),
+        Poll::Pending => {
+            timer.get_or_insert_with(|| SystemClock.sleep_until(end)).poll_unpin(context).map(|()| None)
+        }
+    })
 }
 
 pub(super) fn not_answered() -> Error {

@@ -33,7 +33,7 @@ impl Window {
     }
 
     /// Returns true if no message has a place.
-    #[cfg(feature = "rabbitmq")]
+    #[cfg(any(feature = "kafka", feature = "rabbitmq"))]
     pub(crate) fn is_empty(&self) -> bool {
         self.places.available_permits() == self.size as usize
     }
@@ -61,11 +61,15 @@ impl Window {
         prepare: impl Future<Output = Result<P>>,
         send: impl FnOnce(P, Arc<Place>) -> F,
     ) -> Result<()> {
-        let (place, end) = self.enter(limit, weight).await?;
-        let prepared = until(end, prepare).await.ok_or_else(not_sent)??;
+        let weight = weight.clamp(1, self.size);
+        // This overtakes no message, because a place that becomes free goes to those that wait.
+        let (place, end) = match Arc::clone(&self.places).try_acquire_many_owned(weight) {
+            Ok(place) => (place, after(SystemClock.now(), limit)),
+            Err(_) => self.enter(limit, weight).await?,
+        };
+        let prepared = until(end, pin!(prepare)).await.ok_or_else(not_sent)??;
         // A driver keeps its clone if the message still burdens the broker after the caller has given up.
         let place = Arc::new(place);
-        // Unless it is pinned here, this large future takes its room twice, in each of thousands of publishes.
         let sent = until(end, pin!(send(prepared, Arc::clone(&place)))).await;
         sent.ok_or_else(not_answered)?.map_err(after_sending)?;
         *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = SystemClock.now();
@@ -77,9 +81,9 @@ impl Window {
         let started = SystemClock.now();
         let end =
             || after(started.max(*self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner)), limit);
-        let mut entering = pin!(Arc::clone(&self.places).acquire_many_owned(weight.clamp(1, self.size)));
+        let mut entering = pin!(Arc::clone(&self.places).acquire_many_owned(weight));
         loop {
-            match until(end(), &mut entering).await {
+            match until(end(), entering.as_mut()).await {
                 _ if end() <= SystemClock.now() => return Err(not_sent()),
                 Some(place) => return Ok((place.map_err(|_| not_sent())?, end())),
                 None => {}

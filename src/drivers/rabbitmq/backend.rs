@@ -82,8 +82,12 @@ impl RabbitBackend {
 }
 
 impl BuiltinBackend for RabbitBackend {
-    const FACTS: BrokerFacts =
-        BrokerFacts { caveats: crate::drivers::rabbitmq_rules::caveats, ..BrokerFacts::RABBITMQ };
+    const FACTS: BrokerFacts = BrokerFacts {
+        caveats: crate::drivers::rabbitmq_rules::caveats,
+        // Further messages would only wait for the window.
+        max_unconfirmed: super::lanes::PLACES as usize,
+        ..BrokerFacts::RABBITMQ
+    };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         check_source("open", queue, options)?;

@@ -19,7 +19,7 @@ const UNIT: usize = 40 * 1_024;
 const BULK_FACTOR: u32 = 8;
 const BULK_UNIT: usize = 1_024;
 
-const PLACES: u32 = MAX_UNCONFIRMED * BULK_FACTOR;
+pub(super) const PLACES: u32 = MAX_UNCONFIRMED * BULK_FACTOR;
 
 /// The messages that share a channel.
 #[derive(Clone, PartialEq, Eq, Hash)]
