@@ -62,7 +62,12 @@ impl Nats {
 }
 
 impl BuiltinBackend for Nats {
-    const FACTS: BrokerFacts = BrokerFacts { caveats: super::message::caveats, ..BrokerFacts::NATS };
+    const FACTS: BrokerFacts = BrokerFacts {
+        caveats: super::message::caveats,
+        // Further messages would only wait for the window.
+        max_unconfirmed: super::publisher::PLACES as usize,
+        ..BrokerFacts::NATS
+    };
 
     async fn source(&self, View { queue, options }: View<'_>) -> Result<Arc<dyn MessageSource>> {
         let connect = || async {

@@ -1,6 +1,6 @@
 //! One connection: sends requests, passes each reply to its caller, and notices a silent server.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::mem::{swap, take};
 use std::pin::pin;
@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use rustc_hash::FxHashMap;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -31,6 +32,9 @@ pub(super) const LIMIT: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(4);
 
 const BUFFER: usize = 64 * 1024;
+
+/// The size of a write below which a burst counts as over.
+const SMALL_WRITE: usize = 4 * 1024;
 
 /// Creates a connection that opens at its first use. `purpose` is a word for the log.
 pub(super) fn connection(servers: &Arc<Servers>, purpose: &'static str) -> Reconnecting<Session> {
@@ -60,7 +64,7 @@ struct Shared {
 struct State {
     output: BytesMut,
     /// The requests without their last reply, by number. Empty once there is an `end`.
-    waiters: HashMap<u64, Waiter>,
+    waiters: FxHashMap<u64, Waiter>,
     last_number: u64,
     /// The pings without a pong, oldest first.
     pings: VecDeque<oneshot::Sender<()>>,
@@ -127,6 +131,15 @@ impl Session {
         let (sender, receiver) = oneshot::channel();
         let number = self.start(Waiter { operation, subject, sink: Sink::One(sender) }, headers, body);
         Reply { request: Request { session: self, number, operation, is_open: true }, receiver }
+    }
+
+    /// Sends the same body to each subject, and asks for no replies.
+    pub(super) fn send_without_replies<'a>(&self, subjects: impl Iterator<Item = &'a Bytes>, body: &[u8]) {
+        let mut state = self.shared.lock();
+        if state.end.is_none() {
+            subjects.for_each(|subject| wire::publish(&mut state.output, subject, "", b"", body));
+            self.shared.has_output.notify_one();
+        }
     }
 
     /// Sends a request that gets up to `count` messages and a status.
@@ -312,8 +325,12 @@ impl Shared {
             swap(&mut output, &mut self.lock().output);
             socket.write_all(&output).await.map_err(of_io)?;
             socket.flush().await.map_err(of_io)?;
-            // A burst of large messages must not keep its memory.
-            if output.capacity() > BUFFER * 16 { output = BytesMut::new() } else { output.clear() }
+            // A burst of large messages must not keep its memory. On a quiet connection, the next pings free it.
+            if output.capacity() > BUFFER * 16 && output.len() < SMALL_WRITE {
+                output = BytesMut::new()
+            } else {
+                output.clear()
+            }
         }
     }
 

@@ -60,6 +60,9 @@ pub(super) const SCHEDULE_TARGET: &str = "Nats-Schedule-Target";
 /// The bytes that are percent-encoded in the headers above.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
+/// The room for the headers of a message that has few of its own.
+const USUAL_BLOCK: usize = 256;
+
 /// The metadata of a received message.
 struct Received {
     /// The block of headers, from which a copy takes unchanged lines.
@@ -109,7 +112,9 @@ pub(super) struct Block(Vec<u8>);
 
 impl Block {
     pub(super) fn new() -> Self {
-        Self(wire::VERSION.into())
+        let mut block = Vec::with_capacity(USUAL_BLOCK);
+        block.extend_from_slice(wire::VERSION);
+        Self(block)
     }
 
     /// Starts the headers of a message that only this stream may store.
@@ -177,7 +182,11 @@ impl Block {
                 self = self.with(name, text);
             }
         }
-        if let Some(properties) = json::write(&message.clone().with_headers(rest))? {
+        let properties = match message.headers().is_empty() {
+            true => json::write(message)?,
+            false => json::write(&message.clone().with_headers(rest))?,
+        };
+        if let Some(properties) = properties {
             self = self.with(PROPERTIES, &properties);
         }
         Ok(self.end())
@@ -267,7 +276,7 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     for (name, value) in wire::lines(&frame.headers).filter_map(wire::field) {
         match [ID, STREAM, SUBJECT, GROUP, PROPERTIES].iter().position(|known| known.as_bytes() == name) {
             Some(index) => own[index] = Some(value),
-            None => has_others = true,
+            None => has_others |= name != EXPECTED_STREAM.as_bytes(),
         }
     }
     let [id, stream, subject, group, properties] = own;
@@ -288,7 +297,7 @@ pub(super) fn read(frame: Frame, place: &Place<'_>, attempt: u32) -> Message {
     let message = message.with_route(route).with_attempt(attempt);
     let mut message =
         json::received(message, properties.map(String::from_utf8_lossy).as_deref(), place.queue);
-    if has_others {
+    if has_others || !is_from_windlass {
         let is_key = |name: &str| name == DEDUPLICATION && frame.header(ONCE).is_some();
         let wanted =
             |name: &str| !(is_own(name) || is_key(name) || is_from_windlass && TRANSPORT.contains(&name));

@@ -39,7 +39,7 @@ use crate::queue::missing;
 const DEFAULT_LIMIT: Duration = Duration::from_secs(5);
 
 /// The number of places for unconfirmed messages, and the bytes that one place stands for.
-const PLACES: u32 = 1_024;
+pub(super) const PLACES: u32 = 1_024;
 const PLACE_BYTES: usize = 16 * 1024;
 
 /// The time for which the dead letters of a redrive, or messages with keys, share one question about their stream.

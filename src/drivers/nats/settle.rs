@@ -19,7 +19,7 @@ use super::names::{self, Names};
 use super::parts;
 use super::pull::Puller;
 use super::receiver::{Delivered, Hazards, Receiver, Token, lock};
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after, within};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -99,7 +99,7 @@ impl Settler<'_> {
         Api { session: self.session, operation: "settle" }
     }
 
-    /// The server gets all commands in the order of the batch, except the acks of dead letters.
+    /// The server gets all commands in the order of the batch, except acks.
     pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let mut results: Vec<_> = batch.iter().map(|_| Ok(())).collect();
         for puller in self.receiver.pullers() {
@@ -252,7 +252,10 @@ impl Settler<'_> {
     /// Sends commands, and deletes the parts of the acked messages. Returns each result with the index of its action.
     async fn carry_out(&self, commands: &[Command<'_>]) -> Vec<(usize, Result<()>)> {
         let sent_at = SystemClock.now();
-        let results = self.confirm(commands).await;
+        let results = match self.ack_together(commands).await {
+            true => vec![Some(Ok(())); commands.len()],
+            false => self.confirm(commands).await,
+        };
         let acked = commands.iter().zip(&results).filter_map(|(Command { token, text, .. }, result)| {
             let is_due = !token.parts.is_empty() && *text == ACK && matches!(result, Some(Ok(())));
             is_due.then(|| Box::pin(parts::delete(self.api(), &token.durable().stream, &token.parts)))
@@ -270,6 +273,27 @@ impl Settler<'_> {
                 result => (command.index, result),
             })
             .collect()
+    }
+
+    /// Tries to ack several messages of one consumer with a single reply. Returns true if the server has confirmed them.
+    ///
+    /// A consumer handles its acks in order, and ignores only those beyond its position. So the reply for the highest
+    /// sequence, which is sent last, stands for all. That does not hold among peers, where a new leader can begin
+    /// between two acks.
+    async fn ack_together(&self, commands: &[Command<'_>]) -> bool {
+        let tokens = commands.iter().map(|command| command.token);
+        let Some(last) = tokens.clone().max_by_key(|token| token.sequence()) else { return false };
+        let are_alike = commands
+            .iter()
+            .all(|command| command.text == ACK && ptr::eq(command.token.durable(), last.durable()));
+        if commands.len() == 1 || !are_alike || self.session.has_peers() {
+            return false;
+        }
+        let others = tokens.filter(|token| !ptr::eq(*token, last));
+        self.session.send_without_replies(others.map(|token| &token.frame.reply), ACK);
+        let reply = self.session.send("settle", last.frame.reply.clone(), b"", ACK);
+        // After any other outcome, the caller repeats each ack, and so learns its result.
+        matches!(within(&SystemClock, LAST_PATIENCE, reply.get()).await, Some(Ok(_)))
     }
 
     /// Sends commands until each has a result, or the time is up.

@@ -129,13 +129,26 @@ pub(super) fn not_nats() -> Error {
 
 /// Appends a message. The subjects must have no whitespace.
 pub(super) fn publish(output: &mut BytesMut, subject: &[u8], reply: &str, headers: &[u8], body: &[u8]) {
-    let (name, sizes) = match headers.len() {
-        0 => ("PUB ", format!(" {}\r\n", body.len())),
-        size => ("HPUB ", format!(" {size} {}\r\n", size + body.len())),
-    };
-    for part in [name.as_bytes(), subject, b" ", reply.as_bytes(), sizes.as_bytes(), headers, body, b"\r\n"] {
+    let name = if headers.is_empty() { "PUB " } else { "HPUB " };
+    for part in [name.as_bytes(), subject, b" ", reply.as_bytes(), b" "] {
         output.put_slice(part);
     }
+    if !headers.is_empty() {
+        put_number(output, headers.len());
+        output.put_u8(b' ');
+    }
+    put_number(output, headers.len() + body.len());
+    for part in [b"\r\n", headers, body, b"\r\n"] {
+        output.put_slice(part);
+    }
+}
+
+/// Appends decimal digits, without the allocation of `format!`.
+fn put_number(output: &mut BytesMut, number: usize) {
+    if number >= 10 {
+        put_number(output, number / 10);
+    }
+    output.put_u8(b'0' + (number % 10) as u8);
 }
 
 pub(super) fn subscribe(output: &mut BytesMut, subject: &str, subscription: u64) {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
+mod acks;
 mod broker;
 #[cfg(feature = "all")]
 mod cli;
