@@ -1,6 +1,7 @@
 //! Sends records, and waits until all replicas have them.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -108,12 +109,13 @@ impl Producer {
         // The client refuses an invalid value when it connects.
         let max_bytes =
             config.get("message.max.bytes").and_then(|text| text.parse().ok()).unwrap_or(usize::MAX);
+        let window = Window::new(window_size(&config));
         let may_skip_linger = config.get("linger.ms") == Some(DEFAULT_LINGER_MS);
         let shared = Arc::clone(cluster);
         let connect = move || Connection::open(Arc::clone(&shared), config.clone(), purpose);
         Self {
             connection: Reconnecting::new(&cluster.dialer, connect),
-            window: Window::new(WINDOW),
+            window,
             limit,
             max_bytes,
             may_skip_linger,
@@ -313,6 +315,17 @@ impl Connection {
             _ => request.failed(error),
         })
     }
+}
+
+/// Returns a window that fits into the client's queue, because the client refuses a record instead of waiting for room.
+fn window_size(config: &ClientConfig) -> u32 {
+    // A confirmed batch leaves that queue only after the next records have entered. Sizes are also rounded down to KiB.
+    let margins = [("queue.buffering.max.messages", 2), ("queue.buffering.max.kbytes", 4)];
+    let sizes = margins.into_iter().filter_map(|(name, margin)| {
+        let limit = config.get(name)?.parse::<NonZeroU32>().ok()?;
+        Some(limit.get() / margin)
+    });
+    sizes.fold(WINDOW, u32::min).max(1)
 }
 
 fn connect(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use futures::future::join_all;
 use rdkafka::admin::AdminOptions;
 use windlass::ErrorKind::{Refused, Unroutable};
@@ -94,4 +95,17 @@ async fn bursts_and_all_clients_work_with_a_distant_broker() {
     exercise(&broker, "distant").await;
     secured.kafka.create_topic("distant-2", 1, &[("max.message.bytes", "20000")]).await;
     check_fails_alone(&broker, "distant-2", Message::new("a".repeat(30_000)), "max.message.bytes").await;
+}
+
+#[tokio::test]
+async fn a_bulk_publish_waits_for_room_in_a_small_client_queue() {
+    let kafka = Kafka::shared().await;
+    for (queue, limit) in [("few-messages", "messages=100"), ("few-bytes", "kbytes=100")] {
+        kafka.queue(queue, 1).await;
+        let broker =
+            windlass::open(&format!("{}&queue.buffering.max.{limit}", kafka.url(queue))).await.unwrap();
+        let messages = (0..1_000).map(|number| format!("{number:02000}"));
+        broker.publish_all(queue, messages).try_collect::<()>().await.unwrap();
+        assert_eq!(stored(&broker, queue).await, Vec::from_iter(0..1_000));
+    }
 }
