@@ -4,6 +4,11 @@ use std::time::Duration;
 
 use super::driver::{Action, CALL_LIMIT};
 
+/// The most retries and dead letters in one batch.
+///
+/// Each may need a publish, and a timeout fails the whole batch, including the copies that the broker has stored.
+const MAX_COPIES: usize = 256;
+
 /// The largest number of messages in one call of the driver.
 #[derive(Clone, Copy)]
 pub(super) enum BatchSize {
@@ -72,6 +77,12 @@ fn is_settlement(action: &Action) -> bool {
     !matches!(action, Action::Extend)
 }
 
+/// Returns the number of leading actions that need at most [`MAX_COPIES`].
+fn within_copy_limit<T>(actions: &[(T, Action)]) -> usize {
+    let is_copy = |index: &usize| matches!(actions[*index].1, Action::Retry { .. } | Action::DeadLetter(_));
+    (0..actions.len()).filter(is_copy).nth(MAX_COPIES).unwrap_or(actions.len())
+}
+
 impl<T, P> Batches<T, P> {
     pub(super) fn new() -> Self {
         let line =
@@ -118,7 +129,7 @@ impl<T, P> Batches<T, P> {
             line.progress = Progress::Idle;
             return None;
         }
-        let size = line.size.limit(actions.len());
+        let size = within_copy_limit(&actions[..line.size.limit(actions.len())]);
         let settlements = actions[..size].iter().filter(|(_, action)| is_settlement(action)).count();
         line.progress = Progress::Sent { actions: size, settlements };
         Some((actions.drain(..size).collect(), values.drain(..size).collect()))
@@ -130,6 +141,21 @@ mod tests {
     use std::time::Duration;
 
     use super::{Action, Batches, Lane};
+    use crate::message::Message;
+
+    #[test]
+    fn a_burst_of_copies_is_split_and_a_burst_of_requeues_is_not() {
+        let sizes = |action: Action| {
+            let mut batches = Batches::new();
+            for _ in 0..600 {
+                batches.push((), action.clone(), ());
+            }
+            Vec::from_iter(std::iter::from_fn(|| Some(batches.next(Lane::Others, Duration::ZERO)?.0.len())))
+        };
+        assert_eq!(sizes(Action::Retry { message: Message::new(""), delay: Duration::ZERO }), [256, 256, 88]);
+        assert_eq!(sizes(Action::DeadLetter(Message::new(""))), [256, 256, 88]);
+        assert_eq!(sizes(Action::Requeue), [600]);
+    }
 
     #[test]
     fn each_lane_needs_one_task_and_renewals_are_no_settlements() {
