@@ -6,7 +6,6 @@
 //! keeper calls the source, which takes the lock of the engine. Neither ever calls back. The handler, the codec and the
 //! user's other functions run without a lock.
 
-use std::mem::replace;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -238,7 +237,10 @@ impl Control {
             stands_by: scheduler.stands_by(),
             lacks_permits: scheduler.missing_permits(now) > 0,
         };
-        let has_changed = replace(view, next) != next;
+        let has_changed = *view != next;
+        if has_changed {
+            *view = next;
+        }
 
         // Waking another thread takes longer than all of the above.
         drop(guard);

@@ -110,11 +110,17 @@ impl Running {
     ///
     /// Equal content is not enough, because a queue can hold the same message twice. The broker must also have taken
     /// the earlier delivery back. Its source knows that, or else the counts of the two deliveries differ.
+    #[inline]
     pub(super) fn has_earlier_delivery(&mut self, later: &InFlight, keeper: &Keeper) -> bool {
+        later.message.may_be_redelivered()
+            && self.hashes.contains_key(&later.hash)
+            && self.attach_to_earlier_delivery(later, keeper)
+    }
+
+    /// Makes a message the successor of its earlier delivery. Returns false if it has none.
+    #[cold]
+    fn attach_to_earlier_delivery(&mut self, later: &InFlight, keeper: &Keeper) -> bool {
         let InFlight { message, hash, id, .. } = later;
-        if !message.may_be_redelivered() || !self.hashes.contains_key(hash) {
-            return false;
-        }
         let counts = |message: &Message| (message.attempt(), message.unsettled_deliveries());
         let is_earlier = |entry: &&mut Entry| {
             let has_ended = || !keeper.is_in_flight(entry.id);

@@ -152,6 +152,7 @@ impl Scheduler {
 
     /// Returns the number of slots to reserve. Only calls that wait for nothing else count, because an unused slot is lost
     /// to all processes.
+    #[inline]
     pub(super) fn missing_permits(&self, now: Instant) -> usize {
         let Some(permits) = &self.permits else { return 0 };
         let calls = match self.admission(now) {
@@ -191,16 +192,26 @@ impl Scheduler {
     /// then 0. It becomes 50 when the oldest of the remaining messages has waited for 100 ms. With keys, it stays 0 even
     /// then while settlements run: each frees a key, whose next message can join the batch.
     fn next_call(&self, now: Instant) -> usize {
-        let (ready, size) = (self.backlog.ready(), self.rules.batch_size);
-        if ready == 0 || self.next_start(now).is_some() && !self.postpones_next() {
+        if self.backlog.ready() == 0 || self.next_start(now).is_some() && !self.postpones_next() {
             return 0;
         }
+        match self.admission(now) {
+            Admission::None => 0,
+            Admission::All if self.rules.batch_size > 1 && !self.isolator.is_isolating() => {
+                self.next_batch(now)
+            }
+            Admission::All | Admission::One => 1,
+        }
+    }
+
+    /// Returns the size of the next batch, or 0 if it should wait for more messages.
+    #[inline(never)] // a consumer without batches would pay for its stack frame
+    fn next_batch(&self, now: Instant) -> usize {
+        let ready = self.backlog.ready();
+        let size = self.rules.batch_size;
         let is_settled = || self.rules.order == Order::None || self.settling == 0;
-        match (self.admission(now), self.backlog.small_batch()) {
-            (Admission::None, _) => 0,
-            (Admission::One, _) => 1,
-            _ if self.isolator.is_isolating() => 1,
-            (Admission::All, Some(small)) => small,
+        match self.backlog.small_batch() {
+            Some(small) => small,
             _ if ready >= size => size,
             _ if self.are_keys_blocking && self.settling == 0 && self.backlog.peek().is_some_and(has_key) => {
                 ready
@@ -515,7 +526,9 @@ impl Scheduler {
         self.take_turns(now);
         self.isolate(now);
         let is_postponed = self.postpones_next();
-        batch.extend((0..self.startable(now)).map_while(|_| self.backlog.pop()));
+        for _ in 0..self.startable(now) {
+            batch.extend(self.backlog.pop());
+        }
         if let Some(first) = batch.first_mut().map(|first| &mut first.place) {
             let number = first.number;
             first.suspicion = self.isolator.start(number, now);
@@ -649,9 +662,14 @@ impl Scheduler {
 
     #[inline]
     fn isolate(&mut self, now: Instant) {
-        if self.isolator.has_work(&self.backlog)
-            && self.isolator.advance(&mut self.backlog, &self.rules, self.started == 0, now)
-        {
+        if self.isolator.has_work(&self.backlog) {
+            self.advance_isolation(now);
+        }
+    }
+
+    #[cold]
+    fn advance_isolation(&mut self, now: Instant) {
+        if self.isolator.advance(&mut self.backlog, &self.rules, self.started == 0, now) {
             self.release_bystanders();
         }
     }

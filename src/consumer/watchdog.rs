@@ -96,6 +96,7 @@ impl Watchdog {
     }
 
     /// Records whether the messages of suspected routes fill the backlog. `None` if none of them waits.
+    #[inline]
     pub(super) fn observe_routes(&mut self, is_full: Option<bool>, now: Instant) {
         match (&mut self.congestion, is_full) {
             (Some(congestion), Some(is_full)) => congestion.observe(is_full, now),

@@ -70,6 +70,7 @@ impl Losses {
 }
 
 /// Returns the dead letter for a message that must not be handled again.
+#[inline]
 pub(crate) fn dead_letter(message: &Message, losses: Losses, broker: Capabilities) -> Option<Nack> {
     if Suspicion::of(message, losses, broker).is_some() && is_named_by_operator(message) {
         let detail = format!("an operator has named it in `{POISON_IDS}`");
@@ -94,6 +95,7 @@ fn too_many_deliveries(message: &Message, losses: Losses, broker: Capabilities) 
     }
 }
 
+#[cold]
 fn is_named_by_operator(message: &Message) -> bool {
     // An id can have commas, too.
     env::var(POISON_IDS).is_ok_and(|ids| format!(",{ids},").contains(&format!(",{},", message.stable_id())))
