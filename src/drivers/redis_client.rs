@@ -8,6 +8,7 @@ pub(crate) mod listener;
 pub(crate) mod lua;
 pub(crate) mod options;
 mod order;
+mod progress;
 mod replicas;
 mod search;
 pub(crate) mod sender;

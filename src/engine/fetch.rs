@@ -113,8 +113,15 @@ impl<D: Driver> Shared<D> {
     ) {
         let late = within(&*self.clock, LATE_LIMIT, fetch);
         if let Some(Some(Ok(late))) = self.closing.run_until_cancelled(late).await {
-            let claims = late.into_iter().map(|(_, token)| Claim::new(token, leased_at));
-            self.with(|state| claims.for_each(|claim| self.start(state, claim, Action::Requeue)));
+            self.with(|state| {
+                // With large messages, a fetch returns far fewer than it has asked for.
+                if !late.is_empty() {
+                    state.fetch_size.was_slow(late.len());
+                }
+                for (_, token) in late {
+                    self.start(state, Claim::new(token, leased_at), Action::Requeue);
+                }
+            });
         }
     }
 

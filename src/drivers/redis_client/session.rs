@@ -10,6 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::digest::SentScripts;
 use super::errors::{Reply, classify, classify_first, optional};
+use super::progress::ReadProgress;
 use super::replicas::Replicas;
 use crate::clock::{SystemClock, within};
 use crate::connection::Credentials;
@@ -52,13 +53,15 @@ pub(crate) struct Session {
     pub(crate) ended: CancellationToken,
     pub(super) replicas: Replicas,
     scripts: SentScripts,
+    progress: ReadProgress,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Session {
     /// Connects without a login. The caller sets the time limit.
     pub(crate) async fn open(host: Address, encryption: Option<&Encryption>) -> Result<Self> {
-        let socket = open_socket(&host, encryption).await?;
+        let progress = ReadProgress::default();
+        let socket = progress.observe(open_socket(&host, encryption).await?);
         // While the client sends its name, it reports an alert of TLS. Later, it would only close the socket.
         let info = RedisConnectionInfo::default();
         let info = if encryption.is_some() { info } else { info.set_skip_set_lib_name() };
@@ -78,6 +81,7 @@ impl Session {
             ended,
             replicas,
             scripts: SentScripts::default(),
+            progress,
             _task: AbortOnDropHandle::new(task),
         })
     }
@@ -122,7 +126,7 @@ impl Session {
         operation: &'static str,
         commands: &redis::Pipeline,
     ) -> Result<T> {
-        let reply = within(&SystemClock, LIMIT, commands.query_async(&mut self.redis.clone())).await;
+        let reply = self.await_reply(LIMIT, pin!(commands.query_async(&mut self.redis.clone()))).await;
         reply
             .ok_or_else(|| Error::new(ErrorKind::Timeout, operation))?
             .map_err(|error| classify(operation, error))
@@ -140,10 +144,18 @@ impl Session {
             let mut replies = redis.send_packed_commands(&both, 0, 2).await?;
             Ok(replies.pop().unwrap_or(Value::Nil))
         });
-        let reply = within(&SystemClock, limit, exchange).await;
+        let reply = self.await_reply(limit, exchange).await;
         let reply = reply.ok_or_else(|| Error::new(ErrorKind::Timeout, operation))?;
         let reply = reply.and_then(Value::extract_error).and_then(|reply| Ok(T::from_redis_value(reply)?));
         reply.map_err(|error| classify(operation, error))
+    }
+
+    async fn await_reply<F: Future + Unpin>(&self, limit: Duration, mut reply: F) -> Option<F::Output> {
+        match within(&SystemClock, limit, &mut reply).await {
+            // A shorter limit is the choice of the caller.
+            None if limit >= LIMIT => self.progress.while_receiving(reply).await,
+            reply => reply,
+        }
     }
 }
 

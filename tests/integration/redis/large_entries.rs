@@ -1,13 +1,14 @@
 //! A backlog of large entries, which a source reads without a script if it may.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::TryStreamExt;
 use windlass::source::{Delivery, Nack, Prefetch};
 use windlass::{Broker, Message, MessageSource};
 
 use crate::permissions::{rules, user};
-use crate::support::{bounded, receive};
+use crate::support::{Direction, Proxy, bounded, receive, until};
 use crate::traffic::calls;
 use crate::{ack_next, counts, group, plain, run, with_queue};
 
@@ -100,4 +101,59 @@ async fn large_entries_do_not_hold_up_the_retries_of_a_group() {
         overtaken += 1;
     }
     assert!(overtaken < 40, "{overtaken}");
+}
+
+#[tokio::test]
+async fn an_owner_that_appears_after_the_check_aborts_the_read() {
+    let (server, broker) = with_queue().await;
+    let redis = plain(&server).await;
+    let proxy = Proxy::start(server.port());
+    let proxied = windlass::open(&format!("redis://127.0.0.1:{}", proxy.port())).await.unwrap();
+    let source = proxied.source("orders").await.unwrap();
+    // The source learns that the server is near.
+    for _ in 0..100 {
+        broker.publish("orders", "small").await.unwrap();
+        ack_next(&source).await;
+    }
+    source.release().await.unwrap();
+    fill(&broker).await;
+
+    proxy.stall(Direction::ToBroker, true);
+    let receiving = tokio::spawn(async move {
+        let mut held = Vec::new();
+        while let Ok(batch) = source.receive_batch(10).await {
+            held.extend(batch);
+        }
+    });
+    // Only one direction is open at a time, so the source cannot send the command after its `WATCH`.
+    until("the source watches", async || {
+        proxy.stall(Direction::ToClient, true);
+        proxy.stall(Direction::ToBroker, false);
+        run::<()>(&redis, "PING").await;
+        proxy.stall(Direction::ToBroker, true);
+        run::<()>(&redis, "PING").await;
+        proxy.stall(Direction::ToClient, false);
+        calls(&redis, "watch").await > 0
+    })
+    .await;
+
+    run::<()>(&redis, "SET {orders}.owner other").await;
+    run::<()>(&redis, "ACL SETUSER default -@scripting").await;
+    let reads = calls(&redis, "xreadgroup").await;
+    proxy.stall(Direction::ToBroker, false);
+    until("the transaction has ended", async || calls(&redis, "exec").await > 1).await;
+    assert_eq!(calls(&redis, "xreadgroup").await, reads);
+    receiving.abort();
+}
+
+#[tokio::test]
+async fn a_reply_that_outlasts_its_timeout_on_a_slow_network_is_not_given_up() {
+    let (server, broker) = with_queue().await;
+    broker.publish("orders", vec![0; 16 * 16_384]).await.unwrap();
+    let proxy = Proxy::start(server.port());
+    let slow = windlass::open(&format!("redis://127.0.0.1:{}", proxy.port())).await.unwrap();
+    let source = slow.source("orders").await.unwrap();
+    // The 17 chunks need 5.4 s.
+    proxy.delay(Direction::ToClient, Duration::from_millis(320));
+    assert_eq!(receive(&source).await.message.unsettled_deliveries(), 0);
 }
