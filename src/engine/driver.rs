@@ -179,6 +179,10 @@ pub trait Driver: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Asks a fetch that waits on the server to return early, because a release or a close is waiting for it.
+    #[doc(hidden)]
+    fn interrupt_fetch(&self) {}
+
     /// Notes that a loop has dropped a delivery. If a requeue follows, a built-in driver stores the mark of this copy.
     #[doc(hidden)]
     fn note_drop(&self, _token: &Self::Token, _marked: &Message) {}

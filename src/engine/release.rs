@@ -39,6 +39,7 @@ impl<D: Driver> Shared<D> {
         }
         self.start_fetching(state); // only stops the deliveries
         self.interrupt.notify_waiters();
+        self.driver.interrupt_fetch();
         let (shared, (replies, released)) = (Arc::clone(self), Reply::for_call(1));
         state.spawn(async move {
             let result = shared.return_messages().await;
@@ -97,6 +98,7 @@ impl<D: Driver> Shared<D> {
             }
         });
         self.closing.cancel();
+        self.driver.interrupt_fetch();
         for waiting in [&self.arrived, &self.interrupt, &self.progressed] {
             waiting.notify_waiters();
         }

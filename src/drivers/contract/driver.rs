@@ -124,6 +124,8 @@ pub(crate) trait BuiltinDriver: Sized + Send + Sync + 'static {
 
     fn note_drop(&self, _: &Self::Token, _marked: &Message) {}
 
+    fn interrupt_fetch(&self) {}
+
     fn watch_crashes(&self) {}
 
     fn has_single_consumer(&self) -> bool {
@@ -280,6 +282,10 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn close(&self) -> impl Future<Output = Result<()>> + Send {
         self.0.close()
+    }
+
+    fn interrupt_fetch(&self) {
+        self.0.interrupt_fetch();
     }
 
     fn watch_crashes(&self) {

@@ -138,6 +138,10 @@ impl<R: Registry, D: BuiltinDriver> BuiltinDriver for ExclusiveDriver<R, D> {
         self.inner.note_settlement(token, attempt, settlement);
     }
 
+    fn interrupt_fetch(&self) {
+        self.inner.interrupt_fetch();
+    }
+
     fn note_drop(&self, (token, _): &Self::Token, marked: &Message) {
         self.inner.note_drop(token, marked);
     }

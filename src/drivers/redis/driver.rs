@@ -280,6 +280,10 @@ impl BuiltinDriver for RedisDriver {
         self.receiver.wait().await;
     }
 
+    fn interrupt_fetch(&self) {
+        self.receiver.interrupt();
+    }
+
     async fn close(&self) -> Result<()> {
         self.trimmer.close().await;
         self.receiver.close();

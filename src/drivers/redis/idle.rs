@@ -29,8 +29,8 @@ use futures::future::{try_join, try_join_all};
 use redis::cmd;
 use redis::streams::StreamInfoGroup;
 
-use super::LOG;
 use super::queue::Queue;
+use super::{LOG, scripts};
 use crate::clock::{Clock, SystemClock, after, earliest};
 use crate::drivers::redis_client::listener::Listener;
 use crate::error::{Chain, Escaped, Result};
@@ -38,7 +38,7 @@ use crate::error::{Chain, Escaped, Result};
 /// The time between two fetches while listening fails.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest time for which a fetch waits on the server. A release has to wait for that fetch.
+/// The longest time for which a fetch waits on the server.
 const LONG_POLL: Duration = Duration::from_secs(1);
 
 /// The time by which the server can exceed the timeout of a blocked command, with its default `hz`.
@@ -150,6 +150,13 @@ impl Outlook {
             state.is_some_and(|state| state.pending == *pending && state.last_delivered_id == *last)
         };
         !self.readers.iter().all(is_unchanged)
+    }
+}
+
+/// Ends the blocked reads of all sources of a queue. `CLIENT UNBLOCK` would end only one, but is an admin command.
+pub(super) async fn wake_sources(queue: &Queue) {
+    if let Err(error) = queue.run::<()>("release", &queue.script(&scripts::WAKE)).await {
+        tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot end a long poll; waiting for its timeout");
     }
 }
 

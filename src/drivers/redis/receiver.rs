@@ -6,15 +6,17 @@
 //! - On a far one, a fetch waits behind a blocked `XREAD` while the queue has traffic. This long poll saves the round trip
 //!   between noticing an entry and taking it. An idle source does without, because it would run a script each second.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::join;
+use futures::future::{Either, join, select};
+use tokio::sync::Notify;
 
 use super::dropped::{self, Dropped};
 use super::group::Group;
-use super::idle::{Outlook, POLL_INTERVAL, Reported};
+use super::idle::{Outlook, POLL_INTERVAL, Reported, wake_sources};
 use super::message::{self, Entry};
 use super::queue::Queue;
 use super::token::Token;
@@ -46,6 +48,8 @@ pub(super) struct Receiver {
     pub(super) group: Group,
     pub(super) keys: LastKeyFacts,
     state: Mutex<State>,
+    /// Ends a long poll.
+    interrupt: Notify,
     missing_body: Once,
 }
 
@@ -78,6 +82,7 @@ impl Receiver {
             group,
             keys: LastKeyFacts::default(),
             state: Mutex::default(),
+            interrupt: Notify::new(),
             missing_body: Once::new(),
         }
     }
@@ -99,9 +104,7 @@ impl Receiver {
         let fetched = if let Some(outlook) = long_poll
             && let Some(time) = outlook.long_poll_time(&self.queue)
         {
-            join(outlook.block(&self.queue, &self.listener, time), self.read(&self.blocking_queue, room))
-                .await
-                .1
+            self.long_poll(&outlook, time, room).await
         } else {
             self.read(&self.queue, room).await
         };
@@ -113,6 +116,21 @@ impl Receiver {
             }
             fetched => fetched,
         }
+    }
+
+    async fn long_poll(&self, outlook: &Outlook, time: Duration, room: Fetch) -> Result<Deliveries> {
+        let interrupted = pin!(self.interrupt.notified());
+        let blocked = outlook.block(&self.queue, &self.listener, time);
+        let polling = pin!(async { join(blocked, self.read(&self.blocking_queue, room)).await.1 });
+        match select(polling, interrupted).await {
+            Either::Left((fetched, _)) => fetched,
+            // The server runs the script in any case, and its messages must be requeued.
+            Either::Right(((), polling)) => join(polling, wake_sources(&self.queue)).await.0,
+        }
+    }
+
+    pub(super) fn interrupt(&self) {
+        self.interrupt.notify_waiters();
     }
 
     /// Waits until the next fetch is due. Cancel safe.
@@ -236,13 +254,15 @@ impl Receiver {
 
     async fn read_directly(&self, room: Fetch, size: usize) -> Vec<Entry> {
         let mut entries = Vec::new();
-        // The permissions for this are optional, and the next script reports any other fault that lasts.
-        if let Err(error) = direct::read(&self.queue, room, size, &mut entries).await {
-            self.state().direct_paused_until = Some(after(SystemClock.now(), DIRECT_PAUSE));
-            tracing::debug!(
+        // The pause begins now, because the fetch after a late one would end its watch.
+        self.state().direct_paused_until = Some(after(SystemClock.now(), DIRECT_PAUSE));
+        match direct::read(&self.queue, room, size, &mut entries).await {
+            Ok(()) => self.state().direct_paused_until = None,
+            // The permissions for this are optional, and the next script reports any other fault that lasts.
+            Err(error) => tracing::debug!(
                 target: LOG, queue = self.queue.name, error = %Escaped(Chain(&error)),
                 "cannot read large entries directly; using scripts instead"
-            );
+            ),
         }
         entries
     }

@@ -46,6 +46,7 @@ scripts! {
     RETENTION = "stream" "now" "ids" "retention";
     SETTLE = "stream" "now" "claimed" "ids" "queue" "signal" "failures" "settle";
     STATS = "stream" "now" "claimed" "ids" "queue" "stats";
+    WAKE = "stream" "now" "claimed" "ids" "queue" "signal" "wake";
 }
 
 /// Returns the long scripts that run for each message or batch.

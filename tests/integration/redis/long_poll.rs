@@ -9,7 +9,7 @@ use windlass::{Broker, MessageSource};
 
 use crate::support::{Direction, Proxy, Server, until};
 use crate::traffic::{assert_cheap, start_waiting};
-use crate::{ack_next, counts, group, with_queue};
+use crate::{ack_next, counts, group, plain, run, with_queue};
 
 struct FarSource {
     server: Server,
@@ -75,4 +75,19 @@ async fn a_far_source_becomes_idle_after_its_traffic() {
     let far = FarSource::open().await;
     far.wait_after_traffic().await.abort();
     assert_cheap("far", &far.server, &far.source).await;
+}
+
+#[tokio::test]
+async fn a_release_ends_the_long_poll() {
+    let far = FarSource::open().await;
+    let redis = plain(&far.server).await;
+    // On a busy machine, the long poll can end before the release.
+    until("the blocked read gets a signal", async || {
+        let receiving = far.wait_after_traffic().await;
+        receiving.abort();
+        assert!(receiving.await.unwrap_err().is_cancelled());
+        far.source.release().await.unwrap();
+        run::<bool>(&redis, "EXISTS {orders}.delayed.signal").await
+    })
+    .await;
 }
