@@ -20,6 +20,9 @@ use crate::source::{DeadLetter, Prefetch};
 /// The longest time between two fetches while [`Driver::wait`] panics. A driver that waits may never ask for a poll.
 const FALLBACK_POLL: Duration = Duration::from_secs(1);
 
+/// The bytes by which concurrent fetches may exceed the prefetch limit without a warning.
+const MAX_OVERSHOOT: usize = 64 << 20;
+
 impl<D: Driver> Shared<D> {
     pub(super) fn fetch_if_needed(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         if !state.is_fetching && state.room() > 0 {
@@ -93,6 +96,7 @@ impl<D: Driver> Shared<D> {
                     state.parallel.end(max, 0);
                 } else {
                     self.accept(state, max, messages, leased_at);
+                    self.warn_of_overshoot(state);
                 }
                 self.fetch_if_needed(state);
                 state.parallel.end_extra();
@@ -103,6 +107,21 @@ impl<D: Driver> Shared<D> {
                 self.requeue_late(fetch, leased_at).await;
             }
         })
+    }
+
+    /// Warns once if fetches that were sized for small messages return large ones. SQS has no limit in bytes.
+    fn warn_of_overshoot(&self, state: &mut Locked<'_, D>) {
+        let bytes = state.buffer.bytes();
+        if bytes > state.budget.limits.bytes.saturating_add(MAX_OVERSHOOT)
+            && state.buffer.ready() > state.receivers.wanted
+            && !replace(&mut state.recovery.has_overshot_prefetch, true)
+        {
+            tracing::warn!(
+                target: LOG, queue = self.driver.queue_name(), bytes,
+                "large messages exceed `max_prefetch_bytes`, because this broker limits only their number; lower \
+                 `max_prefetch` to bound the memory"
+            );
+        }
     }
 
     /// Waits for a fetch that has exceeded its time limit, and requeues its messages.

@@ -13,7 +13,7 @@ use windlass::source::{Health, Prefetch};
 use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
 use crate::hooked::{Hooked, hooked};
-use crate::support::drive;
+use crate::support::{Logs, drive, log_to};
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 
@@ -123,4 +123,29 @@ async fn a_single_worker_has_one_fetch_at_a_time() {
         QueueConsumer::with_codec(far.source(far.driver()), Raw, succeed).max_concurrent(1).start().unwrap();
     far.clock.advance(ROUND_TRIP * 50).await;
     assert!((20..=51).contains(&far.fetches.lock().unwrap().len()));
+}
+
+#[tokio::test]
+async fn large_messages_after_small_ones_get_a_warning_unless_their_number_is_limited() {
+    for (max_prefetch, warnings) in [(2_000, 1), (50, 0)] {
+        let logs = Logs::default();
+        let _logging = log_to(logs.clone());
+        let far = Far::new(10_000);
+        let large = Bytes::from(vec![0; 1 << 20]);
+        (0..500).for_each(|_| far.queue.publish(large.clone()));
+        let handle = |body: Bytes, context: Context| async move {
+            if !body.is_empty() {
+                std::future::pending::<()>().await;
+            }
+            succeed(body, context).await
+        };
+        let _consumer = QueueConsumer::with_codec(far.source(far.driver()), Raw, handle)
+            .max_concurrent(16)
+            .max_prefetch(max_prefetch)
+            .start()
+            .unwrap();
+        far.clock.advance(Duration::from_secs(20)).await;
+        assert_eq!(far.queue.acked(), 10_000);
+        assert_eq!(logs.count("lower `max_prefetch`"), warnings, "{}", logs.text());
+    }
 }
