@@ -254,7 +254,7 @@ impl Receiver {
 
     async fn read_directly(&self, room: Fetch, size: usize) -> Vec<Entry> {
         let mut entries = Vec::new();
-        // The pause begins now, because the fetch after a late one would end its watch.
+        // If this fetch is slow, the engine starts another. That one must use scripts, or it would reset our `WATCH`.
         self.state().direct_paused_until = Some(after(SystemClock.now(), DIRECT_PAUSE));
         match direct::read(&self.queue, room, size, &mut entries).await {
             Ok(()) => self.state().direct_paused_until = None,

@@ -19,7 +19,7 @@ use crate::network::socket::{self, Socket};
 use crate::network::tls::Encryption;
 use crate::network::url::Address;
 
-/// The time limit for connecting, and for each reply.
+/// The time limit for connecting, and for each reply. Arriving data extends the latter.
 pub(crate) const LIMIT: Duration = Duration::from_secs(5);
 
 /// The number of commands that can wait for the socket. It exceeds the window for publishing, because a command that
