@@ -14,57 +14,57 @@
 //! | operation | [`on_call`], [`monitoring`], [`outages`], [`poison_messages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
 //! | windlass itself | [`architecture`], [`writing_a_source`], [`writing_a_driver`] |
 
-#[doc = include_str!("guide/architecture.md")]
+#[doc = include_str!("../docs/architecture.md")]
 pub mod architecture {}
-#[doc = include_str!("guide/batches.md")]
+#[doc = include_str!("../docs/batches.md")]
 pub mod batches {}
-#[doc = include_str!("guide/brokers.md")]
+#[doc = include_str!("../docs/brokers.md")]
 pub mod brokers {}
-#[doc = include_str!("guide/concepts.md")]
+#[doc = include_str!("../docs/concepts.md")]
 pub mod concepts {}
-#[doc = include_str!("guide/connecting.md")]
+#[doc = include_str!("../docs/connecting.md")]
 pub mod connecting {}
-#[doc = include_str!("guide/drills.md")]
+#[doc = include_str!("../docs/drills.md")]
 pub mod drills {}
-#[doc = include_str!("guide/existing_queues.md")]
+#[doc = include_str!("../docs/existing_queues.md")]
 pub mod existing_queues {}
-#[doc = include_str!("guide/failures.md")]
+#[doc = include_str!("../docs/failures.md")]
 pub mod failures {}
-#[doc = include_str!("guide/first_consumer.md")]
+#[doc = include_str!("../docs/first_consumer.md")]
 pub mod first_consumer {}
-#[doc = include_str!("guide/from_a_client_loop.md")]
+#[doc = include_str!("../docs/from_a_client_loop.md")]
 pub mod from_a_client_loop {}
-#[doc = include_str!("guide/http.md")]
+#[doc = include_str!("../docs/http.md")]
 pub mod http {}
-#[doc = include_str!("guide/keyed_queues.md")]
+#[doc = include_str!("../docs/keyed_queues.md")]
 pub mod keyed_queues {}
-#[doc = include_str!("guide/limits.md")]
+#[doc = include_str!("../docs/limits.md")]
 pub mod limits {}
-#[doc = include_str!("guide/monitoring.md")]
+#[doc = include_str!("../docs/monitoring.md")]
 pub mod monitoring {}
-#[doc = include_str!("guide/on_call.md")]
+#[doc = include_str!("../docs/on_call.md")]
 pub mod on_call {}
-#[doc = include_str!("guide/once.md")]
+#[doc = include_str!("../docs/once.md")]
 pub mod once {}
-#[doc = include_str!("guide/outages.md")]
+#[doc = include_str!("../docs/outages.md")]
 pub mod outages {}
-#[doc = include_str!("guide/performance.md")]
+#[doc = include_str!("../docs/performance.md")]
 pub mod performance {}
-#[doc = include_str!("guide/poison_messages.md")]
+#[doc = include_str!("../docs/poison_messages.md")]
 pub mod poison_messages {}
-#[doc = include_str!("guide/prefetch.md")]
+#[doc = include_str!("../docs/prefetch.md")]
 pub mod prefetch {}
-#[doc = include_str!("guide/producers.md")]
+#[doc = include_str!("../docs/producers.md")]
 pub mod producers {}
-#[doc = include_str!("guide/production.md")]
+#[doc = include_str!("../docs/production.md")]
 pub mod production {}
-#[doc = include_str!("guide/shutdown.md")]
+#[doc = include_str!("../docs/shutdown.md")]
 pub mod shutdown {}
-#[doc = include_str!("guide/testing.md")]
+#[doc = include_str!("../docs/testing.md")]
 pub mod testing {}
-#[doc = include_str!("guide/upgrading.md")]
+#[doc = include_str!("../docs/upgrading.md")]
 pub mod upgrading {}
-#[doc = include_str!("guide/writing_a_driver.md")]
+#[doc = include_str!("../docs/writing_a_driver.md")]
 pub mod writing_a_driver {}
-#[doc = include_str!("guide/writing_a_source.md")]
+#[doc = include_str!("../docs/writing_a_source.md")]
 pub mod writing_a_source {}

@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/amqp10.md")]
+#![doc = include_str!("../../docs/brokers/amqp10.md")]
 
 mod backend;
 mod browse;

@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/bullmq.md")]
+#![doc = include_str!("../../docs/brokers/bullmq.md")]
 
 mod activity;
 mod backend;

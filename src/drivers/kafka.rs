@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/kafka.md")]
+#![doc = include_str!("../../docs/brokers/kafka.md")]
 
 mod activity;
 mod admin;

@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/memory.md")]
+#![doc = include_str!("../../docs/brokers/memory.md")]
 
 mod backend;
 mod checks;

@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/nats.md")]
+#![doc = include_str!("../../docs/brokers/nats.md")]
 
 mod activity;
 mod api;

@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/postgres.md")]
+#![doc = include_str!("../../docs/brokers/postgres.md")]
 
 mod announced;
 mod backend;

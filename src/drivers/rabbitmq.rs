@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/rabbitmq.md")]
+#![doc = include_str!("../../docs/brokers/rabbitmq.md")]
 
 mod acks;
 mod backend;

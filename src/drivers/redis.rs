@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/redis.md")]
+#![doc = include_str!("../../docs/brokers/redis.md")]
 
 mod backend;
 mod browse;

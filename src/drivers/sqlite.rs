@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/sqlite.md")]
+#![doc = include_str!("../../docs/brokers/sqlite.md")]
 
 mod backend;
 mod keyed;

@@ -1,4 +1,4 @@
-#![doc = include_str!("../guide/brokers/sqs.md")]
+#![doc = include_str!("../../docs/brokers/sqs.md")]
 
 mod backend;
 mod browse;

@@ -31,7 +31,7 @@ fn each_link_to_a_section_of_a_guide_has_its_target() {
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let (target, anchor) = link.split_once('#').unwrap_or((link, ""));
             let page = match target.split_once("guide::") {
-                Some((_, name)) => read(format!("src/guide/{name}.md")),
+                Some((_, name)) => read(format!("docs/{name}.md")),
                 None if target.starts_with("src/") && target.ends_with(".md") => read(target),
                 None if target.is_empty() && file.extension().is_some_and(|found| found == "md") => {
                     text.clone()

@@ -13,7 +13,7 @@ use windlass::memory::MemoryBroker;
 use windlass::outbox::Outbox;
 use windlass::{Broker, Context, QueueConsumer};
 
-const GUIDE: &str = include_str!("../../src/guide/once.md");
+const GUIDE: &str = include_str!("../../docs/once.md");
 
 #[derive(Clone)]
 struct Database(Arc<Mutex<Connection>>);

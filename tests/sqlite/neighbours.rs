@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use windlass::consumer::RetryPolicy;
 use windlass::{Broker, Context, HandlerError, QueueConsumer};
 
-const GUIDE: &str = include_str!("../../src/guide/brokers/sqlite.md");
+const GUIDE: &str = include_str!("../../docs/brokers/sqlite.md");
 
 /// A statement and its parameters.
 type Statement = (&'static str, Vec<String>);

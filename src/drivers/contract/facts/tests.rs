@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{BrokerFacts, Groups, Routing};
 
-const GUIDE: &str = include_str!("../../../guide/brokers.md");
+const GUIDE: &str = include_str!("../../../../docs/brokers.md");
 const FEATURES: [&str; 9] =
     ["sqlite", "postgres", "rabbitmq", "amqp10", "kafka", "nats", "redis", "bullmq", "sqs"];
 
