@@ -1,7 +1,4 @@
 //! Converts between messages and rows.
-//!
-//! A retry updates the row, a dead letter also changes its `queue`, and an ack deletes the row. A retry has its cause in the
-//! header `windlass-last-error`, which handlers do not see.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,7 +1,6 @@
 //! Publishes a message with its key, in a separate transaction.
 //!
-//! Each key of `publish_once` is a row of `windlass.keys`, with the end of its window. Publishers and sources delete expired
-//! rows in separate transactions.
+//! Publishers and sources delete expired keys in separate transactions, too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

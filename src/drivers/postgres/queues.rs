@@ -1,12 +1,4 @@
 //! Creates, trims and deletes queues.
-//!
-//! Triggers tie each message to its row in `windlass.queues`, much like a foreign key. A message for a missing queue fails
-//! with SQLSTATE 23503. They differ from a foreign key in these points:
-//!
-//! - Deleting a queue waits for its open publishers, and rarely for those of another queue. It deletes the messages and the keys, and needs the
-//!   isolation level `READ COMMITTED`, which `delete_queue` sets. So does renaming an empty queue.
-//! - `TRUNCATE windlass.queues` also removes all messages and keys without `CASCADE`.
-//! - A full dump restores as usual. For `pg_dump --data-only`, add `--disable-triggers`, or restore `windlass.queues` first.
 
 use tokio_postgres::types::Type;
 

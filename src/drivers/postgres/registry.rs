@@ -1,9 +1,6 @@
 //! Stores the owners of exclusive queues in the columns of `windlass.queues`.
 //!
 //! An owner is a part of the row of its queue, so no statement of another program can leave it with a later queue.
-//!
-//! The row of an exclusive queue has an `owner`, and the end of its lease in `expires_at`. After that time, the queue counts
-//! as missing. Owners and publishers delete such queues with `windlass.remove_expired()`, which needs no grant on the tables.
 
 use std::sync::Arc;
 

@@ -1,11 +1,4 @@
 //! Creates the schema, and warns if it is out of date.
-//!
-//! `SELECT windlass.schema_version()` returns the version, which is 4. Version 1 lacks this function and `publish_value`.
-//! There, the order and the delay of `windlass.publish` count from the start of the transaction, and concurrent publishers
-//! use up MultiXact members.
-//!
-//! If the `SCHEMA` of version 1 runs afterwards, it brings back the old `windlass.publish`. Publishers and consumers warn
-//! about that within a minute. Migrate again, which then holds up no statement.
 
 pub(super) mod migration;
 pub(super) mod script;

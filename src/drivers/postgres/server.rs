@@ -1,8 +1,4 @@
 //! Finds a host that works, and logs in.
-//!
-//! Several hosts are tried in random order, or from left to right with `load_balance_hosts=disable`. The first one that
-//! allows writes is used. Each has 2 s (`connect_timeout`) to accept the connection. The whole login may take 8 s, or
-//! `connect_timeout` if that is longer.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -1,8 +1,4 @@
 //! Collects the parameters of libpq from the URL, the service file and the environment, in this order of precedence.
-//!
-//! Variables may be meant for another program. So, unlike in libpq, they cannot redirect a URL that has a host and a user.
-//! Such a URL ignores `PGDATABASE`, `PGHOSTADDR`, `PGOPTIONS`, `PGPORT`, `PGSERVICE`, `PGTARGETSESSIONATTRS` and a
-//! `PGSSLMODE` below `prefer`, with a warning.
 
 use std::collections::HashMap;
 use std::mem::take;

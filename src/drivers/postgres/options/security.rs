@@ -1,13 +1,4 @@
 //! Decides whether a connection is encrypted, and how the certificate of the server is checked.
-//!
-//! If `sslrootcert` has the certificate of the server itself, that certificate is accepted for any host name. `sslmode` has
-//! no effect on a Unix socket.
-//!
-//! `sslcert` and `sslkey` set a client certificate. The default files are in `~/.postgresql`, but `allow` and `prefer` ignore
-//! its `root.crt`. An unusable client certificate from there or from `PGSSLCERT` is skipped with a warning, and so is a
-//! missing file in `PGSSLROOTCERT`.
-//!
-//! `~/.postgresql/root.crt` is not used if a revocation list `root.crl` is beside it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
