@@ -1,11 +1,4 @@
 //! Creates the tables, and checks their version.
-//!
-//! Each message is a row of `windlass_messages`, and has a row in `windlass_leases` while it is in flight. A retry updates
-//! the row, a dead letter also changes its `queue`, and an ack deletes it. A retry has its cause in the header
-//! `windlass-last-error`, which handlers do not see.
-//!
-//! Each key of `publish_once` is a row of `windlass_keys`, with the end of its window. Each new key deletes a few expired
-//! ones, so the table needs no separate cleanup.
 
 use rusqlite::Connection;
 
