@@ -1,11 +1,7 @@
 //! Finds out if a source can work, and if its dead letters would arrive.
 //!
 //! The broker moves dead letters without `native_dead_letters` if the arguments of the queue lead to the same dead-letter
-//! queue. That needs the arguments that `create_queue` sets. While that queue is missing or full, the broker holds them, and
-//! tries again every 3 minutes. No count includes them until then.
-//!
-//! A source that opens during an alarm checks its queue after it. Until then, its retries wait in the process, and its dead
-//! letters stay in the queue.
+//! queue. That needs the arguments that `create_queue` sets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

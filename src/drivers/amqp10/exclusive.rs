@@ -1,10 +1,6 @@
 //! The exclusive queues of `claim` and `subscribe`. RabbitMQ deletes each with the connection that has created it.
 //!
 //! They are classic queues, which cannot delay or change a message. So a retry is a copy, as over `amqp://`.
-//!
-//! An exclusive queue cannot delay a message. So a retry is a copy, which waits in a queue whose name has `.wait.` and the
-//! delay in milliseconds. The wait queues of a subscriber expire a minute after their last message. Those of a claim stay,
-//! and serve its next owner. Dead letters are copied to `<topic>.dlq` or `<queue>.dlq`.
 
 use std::collections::HashMap;
 use std::sync::{self, Arc, PoisonError, Weak};

@@ -1,9 +1,4 @@
 //! Shares the link of a source between its calls and a background task.
-//!
-//! A node that is cut off from its cluster keeps its clients. A source that waits for messages asks its queue for a reply
-//! every 5 s. After 5 s without one, it is `NotReady`, and tries the other hosts. If the queue answers there, the source
-//! moves, and its messages in flight are delivered again. If the queue has lost its majority, the source waits. A publisher
-//! moves to the next host after a publish has timed out on a silent one.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
