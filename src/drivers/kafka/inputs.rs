@@ -1,8 +1,4 @@
 //! The queues of one source. With a pattern, they follow the topics of the cluster.
-//!
-//! A pattern matches no topic for retries or dead letters. It finds a new topic after `topic.metadata.refresh.interval.ms`,
-//! and reads it from its start. If that topic is forbidden, or has no place for dead letters yet, the source warns and reads
-//! the others.
 
 use std::collections::BTreeSet;
 use std::mem::take;

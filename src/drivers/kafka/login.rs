@@ -1,7 +1,4 @@
 //! Gets passwords and tokens for the threads of clients. Each call blocks.
-//!
-//! The function for a token is called again after half of its lifetime, which is taken to be 5 minutes unless the token is a
-//! JWT with an expiry.
 
 use std::ffi::CString;
 use std::sync::{Arc, Mutex, mpsc};

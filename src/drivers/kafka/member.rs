@@ -2,20 +2,6 @@
 //!
 //! One thread polls (`session`, `rebalance`), and another one commits (`committer`), because each can block for a whole
 //! rebalance. A third one watches the session timeout (`lease`).
-//!
-//! Handlers finish in any order. Every 200 ms (`commit_interval_ms`), a source commits the lowest unfinished offset of each
-//! partition, with a list of the finished offsets above it. `ack` returns before that commit. So a crash repeats the records
-//! in flight and those of the last 200 ms, and a shutdown repeats none. If the last commit fails, `close` and the report of
-//! the consumer have that error. Unchanged offsets are committed every 20 s, so that they do not expire on a quiet topic.
-//!
-//! While a group waits for a crashed member, the classic protocol can hold up commits, so a second crash repeats more
-//! records. The source warns if that lasts, and still commits when it closes.
-//!
-//! When a partition moves, no further record of it starts, and the other partitions go on. The source waits for its running
-//! handlers, and commits. After `revoke_timeout_ms`, or if the group has dropped the member, the handlers are cancelled, and
-//! their settlements are `Stale`.
-//!
-//! The commits also count crashes, so a record that kills the process is dead-lettered after about 20 of them.
 
 mod committer;
 mod lease;

@@ -1,20 +1,6 @@
 //! Converts between messages and records. Does no I/O.
 //!
-//! After the id, `windlass-for-topic` names the topic of a published record. If another program copies both headers to
-//! another topic, the id does not count there. Publishing replaces this header.
-//!
-//! A retry or a dead letter has the key `windlass:<UUID>`, and is compressed with zstd unless you set `compression.type`. A
-//! tombstone with that key deletes a dead letter. For a record of another program, the UUID is its offset, and the value is
-//! empty instead of null. A copy has these further headers:
-//!
-//! | header | value |
-//! |---|---|
-//! | `windlass-key`, `windlass-tombstone` | the key of the first record, and `true` if its value was null |
-//! | `windlass-origin` | its `<partition>:<offset>:<timestamp>` |
-//! | `windlass-owner` | `orders@billing` on a retry, `billing` on a dead letter |
-//! | `windlass-attempt`, `windlass-due` | the attempt, and the end of its delay in milliseconds since the Unix epoch |
-//!
-//! A retry has its cause in `windlass-last-error`.
+//! The record that deletes another program's dead letter has its offset as the UUID, and an empty value instead of null.
 
 use std::borrow::Cow;
 use std::cell::Cell;

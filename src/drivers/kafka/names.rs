@@ -1,9 +1,4 @@
 //! Maps the name of a queue to topics and groups. Does no I/O.
-//!
-//! The group `billing.orders.retry` reads the retries. Its name has `_` for each dot in that of the queue. While it has no
-//! members, `billing.orders.retry.offsets` keeps a copy of its commits, because they would expire. The group
-//! `billing.orders.billing.dlq` commits nothing, and only keeps two redrives apart. If a group does not fit into the name of
-//! a topic, the name has `-` for each forbidden character, and a hash.
 
 use std::collections::BTreeSet;
 

@@ -1,11 +1,6 @@
 //! Decides if a moved or imported record can keep its timestamp.
 //!
 //! A topic deletes records by their timestamps. So an old one could delete a copy before any consumer has read it.
-//!
-//! A move, or the publish of an export, keeps the key, the headers and the timestamp of a record. Without a key, it also
-//! keeps the partition. A topic deletes records by their timestamps, so a record that is older than half of `retention.ms`
-//! gets the current time, and has its own in `windlass-timestamp`. So does each record if the topic has `LogAppendTime`, or
-//! if you lack `DescribeConfigs` on it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
