@@ -6,8 +6,6 @@
 //! The sequences of a claimed queue start above 10¹⁵. The metadata of its stream names the owner in `windlass_owner`, and the
 //! first sequence for that owner in `windlass_first_sequence`. The stream gets its subjects for messages only when its
 //! consumers exist. A cleanup removes these subjects 2 s before it deletes the stream.
-//!
-//! For up to a second after a claim has expired, a publish can still be confirmed. Its message ends with that claim.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,19 +1,4 @@
 //! Reads the consumers and the streams of a source again, and reports what would lose or hold up its messages.
-//!
-//! A source reads its consumer every 2 s while it has messages, and otherwise once a minute. None of these changes ends it:
-//!
-//! | change | result |
-//! |---|---|
-//! | `ack_wait` | The lease follows. A handler that has already outlasted a shorter one is cancelled. The server also moves waiting retries by the difference. |
-//! | `max_batch`, `max_bytes`, `max_expires` | The requests follow. |
-//! | `max_deliver`, `headers_only`, an `ack_wait` under 1 s, or the filter of a queue from `create_queue` | The source is `NotReady`, and fetches nothing until you undo the change. |
-//! | the consumer is paused, or its `max_ack_pending` is used up | The `QueueConsumer` reports a stall. |
-//! | the consumer is reset or created again | The source continues at the new position. Settling a delivery that the server has forgotten returns `Stale`. |
-//! | the dead-letter queue gets limits that delete messages | Dead-lettering fails, so the messages stay in their queue. |
-//! | `backoff`, `inactive_threshold`, other filters, a sealed queue, or limits that delete unhandled messages | The source logs a warning. |
-//!
-//! After `max_deliver` was set, a source saves only the messages that it has in flight: it retries them in its own process,
-//! and dead-letters them instead of a requeue.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -1,20 +1,4 @@
 //! Converts messages to the headers of NATS and back.
-//!
-//! | header | holds |
-//! |---|---|
-//! | `windlass-id` | the id, percent-encoded; default: `Nats-Msg-Id`, or the stream and the sequence, as in `orders-7` |
-//! | `windlass-properties` | the properties, and the headers that are not plain text, as `json` |
-//! | `windlass-stream`, `windlass-subject` | the route of a message that has come from another stream, percent-encoded |
-//! | `windlass-group` | the consumer that has dead-lettered the message |
-//! | `windlass-once` | 1 if `Nats-Msg-Id` is the key of `publish_once`, which consumers do not see. A key above 128 bytes, or with other characters than visible ASCII, is hashed |
-//! | `windlass-parts` | the sequences of the parts, in an empty message that takes the place of the copy |
-//!
-//! The headers of other programs are text, or raw text if they are not UTF-8. A repeated name has a list of values. Copies
-//! keep these lines byte for byte.
-//!
-//! Headers that start with `Nats-` are commands to the server, so windlass stores them in `windlass-properties`. The
-//! exception is `Nats-Msg-Id` on a new message: the server then drops duplicates within 2 minutes. So a copy is never dropped
-//! as a duplicate of its original.
 
 use std::borrow::Cow;
 

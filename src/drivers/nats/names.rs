@@ -1,19 +1,4 @@
 //! The streams, consumers and subjects that belong to the name of a queue.
-//!
-//! The queue `orders` is the work-queue stream `orders` with the consumer `windlass`. In the name of a stream, `~` stands for
-//! a dot, as in `orders~dlq`. Spaces, control characters and `*>/\~=%` are written as `=` and two hexadecimal digits.
-//!
-//! A claimed queue has a stream with the same name, and the topic `orders` is the stream `orders=topic`. Both have the
-//! retention `interest`. Each owner has a consumer for its messages: `windlass-claim`, or `windlass-<id>` for a subscriber. A
-//! second consumer ends with `-lease`. These consumers have an `inactive_threshold`, and the metadata `windlass_owner`.
-//!
-//! | subject | holds |
-//! |---|---|
-//! | `windlass.orders` | the messages |
-//! | `windlass.orders.delayed.<id>` | a message from `publish_after`, until its time |
-//! | `windlass.orders.parts` | the headers and the body of a copy that is too large for one message |
-//! | `windlass.orders=topic` | the broadcasts to the topic `orders` |
-//! | `windlass-claim.orders` | nothing; it marks the stream of a claim |
 
 use percent_encoding::percent_decode_str;
 

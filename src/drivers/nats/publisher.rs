@@ -1,10 +1,4 @@
 //! Publishes messages: now, after a delay, with a key, to a subject, or again after they were dead-lettered.
-//!
-//! While a stream has no leader, messages are repeated in their order. If `publish_timeout_ms` ends first, the result is a
-//! transient `Refused`, and nothing was stored. A message that the old leader has not answered is `Unconfirmed`.
-//!
-//! On NATS 2.10, a stream with replicas keeps the key of a message that it has refused, such as when it is full. Until the
-//! window ends, that key fails with a transient error, so the missing message is never reported as a duplicate.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;

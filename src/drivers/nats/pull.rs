@@ -1,17 +1,4 @@
 //! Takes batches of messages from one consumer, and waits for its next message.
-//!
-//! An idle source sends two requests for messages every 30 s, or four on an existing stream. The long one takes no message,
-//! and ends when one is available. So an idle source stops at once, and costs no message an attempt. In return, the first
-//! message after 200 ms of silence needs one more round trip. The server sends a heartbeat every 3 s.
-//!
-//! In these cases, a source sends a request every 200 ms instead:
-//!
-//! - The server is older than 2.10.16. Behind a leaf node, the servers with the stream need that version, too.
-//! - The durable consumer has a `max_waiting` below 100, or the `deliver_policy` `last_per_subject`.
-//! - The `QueueConsumer` keeps an order, and messages are in flight or wait for a retry.
-//!
-//! With `last_per_subject`, the server skips messages that exceed the size of a request. So fetches have no limit in bytes,
-//! and take at most 32 messages with the default `max_payload`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
