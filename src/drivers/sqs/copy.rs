@@ -2,20 +2,6 @@
 //!
 //! SQS allows 10 attributes and 1 MiB, which the producer may have used up. Then a copy gives up the additions of
 //! windlass, and never a part that the producer has set.
-//!
-//! A dead letter, and a redriven, moved or exported message, keep the body, the envelope, the attributes with their data
-//! types, the group and `AWSTraceHeader`. A copy gets a new deduplication id, so that SQS does not drop it.
-//!
-//! If a message has 10 attributes or almost the largest size, there is no room for the id and the record of a dead letter:
-//!
-//! - In `orders.dlq`, it gets a new id and the cause `unknown`. A warning has the real cause. A redrive works as usual.
-//! - In another dead-letter queue, the origin must be stored. So one of 10 attributes moves into `windlass-properties`
-//!   until the redrive. A message that is too large for its origin is redriven only if you select its id, or if only one
-//!   redrive policy has this target.
-//!
-//! The header `windlass-earlier-deliveries` of a copy adds to its attempt, in the queue that `windlass-counted-for` names.
-//! If attributes are scarce, the headers `windlass-id` and `windlass-attribute-types` have the id, and the type of an
-//! attribute that has made room.
 
 use super::message::{self, Attributes, EARLIER_DELIVERIES, GROUP, MAX_ATTRIBUTES, TYPES};
 use super::names::Name;

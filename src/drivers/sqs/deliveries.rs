@@ -1,9 +1,4 @@
 //! Receives and settles the messages of one queue.
-//!
-//! A redrive policy moves a message after `maxReceiveCount` receives, whatever their reason. So if a message is requeued or
-//! postponed at its last receive, a copy replaces it, and SQS counts from the start. The copy is delayed by at most 15
-//! minutes. SQS can still move a healthy message after crashes, in the minute after an edit of the policy, if the copy is
-//! refused, or in a FIFO queue.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,12 +1,4 @@
 //! The options of a connection: from a builder, or from settings and the environment.
-//!
-//! | setting | on SQS |
-//! |---|---|
-//! | `host`, `port` | They replace those of `endpoint`. Without `endpoint`, the scheme is `https`, or `http` for a loopback host without `tls`. |
-//! | `user`, `password`, a credentials function | An access key id and its secret, without a session token. They are read again when SQS refuses them. |
-//! | `tls` | It needs an `https://` endpoint. `server_name` is refused. |
-//! | `startup_timeout_ms` | If it is set, `open` waits for SQS. By default, the first `source` or `create_queue` does, for 30 s. |
-//! | `lease_ms` | The visibility timeout, which replaces that of the queue. Default: 60 s. |
 
 use std::fmt;
 use std::net::IpAddr;

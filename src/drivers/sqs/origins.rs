@@ -1,8 +1,4 @@
 //! Gives the messages of a dead-letter queue a record of their origin.
-//!
-//! A message that SQS has moved has the cause `max_receive_count`, and is redriven to its own queue. Its age counts from its
-//! `SentTimestamp`, and its attempts include each listing. Other messages without a record have the cause `unknown` if only
-//! one queue has this target. Otherwise a redrive keeps them.
 
 use std::time::SystemTime;
 

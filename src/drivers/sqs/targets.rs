@@ -1,7 +1,4 @@
 //! Decides which queue has the dead letters of another one.
-//!
-//! If both `orders-dlq` and the target of a redrive policy exist, the tools read `orders-dlq` while it has messages, and
-//! otherwise the target.
 
 use super::errors::is_denial;
 use super::names::Name;
