@@ -1,9 +1,4 @@
 //! The known facts about a queue, and their consequences for a consumer.
-//!
-//! Before RabbitMQ 4.3, each requeue counts towards the limit, and so does `browse`. There, a copy at the end of the queue
-//! replaces a message after at most 5 requeues. A limit that a source cannot see must be above 5. If the user may not
-//! publish, a source keeps the message instead, and `browse` returns `Refused`. These two restrictions do not apply if the
-//! source can see an `x-delivery-limit` that is negative, or at least 1,000,000.
 
 use super::requeues::Round;
 use crate::drivers::rabbitmq_rules::DELIVERY_LIMIT;

@@ -1,9 +1,4 @@
 //! Replaces a delivery with a copy, and creates the queue for it.
-//!
-//! The broker reports an alarm only after a publish, so the first copy in an alarm can be duplicated when the alarm ends.
-//!
-//! If a queue is full or missing when a retry is due, the broker tries again after
-//! `dead_letter_worker_publisher_confirm_timeout`, a setting of the application `rabbit` in `advanced.config`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,10 +1,4 @@
 //! Moves dead letters: to a queue, or through the dead-letter exchange of their queue.
-//!
-//! A dead letter is a confirmed copy with its cause. It goes to the exchange if the source can see the exchange and write to
-//! it, and otherwise directly to the dead-letter queue.
-//!
-//! A user who may publish neither way rejects the message. The source checks only its first rejection. If that does not
-//! arrive within 3 s, later dead letters wait in the process, unless the dead-letter queue has consumers.
 
 use std::sync::Once;
 use std::time::Duration;

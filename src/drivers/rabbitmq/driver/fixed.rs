@@ -2,15 +2,6 @@
 //!
 //! It cannot requeue a message, and the broker takes back all that wait for longer than `consumer_timeout`.
 //! So it starts with the messages that are needed at once, and passes its place to a successor when more are needed.
-//!
-//! A single active consumer cannot requeue a message without losing the order. So it starts with the messages that its
-//! workers need, and takes more as they prove fast: up to 250 of any size, or `max_prefetch` if that is lower. To do so, it
-//! replaces its consumer with one that has the priority 1, or the highest priority in a classic queue. Handlers that become
-//! slow later can exceed the timeout once. On a quorum queue before RabbitMQ 4.0, and on a classic queue before 3.10.13 and
-//! 3.11.5, the source takes all 250 at once. So does a consumer with keys on any quorum queue.
-//!
-//! Closing a single active consumer of a quorum queue counts towards the limit for its prefetched messages. After at most 5
-//! such stops, they are requeued instead, and the next consumer can receive later messages first.
 
 use std::time::Duration;
 

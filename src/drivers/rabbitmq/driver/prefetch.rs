@@ -1,6 +1,5 @@
 //! Adapts the number of messages that the broker may push, as far as the [`Tenure`] allows.
 //!
-//! Over `amqp://`, a consumer can hold up to twice the sum of `max_prefetch` and `max_concurrent` while the prefetch grows.
 //! Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in memory until its copy is published.
 
 use std::time::Duration;

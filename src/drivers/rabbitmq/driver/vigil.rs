@@ -1,14 +1,6 @@
 //! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
 //!
 //! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
-//!
-//! A node that is cut off from its cluster keeps its clients. A source that waits for messages then probes its quorum queue
-//! every 5 s with `basic.get`, on one more connection. Without an answer, it tries the other nodes. If the queue answers
-//! there, the source moves, and its messages in flight are delivered again. Otherwise, the queue has lost its majority, and
-//! the source is `NotReady`. A single active consumer stays, and the queue activates another one. Publishing moves after it
-//! has timed out on a silent node.
-//!
-//! RabbitMQ 4.3 returns the deliveries of an unreachable node only after `consumer_disconnected_timeout`, by default 60 s.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
