@@ -1,17 +1,4 @@
 //! Reports the entries that an operator has taken from a group. `dropped.lua` finds them.
-//!
-//! `XGROUP DELCONSUMER` drops the pending entries of all sources with the same lease. Running sources still retry and ack the
-//! messages that they hold. For those of a crashed process, the stream decides:
-//!
-//! | stream | dropped entries |
-//! |---|---|
-//! | created by `create_queue`, with one group that only windlass reads | are delivered again after one more lease, with a warning |
-//! | any other | look like acked ones, so they are not delivered again; a source warns if it sees that the name is gone |
-//!
-//! Entries that `XGROUP SETID` has skipped are not delivered. In a queue of the first kind, they stay and cause one warning.
-//! Rarely, windlass takes dropped entries for skipped ones. If the warning surprises you, `XGROUP SETID orders windlass 0`
-//! delivers all remaining entries. To discard messages of such a queue for certain, delete them with `XTRIM` or `XDEL`. An
-//! entry that is only acked by hand can return.
 
 use super::LOG;
 use super::queue::Queue;

@@ -3,13 +3,6 @@
 //! A retry or a dead letter needs the fields of windlass, whose names the producer may have used as well. Scripts also
 //! lose the order and the repetitions of fields. So such a copy lists the names in [`NAMES`], and stores a value that has
 //! lost its place under its index. `id 7 item lamp` becomes `id 1700-0 … item lamp windlass-field-0 7`.
-//!
-//! A retry or a dead letter also has the fields of its producer. A value whose name is taken is in `windlass-field-<index>`,
-//! and `windlass-fields` or `windlass-extra-fields` lists the names. A redrive, a move and the publish of an export restore
-//! an entry of up to 1,000 fields. So an entry of another format keeps that format, and its new queue needs the same `body`
-//! option. It gains `windlass-id`, and `windlass-properties` if the message has gained headers.
-//!
-//! A requeued entry keeps at most 3,500 fields besides those of windlass.
 
 use std::collections::BTreeMap;
 

@@ -1,24 +1,7 @@
 //! Waits after an empty fetch, with few commands, until the next fetch may find something.
 //!
-//! An idle source blocks in `XREAD` on a second connection, and checks its queue every 5 s.
-//!
-//! | event | an idle source reacts |
-//! |---|---|
-//! | a new entry, from any client | at once |
-//! | the end of a delay | at once, even if the process that has set the delay has stopped |
-//! | the end of a lease | within about a second |
-//! | a failover that a Sentinel reports, or the loss of the blocked connection | at once |
-//! | the loss of another connection | within 5 s |
-//! | a deleted queue, group or consumer, or acks that allow trimming | within 5 s |
-//! | a silent server | within 15 s |
-//! | a change of `{orders}.trim` | within 5 minutes |
-//!
-//! Idle sources learn of a new delayed message from a signal, which needs a permission. Without the signal, they find the
-//! message within 5 s, so a shorter delay can end late.
-//!
-//! While its group has messages in flight, a source also fetches when a lease may have ended. With more than 32 of them, it
-//! fetches once a second. Without `+xread`, it fetches every 100 ms. Each connection also asks a Sentinel for the primary
-//! twice a second, if the URL names Sentinels.
+//! While its group has messages in flight, a source also fetches when a lease may have expired, or once a second with
+//! more than 32 of them.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,12 +1,4 @@
 //! Converts between messages and the entries of a stream.
-//!
-//! Without the field `id`, or with its body in other fields, a message gets the id of its stream entry, and keeps it when it
-//! is retried.
-//!
-//! windlass counts the attempts of a message in the field `attempt`, and its expired leases in `unsettled`. When it requeues
-//! an entry of another format, it uses `windlass-id` and `windlass-unsettled`, and for one without an id, `windlass-id`. In a
-//! chosen dead-letter queue, the header `windlass-group` names the group of a message. A retry has its cause in the header
-//! `windlass-last-error`, which handlers do not see.
 
 use std::collections::BTreeMap;
 

@@ -1,27 +1,6 @@
 //! Names the keys of a queue. They have the same hash tag, because a script can use only one slot of a cluster.
 //!
-//! | key | holds |
-//! |---|---|
-//! | `orders` | the stream of the queue `orders` |
-//! | `{orders}.delayed` | a sorted set with its messages that wait for a delay |
-//! | `{orders}.delayed.signal` | a stream with the latest signal for idle sources |
-//! | `{orders}.dlq`, `{orders}.dlq@billing` | the streams of its dead-letter queues |
-//! | `{orders}.retries@billing` | a stream with the ready retries of a group, if `orders` has other groups or keeps acked entries |
-//! | `{orders}.delayed@billing` | a sorted set with the delayed retries of a group; `windlass` as the only group of a queue from `create_queue` uses `{orders}.delayed` |
-//! | `{orders}.expiring`, `{orders}.expiring@billing` | a mark that lasts 1 s after each search of a group for expired leases |
-//! | `{orders}.expired`, `{orders}.expired@billing` | for the time of one lease, the latest entries whose lease has ended, if they stay in the stream |
-//! | `{orders}.failures`, `{orders}.failures@billing` | the numbers of retries and dead letters, for an hour after the last one |
-//! | `{orders}.swept`, `{orders}.swept@billing` | the consumers of a group at its last search, to notice deleted ones; it lasts 30 days, or for ever after skipped entries |
-//! | `{orders}.delayed.<uuid>` | in a cluster, a mark for each concurrent publish, which lasts 10 s, so that a repeated command adds no duplicate |
-//! | `{orders}.keys` | a sorted set with the keys of `publish_once`, and the ends of their windows; new keys remove expired ones, and the set expires with its last key |
-//! | `{orders}.keyed`, `{orders}.keyed.…` | the limit of a keyed queue, and the state of its keys; `scripts/keyed/state.lua` describes it |
-//! | `{orders}.trim` | `yes` if windlass deletes acked entries, or `no` |
-//! | `{orders}.dlq.trim.held.…` | a dead letter that a redrive by id has taken; it lasts at most a minute |
-//! | `{orders}.owner` | a random text that names the owner of a claimed queue, or of the queue of a subscriber |
-//! | `news.<12 digits>`, or `{news}.<12 digits>` in a cluster | the stream of a subscriber of the topic `news` |
-//! | `{news}.subscribers` | a sorted set with these streams, and the ends of their leases |
-//!
-//! If `{orders}.dlq` does not exist, the name `orders.dlq` also finds a stream with exactly that key.
+//! `docs/brokers/redis.md` lists the keys.
 
 use std::collections::BTreeSet;
 

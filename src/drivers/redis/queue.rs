@@ -1,8 +1,5 @@
 //! A queue as one group sees it: runs its scripts, and creates and deletes it.
 //!
-//! A publisher can start first. So `create_queue` takes over an existing stream if it has no group, unless its oldest entry
-//! lacks the field `body`. Opening a source takes over no stream.
-//!
 //! If Redis loses its data, a stream that `XADD` creates counts as another program's, unless `create_queue` runs first, or a
 //! running source had the only group of a queue from `create_queue`.
 

@@ -1,19 +1,4 @@
 //! Reads the URL of Redis, with the parameters of other clients.
-//!
-//! | parameter | meaning |
-//! |---|---|
-//! | `lease_ms` | the duration of a lease, which a consumer renews; default: 30 s; at least 1 s |
-//! | `wait_for_replicas` | the number of replicas that must have a message before its publish is confirmed; default: 0 |
-//! | `db`, `database` | the database behind Sentinels, if the path has none; otherwise ignored with a warning, so use the path |
-//! | `username` or `user`, `password` or `pass` | the login, if there is none before the host |
-//! | `sentinel_username`, `sentinel_password` | the login of the Sentinels; default: that of the servers, if they ask for one |
-//! | `ssl=true`, `ssl_cert_reqs=required` or `optional` | `tls=true` |
-//! | `ssl_ca_certs`, `ssl_certfile`, `ssl_keyfile` | `tls_ca_file`, `tls_certificate_file`, `tls_key_file` |
-//! | `ssl_check_hostname=false` | `tls_verify=ca`, if a CA file is set |
-//! | `ssl_cert_reqs=none`, `skip_verify=true`, `#insecure` | `tls_verify=none`, if the connection is encrypted |
-//!
-//! Parameters that tune other clients are ignored, such as `protocol` and `socket_timeout`. Unknown ones cause a warning, or
-//! an error if they ask for encryption that the URL does not turn on.
 
 use std::mem::take;
 use std::time::Duration;
