@@ -2,9 +2,6 @@
 //!
 //! The set is ordered by the time of the failure, which dashboards and `removeOnFail` rely on. So no job moves within it.
 //! Instead, a source walks through the set, and starts again at its end.
-//!
-//! A redriven parent waits until its failed children have completed, or are purged. If Node has created a queue with the name
-//! `emails.dlq`, that name stands for this queue, except in `DeadLetters` and `windlass dlq`.
 
 use std::collections::VecDeque;
 use std::slice;

@@ -3,17 +3,7 @@
 //! A source listens to the events of its queue. Unlike the marker for workers, reading an event takes it from no other
 //! worker.
 //!
-//! | event | an idle source reacts |
-//! |---|---|
-//! | a new, promoted or retried job, a resumed queue, the end of a delay | at once |
-//! | the end of a lock | within a second; it requeues the job without a worker for Node |
-//! | a lost connection, a deleted queue, a higher global concurrency or rate limit, `removeRateLimitKey` | within 5 s |
-//! | a lock that was deleted by hand | when the lock would have ended |
-//! | a silent server | within 15 s |
-//!
-//! While jobs are active, a source also fetches when a lock may have ended. It fetches twice a second with more than 32 of
-//! them, without `+xread`, or if `streams.events.maxLen` is 0. A source of `emails.dlq` fetches four times a second while
-//! there are failed jobs, or while new events arrive.
+//! While jobs are active, a source also fetches when a lock may have expired, or twice a second with more than 32 of them.
 
 use std::time::Duration;
 

@@ -1,17 +1,4 @@
 //! Turns the fields of a job into a message.
-//!
-//! windlass adds these fields, which Node ignores:
-//!
-//! | field of a job | holds |
-//! |---|---|
-//! | `windlass:id` | the id of a published message; the job itself has the next number of its queue |
-//! | `windlass:properties` | its headers and properties, as `json` describes |
-//! | `windlass:base64` | 1 if `data` wraps a body that is no JSON |
-//! | `windlass:cause`, `windlass:failedOn` | the `code` and the `detail` of a dead letter as JSON, and the `finishedOn` that they belong to |
-//! | `windlass:attempt` | the attempt for a consumer of `emails.dlq` |
-//!
-//! The key `bull:emails:7:windlass` reserves a dead letter, and `bull:emails:windlass:checked` spaces the searches for
-//! stalled jobs. Both expire.
 
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,4 @@
 //! The keys of one queue, and the operations that need no source.
-//!
-//! Version 5 keeps the jobs of a paused queue in another list than version 6. windlass follows the version of the program
-//! that has last opened the queue.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,13 +1,4 @@
 //! Reads the options `attempts` and `backoff` of a job.
-//!
-//! | job | attempts | delays |
-//! |---|---|---|
-//! | with `attempts` | as many | its `backoff`, or none |
-//! | with a custom `backoff` | its `attempts` | those of the retry policy, or 1 s doubling up to 30 s if it has none; a source warns once |
-//! | without `attempts` | those of the retry policy | its `backoff`, or those of the retry policy |
-//!
-//! A parent cannot complete while a child is unfinished, as when its flow is added again during its run. Its ack then counts
-//! as a failed attempt, and only its own `attempts` retry it. If a child has failed the parent, it is not retried.
 
 use std::time::Duration;
 

@@ -1,13 +1,4 @@
 //! Keeps the schedulers of a queue going.
-//!
-//! Opening a source fails with `Unsupported` if windlass cannot continue a scheduler of the queue. If one appears later, the
-//! source warns. Its run stays delayed for a worker for Node, and causes an error in the log every 10 s. This applies to:
-//!
-//! - repeatable jobs of version 5 whose key has the old form `name:id:endDate:tz:pattern`;
-//! - patterns for a custom `repeatStrategy`, with `H`, or with fewer than five fields;
-//! - time zones that are not given by a name, such as `Europe/Berlin` or `UTC`.
-//!
-//! Without `tz`, a pattern uses the time zone of the process, as in Node.
 
 use std::time::SystemTime;
 
