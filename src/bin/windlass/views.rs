@@ -20,6 +20,9 @@ const MAX_GROUPS: usize = 30;
 /// The number of kinds of one group in a table.
 const MAX_KINDS: usize = 5;
 
+/// The size of a decoded record in `--json`. Indenting deeply nested JSON can make it a hundred times larger.
+const MAX_DECODED_MIB: usize = 1;
+
 /// The limits for the shown part of a message: the bytes of its body, its headers, and the characters of each.
 const MAX_BODY: usize = 16 << 10;
 const MAX_HEADERS: usize = 100;
@@ -224,13 +227,20 @@ pub(crate) fn content_to_json(shown: &Shown) -> Value {
 
 fn decoded_to_json(Decoded { id, result }: &Decoded) -> Value {
     let mut json = json!({ "schema_id": id.to_string() });
-    match result.as_ref().map(|result| result.as_deref().map(serde_json::from_str)) {
+    match result.as_ref().map(|result| result.as_deref().map(parse_decoded)) {
         Some(Ok(Ok(value))) => json["value"] = value,
         Some(Ok(Err(error))) => json["error"] = format!("{error}; leave out `--json` to see it").into(),
         Some(Err(error)) => json["error"] = error.as_str().into(),
         None => {}
     }
     json
+}
+
+fn parse_decoded(json: &str) -> Result<Value, String> {
+    if json.len() > MAX_DECODED_MIB << 20 {
+        return Err(format!("the JSON exceeds {MAX_DECODED_MIB} MiB"));
+    }
+    serde_json::from_str(json).map_err(|error| error.to_string())
 }
 
 fn to_json_object(headers: &Headers) -> Value {

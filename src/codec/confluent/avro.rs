@@ -1,8 +1,6 @@
 //! The codec for Avro with a schema in the registry.
 //!
-//! The crate apache-avro 0.23 is no alternative. A length in a body of a few bytes makes it allocate up to 512 MiB, and only
-//! a setting for the whole process lowers that. It cannot read a required field into an `Option`, so a type cannot follow a
-//! schema that makes a field optional. serde_avro_fast can, but has the MPL, which `deny.toml` does not allow.
+//! `docs/architecture.md` says why this is not apache-avro.
 
 mod decimal;
 mod decoder;
@@ -86,7 +84,8 @@ use crate::message::Message;
 /// | `uuid` | `Uuid`, `String` |
 /// | `date`, `time-*`, `timestamp-*`, `local-timestamp-*` | the number, or a type that serde stores as ISO 8601, as in chrono and jiff |
 ///
-/// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep.
+/// A payload of `None` is a Kafka tombstone, in both directions. Values can be nested up to 100 levels deep. Converting
+/// the decimals, dates and times of one record may take 128 MiB, which is enough for about a million of them.
 ///
 /// A float is rounded to the precision of a narrower float or a decimal, a decimal to that of a float, and a time down to its
 /// unit. Any other value that a type cannot hold is an error, except that `serde_json::Value` turns NaN and infinity into null.

@@ -100,6 +100,16 @@ async fn the_cli_shows_bodies_and_keys_as_json() {
 }
 
 #[tokio::test]
+async fn the_cli_does_not_indent_a_huge_record() {
+    let server = Server::start().await;
+    let id = server.state().add("own", json!({ "schema": "{}", "schemaType": "JSON" }));
+    let zeros = json!(vec![0; 600_000]).to_string();
+    let orders = Orders::with(gzipped(framed(id, zeros.as_bytes()))).await;
+    let shown = orders.json(&[("WINDLASS_REGISTRY_URL", &server.url)]).await;
+    assert_eq!(shown["decoded"]["error"], "the JSON exceeds 1 MiB; leave out `--json` to see it");
+}
+
+#[tokio::test]
 async fn the_cli_shows_why_a_record_is_not_decoded_and_no_password() {
     let server = Server::start().await;
     let orders = Orders::with(framed(1, b"\x7e")).await;

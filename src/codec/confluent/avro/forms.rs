@@ -130,6 +130,14 @@ pub(super) struct Offer {
 }
 
 impl Offer {
+    /// Returns its size in memory.
+    pub(super) fn size(&self) -> usize {
+        match &self.value {
+            Some(Scalar::Text(text)) => size_of::<Self>() + text.len(),
+            _ => size_of::<Self>(),
+        }
+    }
+
     /// Returns the form to try for a type that has refused this one. `expected` is the type's description of itself.
     pub(super) fn next_form(&self, expected: &str) -> Option<Form> {
         // A struct also accepts a sequence, and would take each byte for a field.

@@ -81,7 +81,9 @@ impl<'a> Reader<'_, 'a> {
             }
             _ => Decimal::from_big_decimal(self.bytes()?),
         };
-        Ok(decimal?.to_string())
+        let text = decimal?.to_string();
+        self.input.count_converted(text.len())?;
+        Ok(text)
     }
 
     /// Passes a logical value to a type that asks for no form, and records that.
@@ -91,7 +93,9 @@ impl<'a> Reader<'_, 'a> {
         let value = self.take_scalar(family, form)?;
         // serde's buffer is private, so only its name identifies it.
         let is_buffered = type_name::<V::Value>().contains("::Content");
-        self.input.forms.offers.push(Offer { path, family, form, value: value.clone(), is_buffered });
+        let offer = Offer { path, family, form, value: value.clone(), is_buffered };
+        self.input.count_converted(offer.size())?;
+        self.input.forms.offers.push(offer);
         match self.input.forms.markers.get(&path).cloned().or(value) {
             Some(Scalar::Signed(number)) => visitor.visit_i64(number),
             Some(Scalar::Unsigned(number)) => visitor.visit_u64(number),
