@@ -5,7 +5,7 @@ mod builtin;
 mod bulk;
 mod caveats;
 mod compression;
-mod count;
+pub(crate) mod count;
 mod creation;
 mod health;
 mod keyed;
@@ -30,8 +30,7 @@ pub(crate) use backend::{MAX_UNCONFIRMED, cannot_list, unsupported};
 pub(crate) use builtin::{Builtin, PrivateMethods};
 pub use caveats::Copying;
 pub(crate) use caveats::FindCaveats;
-pub(crate) use count::Accuracy;
-pub use count::Count;
+pub(crate) use count::{Accuracy, Count};
 pub(crate) use creation::Deploy;
 pub use creation::QueueNames;
 pub(crate) use keyed::KeyCounts;
@@ -320,7 +319,7 @@ impl Broker {
 
     /// Publishes a message to all current subscribers of a topic. Succeeds if there are none.
     ///
-    /// The [guide](crate::guide::brokers#topics-and-exclusive-queues) says when a subscriber misses messages.
+    /// The [guide](crate::guide::publishing#topics-and-exclusive-queues) says when a subscriber misses messages.
     ///
     /// # Errors
     ///
@@ -361,7 +360,7 @@ impl Broker {
     /// deleted with its messages.
     ///
     /// A lost connection on RabbitMQ deletes the queue, too, and so does an
-    /// [ended lease](crate::guide::brokers#topics-and-exclusive-queues) on other brokers. The source creates the queue again
+    /// [ended lease](crate::guide::publishing#topics-and-exclusive-queues) on other brokers. The source creates the queue again
     /// as soon as the name is free. From RabbitMQ 4.2 on, this may have to wait until all nodes of the cluster are up.
     ///
     /// Each instance of a service can take the first free queue of several:

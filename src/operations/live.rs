@@ -216,12 +216,16 @@ impl WaitingMessages {
         })
     }
 
-    /// Returns a sentence if the broker counts retries that the selection may lack. Show it with a list.
+    /// Returns warnings to show with a list, such as that the broker counts retries which it cannot list.
     ///
     /// # Errors
     ///
     /// `NotFound` if the queue does not exist.
-    pub async fn caveat(&self) -> Result<Option<String>> {
+    pub async fn caveats(&self) -> Result<Vec<String>> {
+        Ok(Vec::from_iter(self.hidden_retries_caveat().await?))
+    }
+
+    async fn hidden_retries_caveat(&self) -> Result<Option<String>> {
         if self.broker.live_facts().retries != RetryPlace::InFlight || !self.parts.contains(&Part::Delayed) {
             return Ok(None);
         }

@@ -37,7 +37,7 @@ pub use self::flow::Flow;
 pub use self::history::Trend;
 pub use self::metrics::QueueMetrics;
 pub use self::verdict::{StuckReason, Verdict};
-pub use crate::broker::Count;
+pub use crate::broker::count::Count;
 
 #[cfg(feature = "dashboard")]
 pub(super) use self::history::{HISTORY, History};

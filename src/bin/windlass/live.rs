@@ -155,7 +155,7 @@ async fn show(
     let viewer = registry.viewer()?;
     let limit = selection.filter.limit.unwrap_or(default_limit);
     let mut all = messages.clone().limit(limit.saturating_add(1)).list().await?;
-    let caveat = messages.caveat().await?;
+    let caveats = messages.caveats().await?;
     let more = all.get(limit).map(|next| {
         let delayed = if next.is_delayed || selection.in_flight {
             ""
@@ -167,14 +167,14 @@ async fn show(
     all.truncate(limit);
     let shown =
         Shown::all(all.iter().map(|waiting| waiting.message.clone()).collect(), viewer.as_ref()).await;
-    let text = match &caveat {
+    let text = match caveats.first() {
         _ if !all.is_empty() || more.is_some() => view(&all, &shown),
         Some(_) => "retries may be waiting; `--in-flight` lists them".into(),
         None if selection.in_flight => "no messages in flight".into(),
         None => "no waiting messages".into(),
     };
     let json = all.iter().zip(&shown).map(|(waiting, shown)| to_json(waiting, shown, selection.in_flight));
-    Ok(Output::new(text, Value::from_iter(json)).with_notes(more).with_notes(caveat))
+    Ok(Output::new(text, Value::from_iter(json)).with_notes(more).with_notes(caveats))
 }
 
 fn list_in_flight(all: &[WaitingMessage], shown: &[Shown]) -> String {

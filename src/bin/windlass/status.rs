@@ -233,7 +233,7 @@ fn to_json(status @ QueueStatus { queue, group, counts, stuck, trend, .. }: &Que
     if let Some(limit) = status.max_per_key {
         value["max_per_key"] = json!(limit);
         value["busiest_keys"] =
-            status.busiest_keys.iter().map(|(key, count)| json!({ "key": key, "messages": count })).collect();
+            status.busiest_keys.iter().map(|(key, count)| json!({ "key": key, "count": count })).collect();
     }
     if let Some(remark) = status.remark() {
         value["remark"] = json!(remark);

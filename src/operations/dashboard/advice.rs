@@ -38,7 +38,7 @@ pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
             format!("A message has waited for its key for {}", age(time)),
             "An earlier one with that key is delayed or in flight. Run or delete a delayed one to free the key.",
         ),
-        Verdict::Unknown | Verdict::Idle | Verdict::Moving | Verdict::Waiting | Verdict::Storage => {
+        Verdict::Unknown | Verdict::Idle | Verdict::Moving | Verdict::Delayed | Verdict::Storage => {
             return None;
         }
     })

@@ -50,7 +50,7 @@ impl WaitingPage {
 struct Found {
     rows: Vec<Row>,
     has_errors: bool,
-    caveat: Option<String>,
+    caveats: Vec<String>,
     range: String,
     previous: Option<String>,
     next: Option<String>,
@@ -100,7 +100,7 @@ async fn find(app: &App, selection: &Selection) -> Result<Found> {
     selection.waiting(&app.overview).limit(limit).scan(note).await?;
     let page = |skip| Selection { skip, ..selection.clone() }.list_url();
     Ok(Found {
-        caveat: selection.waiting(&app.overview).caveat().await?,
+        caveats: selection.waiting(&app.overview).caveats().await?,
         has_errors: rows.iter().any(|row| !row.error.is_empty()),
         range: format!("{} to {}", number(skip.saturating_add(1)), number(position)),
         previous: (skip > 0).then(|| page(skip.min(position).saturating_sub(ROWS))),

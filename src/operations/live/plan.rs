@@ -107,7 +107,7 @@ impl WaitingMessages {
             let unacked = if change == Change::Delete && !self.conditions.ids.is_empty() {
                 None
             } else {
-                self.caveat().await?
+                self.hidden_retries_caveat().await?
             };
             let caveats = caveat.into_iter().chain(unacked).chain(leaves_gap.then(|| GAP.to_owned()));
             Ok(Plan::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveats))
@@ -227,7 +227,7 @@ impl Plan {
             let reason = messages.clone().limit(BATCH).find_some("empty queue").await?.reason;
             let caveats = [
                 reason.map(|reason| format!("some messages stay, because {reason}")),
-                messages.caveat().await?.or(content.in_flight_caveat()),
+                messages.hidden_retries_caveat().await?.or(content.in_flight_caveat()),
                 messages.broker.keeps_order(&messages.queue).await.then(|| GAP.to_owned()),
             ];
             let delayed = stats.delayed.unwrap_or(0);

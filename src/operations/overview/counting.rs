@@ -1,19 +1,6 @@
 //! Collects the facts about one queue of an overview.
 //!
-//! The brokers give these signs:
-//!
-//! | broker | the list has | `oldest` | the sign of a consumer |
-//! |---|---|---|---|
-//! | RabbitMQ | the queues of the virtual host | only in classic queues, if the publisher sets `timestamp` | its subscription |
-//! | PostgreSQL | the table `windlass.queues` | yes | a lease |
-//! | SQLite | the table `windlass_queues` | yes | a lease |
-//! | Redis | each group of each stream | yes | a read or a renewal within the last lease |
-//! | BullMQ | the queues with the prefix | since the job was added | a lock, or the name of its connection |
-//! | NATS | each durable pull consumer | yes, also during the delays of retries | an open pull; none after a lease without a renewal |
-//! | Kafka | each topic, with the lag of your group | by the timestamp of the record | a member, with the classic protocol |
-//! | SQS | the queues of the region | no | none |
-//!
-//! Except on RabbitMQ and Kafka, a missing sign counts only after a message has waited for 3 s.
+//! Except on RabbitMQ and Kafka, a missing sign of a consumer counts only after a message has waited for 3 s.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -204,7 +204,7 @@ impl Tracker {
             _ if traffic.is_mostly_failures() || traffic.acked > 0 && traffic.is_doubtful => Verdict::Unknown,
             (1.., ..) => Verdict::Moving,
             (0, 0, 0) if !self.has_moved && traffic.arrived == 0 => Verdict::Idle,
-            (0, 0, 1..) => Verdict::Waiting,
+            (0, 0, 1..) => Verdict::Delayed,
             _ => Verdict::Unknown,
         }
     }

@@ -14,7 +14,7 @@ pub enum Verdict {
     /// Messages were acked within the last minute.
     Moving,
     /// All messages wait for a retry, or were published with a delay.
-    Waiting,
+    Delayed,
     /// No consumer is expected, as for dead letters, a RabbitMQ stream, or the delay queue of another program.
     Storage,
     /// Nothing was settled for this time, which is at least a minute. The jobs are long, or their handlers hang.
@@ -36,7 +36,7 @@ impl Verdict {
             Self::Unknown => "unknown",
             Self::Idle => "idle",
             Self::Moving => "moving",
-            Self::Waiting => "waiting",
+            Self::Delayed => "delayed",
             Self::Storage => "storage",
             Self::NoAck(_) => "no_ack",
             Self::Growing => "growing",
@@ -58,7 +58,7 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Waiting => f.pad("only delayed messages"),
+            Self::Delayed => f.pad("only delayed messages"),
             Self::Storage => f.pad("no consumer expected"),
             Self::NoAck(time) => f.pad(&format!("no ack for {}", rounded(*time))),
             Self::Growing => f.pad("falling behind"),

@@ -18,7 +18,7 @@ async fn the_tools_create_convert_and_show_a_keyed_queue() {
     assert_eq!([&status["ready"], &status["max_per_key"]], [3, 1]);
     assert_eq!(
         status["busiest_keys"],
-        json!([{ "key": "<acme>", "messages": 2 }, { "key": "small", "messages": 1 }])
+        json!([{ "key": "<acme>", "count": 2 }, { "key": "small", "count": 1 }])
     );
     let page = Web::of_program(&program, "dashboard").await.until("queue?name=orders", "Busiest keys").await;
     assert!(page.contains("acme") && !page.contains("<acme>"), "{page}");

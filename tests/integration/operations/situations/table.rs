@@ -59,7 +59,7 @@ impl Situation {
             (Self::Idle, true) => ("idle", &["moving"], None),
             (Self::Busy, true) => ("moving", &[], None),
             (Self::LongJobs, true) => ("no_ack", &["moving"], None),
-            (Self::WaitingRetries, true) => ("waiting", &[], None),
+            (Self::WaitingRetries, true) => ("delayed", &[], None),
             (Self::LongJobs, false) => ("unknown", &["unchanged"], None),
             (Self::Idle | Self::Busy | Self::WaitingRetries, false) => ("unknown", &[], None),
             (Self::Hung, true) => ("no_progress", &["no_ack"], Some("WindlassQueueStuck")),
@@ -74,7 +74,7 @@ impl Situation {
             }
             (Self::BlockedKey, _) if broker == "sqs" => ("unchanged", &[], None),
             (Self::BlockedKey, _) => ("key_blocked", &[], Some("WindlassMessagesTooOld")),
-            (Self::StuckOutbox, _) => ("unsent", &["waiting", "failing"], Some("WindlassOutboxStuck")),
+            (Self::StuckOutbox, _) => ("unsent", &["delayed", "failing"], Some("WindlassOutboxStuck")),
         };
         Cell { verdict, also, alert }
     }
