@@ -210,9 +210,19 @@ impl SecondQueue {
         assert!(handled.is_some(), "the second queue has stopped: {:?}", self.consumer.health());
     }
 
+    /// Checks that the queue commits again. Its group member recovers separately from that of the drill, and records
+    /// arrive meanwhile. If it asks a frozen broker for its coordinator, it waits for 12 s, which outlasts a shutdown.
+    async fn check_commits(&self) {
+        self.check().await;
+        let is_committed = async || self.broker.stats(&self.name).await.ok().filter(|stats| stats.ready == 0);
+        let committed = until_at_most(Duration::from_secs(60), is_committed).await;
+        assert!(committed.is_some(), "the second queue no longer commits: {:?}", self.consumer.health());
+    }
+
     /// Finishes the drill, and checks that this queue has outlasted both the event and the other consumer.
     pub(super) async fn finish(self, drill: Drill) -> String {
         let seen = drill.finish().await;
+        self.check_commits().await;
         self.check().await;
         let report = self.consumer.stop().await;
         assert!(report.error.is_none(), "{report:?}");
