@@ -94,12 +94,12 @@ use crate::source::{MessageSource, Settlement};
 /// Runs a handler for each message of a source, and settles the message according to the result.
 ///
 /// By default, it handles one message at a time, retries failed messages after 1 s, 2 s and 4 s, and then dead-letters
-/// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::failures#outages), and slows down.
+/// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::outages), and slows down.
 /// By itself, it ends only after a broker error that is not [transient](crate::Error::is_transient), or a panic from
 /// which its source cannot recover.
 ///
 /// A message can arrive more than once, for example after a crash. One that
-/// [keeps killing the process](crate::guide::failures#messages-that-kill-the-process) is dead-lettered.
+/// [keeps killing the process](crate::guide::poison_messages) is dead-lettered.
 ///
 /// ```
 /// # #[cfg(feature = "json")]
@@ -165,7 +165,7 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
     /// retries the message. An ack, a dead letter or a delay that `decide` chooses holds even during an
-    /// [outage](crate::guide::failures#outages).
+    /// [outage](crate::guide::outages).
     ///
     /// ```
     /// # #[cfg(feature = "json")]
@@ -223,7 +223,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// [`header_key`] takes the key from a header.
     ///
     /// A message that waits for its key occupies no worker, and keys take turns. The limit
-    /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#keys) the waiting messages.
+    /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#per-tenant-limits) the waiting messages.
     /// [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
     pub fn max_per_key<K: Into<String>>(
         mut self,
@@ -287,14 +287,14 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// Receives messages only while `ready` is true. Its value can be the result of a health check.
     ///
     /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next
-    /// one), if an [outage](crate::guide::failures#outages) could postpone it. When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
+    /// one), if an [outage](crate::guide::outages) could postpone it. When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
     /// most 30 s, in case a handler hangs. Dropping the sender has the effect of `true`.
     pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
         self.settings.readiness = Some(ready);
         self
     }
 
-    /// Replaces the default rule for [outages](crate::guide::failures#outages) with a circuit breaker, which stops all
+    /// Replaces the default rule for [outages](crate::guide::outages) with a circuit breaker, which stops all
     /// calls while it is open. Bad messages can open it, too, and then hold up the others.
     ///
     /// With `None`, the consumer has neither, and an outage of a database can dead-letter a whole queue.
@@ -318,7 +318,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// ```
     ///
     /// A message that waits for its key occupies no worker. The consumer reads past it, up to
-    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#keys), unless
+    /// [`max_prefetch`](Self::max_prefetch). A failed message loses its [place](crate::guide::prefetch#ordering-within-one-process), unless
     /// you add [`retry_in_place`](Self::retry_in_place). Several consumers of a queue do not wait for each other, and
     /// warn when they notice each other. A [keyed queue](crate::guide::keyed_queues) keeps the order across processes.
     pub fn ordered_by<K: Into<String>>(

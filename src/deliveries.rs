@@ -5,7 +5,7 @@
 //! [`MessageSourceExt`].
 //!
 //! [`StreamDelivery::settle`] acks, retries or dead-letters a message by the result of your work. A message that
-//! [keeps killing the process](crate::guide::failures#messages-that-kill-the-process) is dead-lettered by the stream.
+//! [keeps killing the process](crate::guide::poison_messages) is dead-lettered by the stream.
 //! After the loop, [close](MessageSource::close) the source, as in [this guide](crate::guide::from_a_client_loop).
 
 mod delivery;
@@ -91,7 +91,7 @@ impl dyn MessageSource {
     /// Like [`payloads`](#method.payloads), with another codec or a typed [`Queue`](crate::Queue).
     ///
     /// If the codec [fails for the moment](crate::codec#errors), the message is retried after 1 s, 2 s and 4 s. If all
-    /// messages fail, the stream postpones them, as a consumer does in an [outage](crate::guide::failures#outages).
+    /// messages fail, the stream postpones them, as a consumer does in an [outage](crate::guide::outages).
     pub fn payloads_with_codec<T: Send + 'static>(self: Arc<Self>, codec: impl Codec<T>) -> Payloads<T> {
         decoded(self, Decoder::new(codec))
     }

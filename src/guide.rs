@@ -1,70 +1,107 @@
-//! The manual.
-//!
-//! Read these four pages first, in this order. They are all that a safe service needs.
-//!
-//! 1. [`concepts`]: the life of a message
-//! 2. [`first_consumer`]: a whole service
-//! 3. [`failures`]: retries and dead letters
-//! 4. [`production`]: a checklist
-//!
-//! | then, for | read |
-//! |---|---|
-//! | handlers | [`prefetch`] (concurrency), [`keyed_queues`] (order and fairness), [`limits`], [`batches`], [`once`], [`http`], [`testing`] |
-//! | brokers | [`brokers`], [`connecting`], [`existing_queues`], [`producers`], [`from_a_client_loop`] |
-//! | operation | [`on_call`], [`monitoring`], [`outages`], [`poison_messages`], [`shutdown`], [`drills`], [`performance`], [`upgrading`] |
-//! | windlass itself | [`architecture`], [`writing_a_source`], [`writing_a_driver`] |
+// Shows the manual in rustdoc, and compiles its examples as doctests.
+//
+// Each page defines its links as relative paths, for readers of the repository. The first definition of a label wins, so
+// `guide/links.md` comes before each page, and replaces those paths with intra-doc links.
 
-#[doc = include_str!("../docs/architecture.md")]
-pub mod architecture {}
-#[doc = include_str!("../docs/batches.md")]
-pub mod batches {}
+#![doc = include_str!("guide/links.md")]
+#![doc = include_str!("../docs/README.md")]
+// The manual also links to items of optional features.
+#![cfg_attr(
+    not(all(feature = "cli", feature = "conformance", feature = "kafka", feature = "metrics")),
+    allow(rustdoc::broken_intra_doc_links)
+)]
+
+/// Declares a module for the Markdown file of the same name.
+macro_rules! page {
+    ($($directory:literal,)? $name:ident) => {
+        #[doc = include_str!("guide/links.md")]
+        #[doc = include_str!(concat!("../docs/", $($directory,)? stringify!($name), ".md"))]
+        pub mod $name {}
+    };
+}
+
+page!(architecture);
+page!(batches);
+page!(concepts);
+page!(connecting);
+page!(drills);
+page!(existing_queues);
+page!(failures);
+page!(first_consumer);
+page!(from_a_client_loop);
+page!(http);
+page!(keyed_queues);
+page!(limits);
+page!(monitoring);
+page!(on_call);
+page!(once);
+page!(outages);
+page!(performance);
+page!(poison_messages);
+page!(prefetch);
+page!(producers);
+page!(production);
+page!(publishing);
+page!(replicas);
+page!(shutdown);
+page!(testing);
+page!(upgrading);
+page!(writing_a_driver);
+page!(writing_a_source);
+
+#[doc = include_str!("guide/links.md")]
+#[doc = include_str!("../CHANGELOG.md")]
+pub mod changelog {}
+
+#[doc = include_str!("guide/links.md")]
 #[doc = include_str!("../docs/brokers.md")]
-pub mod brokers {}
-#[doc = include_str!("../docs/concepts.md")]
-pub mod concepts {}
-#[doc = include_str!("../docs/connecting.md")]
-pub mod connecting {}
-#[doc = include_str!("../docs/drills.md")]
-pub mod drills {}
-#[doc = include_str!("../docs/existing_queues.md")]
-pub mod existing_queues {}
-#[doc = include_str!("../docs/failures.md")]
-pub mod failures {}
-#[doc = include_str!("../docs/first_consumer.md")]
-pub mod first_consumer {}
-#[doc = include_str!("../docs/from_a_client_loop.md")]
-pub mod from_a_client_loop {}
-#[doc = include_str!("../docs/http.md")]
-pub mod http {}
-#[doc = include_str!("../docs/keyed_queues.md")]
-pub mod keyed_queues {}
-#[doc = include_str!("../docs/limits.md")]
-pub mod limits {}
-#[doc = include_str!("../docs/monitoring.md")]
-pub mod monitoring {}
-#[doc = include_str!("../docs/on_call.md")]
-pub mod on_call {}
-#[doc = include_str!("../docs/once.md")]
-pub mod once {}
-#[doc = include_str!("../docs/outages.md")]
-pub mod outages {}
-#[doc = include_str!("../docs/performance.md")]
-pub mod performance {}
-#[doc = include_str!("../docs/poison_messages.md")]
-pub mod poison_messages {}
-#[doc = include_str!("../docs/prefetch.md")]
-pub mod prefetch {}
-#[doc = include_str!("../docs/producers.md")]
-pub mod producers {}
-#[doc = include_str!("../docs/production.md")]
-pub mod production {}
-#[doc = include_str!("../docs/shutdown.md")]
-pub mod shutdown {}
-#[doc = include_str!("../docs/testing.md")]
-pub mod testing {}
-#[doc = include_str!("../docs/upgrading.md")]
-pub mod upgrading {}
-#[doc = include_str!("../docs/writing_a_driver.md")]
-pub mod writing_a_driver {}
-#[doc = include_str!("../docs/writing_a_source.md")]
-pub mod writing_a_source {}
+pub mod brokers {
+    // Each page is always shown, but its examples compile only with the broker's feature.
+    #[cfg(any(not(doctest), feature = "amqp10"))]
+    page!("brokers/", amqp10);
+    #[cfg(any(not(doctest), feature = "bullmq"))]
+    page!("brokers/", bullmq);
+    #[cfg(any(not(doctest), feature = "kafka"))]
+    page!("brokers/", kafka);
+    page!("brokers/", memory);
+    #[cfg(any(not(doctest), feature = "nats"))]
+    page!("brokers/", nats);
+    #[cfg(any(not(doctest), feature = "postgres"))]
+    page!("brokers/", postgres);
+    #[cfg(any(not(doctest), feature = "rabbitmq"))]
+    page!("brokers/", rabbitmq);
+    #[cfg(any(not(doctest), feature = "redis"))]
+    page!("brokers/", redis);
+    #[cfg(any(not(doctest), feature = "sqlite"))]
+    page!("brokers/", sqlite);
+    #[cfg(any(not(doctest), feature = "sqs"))]
+    page!("brokers/", sqs);
+}
+
+#[cfg(not(doctest))] // cargo already compiles these files
+#[doc = include_str!("guide/links.md")]
+#[doc = include_str!("../docs/examples.md")]
+pub mod examples {
+    /// Declares a module that shows the source of an example.
+    macro_rules! example {
+        ($name:ident, $file:literal) => {
+            #[doc = concat!("`examples/", $file, "`\n\n````\n", include_str!(concat!("../examples/", $file)), "````")]
+            pub mod $name {}
+        };
+    }
+
+    example!(dashboard, "dashboard.rs");
+    example!(dead_letters, "dead_letters.rs");
+    example!(exactly_once, "exactly_once.rs");
+    example!(inbox, "inbox.rs");
+    example!(monitoring, "monitoring/main.rs");
+    example!(on_result, "on_result.rs");
+    example!(orders, "orders.rs");
+    example!(own_source, "own_source/main.rs");
+    example!(pipeline, "pipeline.rs");
+    example!(plain_loop, "plain_loop.rs");
+    example!(quickstart, "quickstart.rs");
+    example!(service, "service.rs");
+    example!(testing, "testing.rs");
+    example!(webhooks, "webhooks.rs");
+}

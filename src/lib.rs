@@ -3,7 +3,7 @@
 //!
 //! A message is deleted when its handler succeeds, retried when it fails, and dead-lettered when retries do not help.
 //! If your program crashes, stops or loses its connection, no message is lost. A message can arrive twice, so handlers
-//! must [tolerate that](guide::once).
+//! must [be idempotent](guide::once).
 //!
 //! ```no_run
 //! # #[cfg(feature = "json")]
@@ -26,7 +26,8 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> windlass::Result<()> {
-//!     let broker = windlass::open("sqlite://queue.db").await?; // or amqp://, kafka://, nats://, postgres://, redis://, …
+//!     // Or amqp://, kafka://, nats://, postgres://, redis://, bullmq:// or sqs://
+//!     let broker = windlass::open("sqlite://queue.db").await?;
 //!     broker.create_queue("orders").await?;
 //!     broker.publish("orders", r#"{"item": "lamp", "count": 2}"#).await?;
 //!
@@ -39,30 +40,29 @@
 //! # fn main() {}
 //! ```
 //!
-//! Start with the [concepts](guide::concepts). [`guide`] lists all pages of the manual.
+//! # Where to start
 //!
-//! # Modules
+//! The [manual](guide) begins with the [concepts](guide::concepts) and [a first consumer](guide::first_consumer). Most
+//! services need only these types:
 //!
-//! | module | for |
+//! - [`open`] or a [`Connector`] connects to a [`Broker`], which creates queues and publishes each [`Message`].
+//! - A [`QueueConsumer`] runs your handler for the messages of a [`MessageSource`], and a [`ConsumerHandle`] controls it.
+//! - A handler gets its payload and a [`Context`], and fails with a [`HandlerError`].
+//!
+//! # Modules by task
+//!
+//! | to | use |
 //! |---|---|
-//! | [`consumer`] | running handlers: limits, batches, retries, pauses, shutdown, events |
-//! | [`handler`] | writing handlers, and policies around them |
-//! | `router` | several kinds of message in one queue |
-//! | [`deliveries`] | a plain loop instead of a handler |
-//! | [`inbox`], `outbox` | each effect once: recognizing duplicates, and publishing with a transaction |
-//! | [`dead_letters`] | counting, listing, redriving and purging dead letters |
-//! | [`live`] | listing and repairing the messages that wait in a queue |
-//! | [`overview`], [`transfer`], `json_lines`, `dashboard` | counting all queues, their metrics, moving messages, files of messages, and a view in the browser |
-//! | [`broker`] | publishing, creating and binding queues |
-//! | [`connection`] | settings, certificates, credentials and connection events |
-//! | [`message`], [`error`] | messages with their headers, and errors |
-//! | [`queue`], [`codec`] | typed queues and their payloads |
-//! | [`memory`], [`clock`] | tests without a broker and without sleeps |
-//! | [`crash_test`] | finding out if a handler survives duplicates and crashes |
-//! | [`source`] | receiving and settling messages without a consumer, and writing your own source |
-//! | [`engine`] | writing a driver for another broker |
-//! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | the settings and limits of each broker |
-//! | `admin` | creating the queues of a service on RabbitMQ before it connects |
+//! | connect and publish | [`connection`], [`broker`], [`message`], [`error`] |
+//! | encode typed payloads | [`queue`], [`codec`] |
+//! | handle messages | [`consumer`], [`handler`], [`router`], [`backoff`] |
+//! | write your own loop | [`deliveries`], [`source`] |
+//! | make each effect happen once | [`inbox`], [`outbox`] |
+//! | test without a server | [`memory`], [`clock`], [`crash_test`] |
+//! | monitor consumers and queues | [`metrics`], [`overview`], [`dashboard`] |
+//! | repair, move and export messages | [`dead_letters`], [`live`], [`transfer`], [`json_lines`] |
+//! | use what only one broker has | [`rabbitmq`], [`amqp10`], [`admin`], [`kafka`], [`nats`], [`postgres`], [`sqlite`], [`redis`], [`bullmq`], [`sqs`] |
+//! | add a broker | [`source`], [`engine`], [`conformance`] |
 //!
 //! # Features
 //!
@@ -74,15 +74,29 @@
 //! | `confluent-avro`, `confluent-json`, `confluent-protobuf` | no | payloads whose schemas are in Confluent's Schema Registry: `codec::SchemaRegistry` |
 //! | `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq`, `sqs` | no | the broker in the module of the same name |
 //! | `tower` | no | a `tower::Service` as a handler: `handler::service` |
-//! | `metrics` | no | metrics of consumers: `metrics::recorder` |
-//! | `otel` | no | trace contexts of OpenTelemetry in message headers |
+//! | `metrics` | no | consumer metrics: `metrics::recorder` |
+//! | `otel` | no | OpenTelemetry trace contexts in message headers |
 //! | `admin` | no | creating the queues and the user of a service on RabbitMQ: `admin` |
 //! | `serde` | yes | settings and options from a configuration file |
 //! | `schemars` | no | their JSON schemas; `schema` also turns on `rabbitmq` |
-//! | `dashboard` | no | queues and dead letters in a browser, as a router for axum: `dashboard` |
-//! | `cli` | no | the program `windlass`, for queues and dead letters |
+//! | `dashboard` | no | queues and dead letters in a browser, as an axum router: `dashboard` |
+//! | `cli` | no | the [CLI](guide::on_call); add `kafka` to use it with Kafka |
 //! | `conformance` | no | tests for your own source or driver: `conformance` |
-
+//!
+// A module whose feature is disabled has no page, so its link leads to the table of features.
+#![cfg_attr(not(feature = "admin"), doc = " [`admin`]: #features")]
+#![cfg_attr(not(feature = "amqp10"), doc = " [`amqp10`]: #features")]
+#![cfg_attr(not(feature = "bullmq"), doc = " [`bullmq`]: #features")]
+#![cfg_attr(not(feature = "conformance"), doc = " [`conformance`]: #features")]
+#![cfg_attr(not(feature = "dashboard"), doc = " [`dashboard`]: #features")]
+#![cfg_attr(not(feature = "kafka"), doc = " [`kafka`]: #features")]
+#![cfg_attr(not(feature = "metrics"), doc = " [`metrics`]: #features")]
+#![cfg_attr(not(feature = "nats"), doc = " [`nats`]: #features")]
+#![cfg_attr(not(feature = "postgres"), doc = " [`postgres`]: #features")]
+#![cfg_attr(not(feature = "rabbitmq"), doc = " [`rabbitmq`]: #features")]
+#![cfg_attr(not(feature = "redis"), doc = " [`redis`]: #features")]
+#![cfg_attr(not(feature = "sqlite"), doc = " [`sqlite`]: #features")]
+#![cfg_attr(not(feature = "sqs"), doc = " [`sqs`]: #features")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(not(feature = "kafka"), forbid(unsafe_code))]
 
@@ -124,8 +138,11 @@ mod renamed;
 pub mod router;
 pub mod source;
 
+#[doc(inline)]
 pub use broker::Broker;
+#[doc(inline)]
 pub use consumer::{BatchConsumer, ConsumerHandle, Consumers, QueueConsumer, run, shutdown_signal};
+#[doc(inline)]
 pub use deliveries::MessageSourceExt;
 #[cfg(feature = "amqp10")]
 pub use drivers::amqp10;
@@ -146,8 +163,11 @@ pub use drivers::redis;
 pub use drivers::sqlite;
 #[cfg(feature = "sqs")]
 pub use drivers::sqs;
+#[doc(inline)]
 pub use error::{Error, ErrorKind, Result};
+#[doc(inline)]
 pub use handler::{BatchContext, Context, HandlerError};
+#[doc(inline)]
 pub use message::Message;
 pub use open::{ConnectRequest, Connector, open, register_scheme};
 #[cfg(feature = "dashboard")]
@@ -155,12 +175,15 @@ pub use operations::dashboard;
 #[cfg(feature = "json")]
 pub use operations::json_lines;
 pub use operations::{dead_letters, live, overview, transfer};
+#[doc(inline)]
 pub use queue::{Queue, Topic};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use renamed::{NackReason, QueueFamily};
 #[cfg(feature = "json")]
+#[doc(inline)]
 pub use router::Router;
+#[doc(inline)]
 pub use source::MessageSource;
 
 /// Runs the code of the README as a test.

@@ -30,7 +30,7 @@
 //! | `settlement` | `ack`, `retry`, `dead_letter`, `requeue`, `failed` |
 //! | `cause` | the [cause](crate::guide::failures#dead-letters) without the part after `:`, such as `retry_exhausted`, or `other` |
 //! | `kind` | [`ErrorKind::name`](crate::ErrorKind::name) |
-//! | `reason` | the [reason for a stall](crate::guide::failures#stalls), such as `workers_busy` |
+//! | `reason` | the [reason for a stall](crate::guide::outages#stalls), such as `workers_busy` |
 //!
 //! With a router, the deliveries, the dead letters and the duration of the handler also have the label `kind`. It is the kind
 //! of the message, or `other` if that has no route.

@@ -49,7 +49,7 @@
 //! - Later messages of the same key overtake a postponed one, unless you set [`retry_in_place`](crate::QueueConsumer::retry_in_place).
 //! - SQS and NATS count each delivery as an attempt, so a postponed message can lose up to three retries.
 //!
-//! **An [outage](crate::guide::failures#outages)** of one route holds back only that route. Events, metrics and dead
+//! **An [outage](crate::guide::outages)** of one route holds back only that route. Events, metrics and dead
 //! letters show the kind.
 
 mod cloud_events;

@@ -175,7 +175,7 @@ pub trait MessageSource: Send + Sync + 'static {
     /// Retries, dead-letters or requeues the message. Starts at once, like [`ack`](Self::ack).
     ///
     /// No retry policy applies here: see [`Nack::Retry`]. If a missing permission forbids a retry, this call succeeds,
-    /// and the message [waits in the process](crate::guide::existing_queues#few-permissions).
+    /// and the message [waits in the process](crate::guide::existing_queues#restricted-permissions).
     ///
     /// # Errors
     ///

@@ -226,6 +226,6 @@ pub(crate) fn cannot_list() -> Error {
 
 pub(crate) fn unsupported<T: Send + 'static>(operation: &'static str) -> BoxFuture<'static, Result<T>> {
     let error = Error::new(ErrorKind::Unsupported, operation)
-        .with_message("see the guide `brokers` for those that support it");
+        .with_message("see `docs/brokers.md` for those that support it");
     Box::pin(ready(Err(error)))
 }

@@ -1,11 +1,4 @@
 //! Compresses the bodies of new messages, if the settings of the broker ask for it.
-//!
-//! The setting applies to each method of `Broker` that publishes, and to `Forward`. These messages keep their bytes:
-//!
-//! - bodies of up to 1 KiB, and bodies that would not become smaller;
-//! - bodies above 64 MiB, because consumers would refuse to expand them;
-//! - messages that have a content encoding, so `identity` exempts a single message;
-//! - copies: retries, dead letters, and messages that are redriven, moved, or imported from an export.
 
 use std::io;
 

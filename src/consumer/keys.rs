@@ -139,7 +139,7 @@ pub(super) fn warn_about_rivals(source: &dyn MessageSource) {
         tracing::warn!(
             queue = source.queue_name(),
             "another process holds or has held messages of this queue, so later messages of their keys can overtake them; \
-             for an order across processes, use a keyed queue with a limit of 1 (see the guide `keyed_queues`)"
+             for an order across processes, use a keyed queue with a limit of 1 (see `docs/keyed_queues.md`)"
         );
     }
 }

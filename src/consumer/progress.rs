@@ -41,7 +41,7 @@ pub enum StallReason {
     NotReady,
     /// A circuit breaker is open, or its trial has not ended.
     CircuitOpen,
-    /// All calls fail, which may be an [outage](crate::guide::failures#outages).
+    /// All calls fail, which may be an [outage](crate::guide::outages).
     SuspectedOutage,
     /// A message may be killing the process, and is handled alone.
     SuspectMessage,

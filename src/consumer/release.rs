@@ -1,13 +1,5 @@
 //! Returns waiting and prefetched messages to the queue when the scheduler asks for it.
 //!
-//! Messages that wait for their key return to the queue, oldest first:
-//!
-//! - at a pause or a shutdown, and around a message that may be killing the process;
-//! - when one of them has lost its lease, as in an outage of the broker. The consumer then warns that their order may change;
-//! - after 10 to 20 s without readiness or with an open circuit, unless retries stay in place;
-//! - after 15 minutes on brokers without leases: RabbitMQ, Kafka, and by default the memory broker. This stays within the
-//!   `consumer_timeout` of RabbitMQ. A message that waits for its own retry in place stays.
-//!
 //! A returned message keeps its place on PostgreSQL and SQLite, on Kafka and in FIFO queues of SQS. NATS and BullMQ put it
 //! before unread messages. So does a quorum queue of RabbitMQ, but behind those that returned earlier. Redis puts it at the
 //! end, and so does RabbitMQ before 4.3 after 5 returns.

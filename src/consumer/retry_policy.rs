@@ -30,7 +30,7 @@ enum Delays {
 
 impl RetryPolicy {
     /// Retries once after each of these delays. An empty list means no retries, also during an
-    /// [outage](crate::guide::failures#outages).
+    /// [outage](crate::guide::outages).
     pub fn delays(delays: impl IntoIterator<Item = Duration>) -> Self {
         Self(Delays::List(delays.into_iter().collect()))
     }

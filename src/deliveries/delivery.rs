@@ -55,7 +55,7 @@ impl StreamDelivery {
     ///
     /// `Ok` acks the message, and [`HandlerError::terminal`] dead-letters it. After most other errors, it is retried
     /// with the delays of `policy`, and then dead-lettered. Retries, dead letters and failed settlements are logged.
-    /// Unlike a consumer, a stream has no rule for [outages](crate::guide::failures#outages).
+    /// Unlike a consumer, a stream has no rule for [outages](crate::guide::outages).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

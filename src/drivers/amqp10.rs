@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/amqp10.md")]
+//! RabbitMQ 4.3 or later, over AMQP 1.0.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `amqp10://`. The
+//! [manual](crate::guide::brokers::amqp10) has an example, the URL parameters and the limits.
 
 mod backend;
 mod browse;

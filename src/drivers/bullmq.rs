@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/bullmq.md")]
+//! BullMQ queues, shared with Node.js producers and workers.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `bullmq://`. The
+//! [manual](crate::guide::brokers::bullmq) has an example, the URL parameters and the limits.
 
 mod activity;
 mod backend;

@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/kafka.md")]
+//! Apache Kafka.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `kafka://`. The
+//! [manual](crate::guide::brokers::kafka) has an example, the URL parameters and the limits.
 
 mod activity;
 mod admin;

@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/memory.md")]
+//! An in-process broker for tests.
+//!
+//! Start with [`MemoryBroker`]. The manual shows how to [test a service](crate::guide::testing), and how to
+//! [imitate your production broker](crate::guide::brokers::memory#imitate-a-broker).
 
 mod backend;
 mod checks;
@@ -105,7 +108,7 @@ impl MemoryBroker {
         Self(Arc::new(Shared { clock, facts, store, changed, is_watched, interceptor }))
     }
 
-    /// Makes a new broker [imitate another one](self#imitate-a-broker): it refuses the same requests, and counts attempts
+    /// Makes a new broker [imitate another one](crate::guide::brokers::memory#imitate-a-broker): it refuses the same requests, and counts attempts
     /// in the same way.
     ///
     /// `broker` is `rabbitmq`, `amqp10`, `kafka`, `nats`, `postgres`, `sqlite`, `redis`, `bullmq` or `sqs`. A scheme or a whole

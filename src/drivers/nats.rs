@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/nats.md")]
+//! NATS JetStream.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `nats://`. The
+//! [manual](crate::guide::brokers::nats) has an example, the URL parameters and the limits.
 
 mod activity;
 mod api;

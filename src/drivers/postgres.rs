@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/postgres.md")]
+//! Queues in PostgreSQL tables.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `postgres://`. The
+//! [manual](crate::guide::brokers::postgres) has an example, the URL parameters and the limits.
 
 mod announced;
 mod backend;
@@ -51,7 +54,7 @@ use crate::handler::Context;
 use crate::network::url::{Clarity, Dialect, invalid, split_scheme};
 use crate::precompiled::Precompiled;
 
-/// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](self#migrate) an older
+/// The SQL script that creates the schema `windlass` with its tables and functions, or [migrates](crate::guide::brokers::postgres#migrate) an older
 /// one. It can run again.
 pub const SCHEMA: &str = schema::script::WHOLE;
 
@@ -61,7 +64,7 @@ pub(crate) const DIALECT: Dialect =
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `SELECT windlass.ack($1)`.
 ///
-/// From then on, only that statement deletes the message. See the [module](self#exactly-once) for an example.
+/// From then on, only that statement deletes the message. See the [manual](crate::guide::brokers::postgres#exactly-once) for an example.
 ///
 /// # Errors
 ///
@@ -78,6 +81,9 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
 }
 
 /// The options of a connection to PostgreSQL.
+///
+/// Prefer [`Connector`](crate::Connector), which works for every broker. Use this builder if you already have a
+/// tokio-postgres [`Config`].
 ///
 /// The broker opens up to [4 connections](Self::source_connections) for its sources on each tokio runtime, one for counting
 /// messages, one for [`publish_once`](Broker::publish_once), one for shared limits, and one for everything else.
@@ -102,7 +108,7 @@ impl Postgres {
 
     /// Reads a URL such as `postgres://user:password@host-1,host-2:5433/database?sslmode=require`.
     ///
-    /// Special characters are percent-encoded. The [module](self#connect) describes the parameters. A text such as
+    /// Special characters are percent-encoded. The [manual](crate::guide::brokers::postgres#connect) describes the parameters. A text such as
     /// `host=localhost user=me` is read as a [`Config`].
     ///
     /// # Errors

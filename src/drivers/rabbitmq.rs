@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/rabbitmq.md")]
+//! RabbitMQ, over AMQP 0-9-1.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `amqp://`. The
+//! [manual](crate::guide::brokers::rabbitmq) has an example, the URL parameters and the limits.
 
 mod acks;
 mod backend;

@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/redis.md")]
+//! Redis Streams, on Redis or Valkey.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `redis://`. The
+//! [manual](crate::guide::brokers::redis) has an example, the URL parameters and the limits.
 
 mod backend;
 mod browse;
@@ -45,14 +48,16 @@ const FORMS: Forms = Forms {
     plain: "write `redis://[user:password@]host[:port][/database]`",
     sentinel: "write `redis+sentinel://[user:password@]host[:port],…/service[/database]`",
     encrypted: "rediss",
-    page: "windlass::redis",
+    page: "docs/brokers/redis.md",
 };
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Broker> {
     backend::connect(Options::new(endpoint, Trust::FileAndSystem, FORMS)?).await
 }
 
-/// The options of a connection to Redis. [`Connector`](crate::Connector) has those that all brokers share.
+/// The options of a connection to Redis.
+///
+/// Prefer [`Connector`](crate::Connector), which works for every broker, and has all of these options.
 #[must_use]
 pub struct Redis {
     url: String,
@@ -63,7 +68,7 @@ pub struct Redis {
 impl Redis {
     /// Uses the server at `redis://[user:password@]host[:port][/database]`. `rediss://` encrypts the connection.
     ///
-    /// In a cluster, one of its servers is enough. Takes all URLs of the [module](self), and
+    /// In a cluster, one of its servers is enough. Takes all URLs of the [manual](crate::guide::brokers::redis#connect), and
     /// `unix:///run/redis.sock?db=0&user=name&pass=password`.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), lease: None, ca_file: None }

@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/sqlite.md")]
+//! Durable queues in a SQLite file, without a server.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `sqlite://`. The
+//! [manual](crate::guide::brokers::sqlite) has an example, the URL parameters and the limits.
 
 mod backend;
 mod keyed;
@@ -51,7 +54,7 @@ pub const SCHEMA: &str = include_str!("sqlite/schema.sql");
 
 /// Lets a handler ack its message in its own transaction. Returns the argument for `INSERT INTO windlass_ack VALUES (?)`.
 ///
-/// From then on, only that statement deletes the message. See the [module](self#exactly-once) for an example.
+/// From then on, only that statement deletes the message. See the [manual](crate::guide::brokers::sqlite#exactly-once) for an example.
 ///
 /// # Errors
 ///

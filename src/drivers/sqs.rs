@@ -1,4 +1,7 @@
-#![doc = include_str!("../../docs/brokers/sqs.md")]
+//! Amazon SQS.
+//!
+//! Connect with [`open`](crate::open) or a [`Connector`](crate::Connector), and a URL that starts with `sqs://`. The
+//! [manual](crate::guide::brokers::sqs) has an example, the URL parameters and the limits.
 
 mod backend;
 mod browse;

@@ -1,4 +1,4 @@
-//! Tests of the CLI in memory, the README, the examples, the manual's links and the layers of the modules.
+//! Tests of the CLI in memory, the examples, the manual and the layers of the modules.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -7,6 +7,7 @@ mod cli;
 mod layers;
 mod logs;
 mod manual;
+mod markdown;
 #[path = "../../examples/on_result.rs"]
 #[allow(dead_code)]
 mod on_result;
@@ -14,8 +15,6 @@ mod orders;
 #[cfg(feature = "cli")]
 mod passwords;
 mod precompiled;
-#[rustfmt::skip] // as in the README
-mod readme;
 mod renamed;
 mod service;
 #[path = "../support/mod.rs"]

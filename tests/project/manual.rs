@@ -1,63 +1,151 @@
-//! Checks the links of the manual, and the test in the README. Rustdoc checks the page of a link, but not its section.
+//! Checks that the manual works both as plain Markdown and in rustdoc. `CONTRIBUTING.md` has the rules.
+//!
+//! rustdoc itself checks the path of an intra-doc link, but not its anchor.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use crate::markdown::{Link, Page, anchor, exists, files, read, split_anchor};
 
-fn read(path: impl AsRef<Path>) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+const INDEX: &str = "docs/README.md";
+const RUSTDOC_LINKS: &str = "src/guide/links.md";
+
+fn manual() -> Vec<Page> {
+    let pages = Vec::from_iter(files("docs", ".md").iter().map(|path| Page::read(path)));
+    assert!(pages.len() > 30);
+    pages
 }
 
-fn files(folder: impl AsRef<Path>, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap();
-    let paths = entries.map(|entry| entry.unwrap().path());
-    let all = paths.flat_map(|path| if path.is_dir() { files(path, extension) } else { vec![path] });
-    all.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+fn pages_in_rustdoc() -> impl Iterator<Item = Page> {
+    manual().into_iter().chain([Page::read("CHANGELOG.md")])
 }
 
-fn has_section(page: &str, anchor: &str) -> bool {
-    let titles =
-        page.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches(['#', ' ']));
-    let slug = |title: &str| title.to_lowercase().replace(' ', "-").replace(['`', ',', '.'], "");
-    titles.map(slug).any(|slug| slug == anchor)
+fn all_pages() -> impl Iterator<Item = Page> {
+    pages_in_rustdoc().chain(["README.md", "CONTRIBUTING.md", "SECURITY.md"].map(Page::read))
+}
+
+#[track_caller]
+fn assert_exists(origin: &str, file: &str, anchor: Option<&str>) {
+    assert!(exists(file), "{origin} links to the missing file {file}");
+    if let Some(anchor) = anchor {
+        let anchors = Page::read(file).anchors;
+        assert!(
+            anchors.iter().any(|found| found == anchor),
+            "{origin} links to the missing section {file}#{anchor}"
+        );
+    }
+}
+
+/// Returns the file that a module shows. `module` is the rest of its path after `guide`.
+fn file_of(module: &str) -> String {
+    let path = module.replace("::", "/");
+    match path.strip_prefix("/examples/") {
+        Some(name) if exists(&format!("examples/{name}")) => format!("examples/{name}/main.rs"),
+        Some(name) => format!("examples/{name}.rs"),
+        None if path.is_empty() => INDEX.into(),
+        None if path == "/changelog" => "CHANGELOG.md".into(),
+        None => format!("docs{path}.md"),
+    }
+}
+
+/// Returns true if the file is the module `name`, or declares an item, a field or a variant of that name.
+fn declares(file: &str, name: &str) -> bool {
+    const KEYWORDS: [&str; 8] = ["pub", "async", "const", "fn", "struct", "enum", "trait", "type"];
+    file.ends_with(&format!("/{name}.rs"))
+        || read(file).lines().any(|line| {
+            let mut words = line.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_');
+            words.find(|word| !KEYWORDS.contains(word)) == Some(name)
+        })
+}
+
+fn has_doc_heading(file: &str, wanted: &str) -> bool {
+    read(file).lines().filter_map(|line| line.split_once(" # ")).any(|(_, heading)| anchor(heading) == wanted)
+}
+
+fn is_same_target(link: &Link, rustdoc_target: &str) -> bool {
+    let (path, anchor) = split_anchor(rustdoc_target);
+    if let Some(module) = path.strip_prefix("crate::guide") {
+        return link.file == file_of(module) && link.anchor.as_deref() == anchor;
+    }
+    let name = path.rsplit("::").next().unwrap();
+    declares(&link.file, name) && anchor.is_none_or(|anchor| has_doc_heading(&link.file, anchor))
 }
 
 #[test]
-fn each_link_to_a_section_of_a_guide_has_its_target() {
-    let top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(PathBuf::from);
-    let (mut links, mut broken) = (0, Vec::new());
-    for file in [files("src", "md"), files("src", "rs"), top.into()].concat() {
-        let text = read(&file);
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let (target, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let page = match target.split_once("guide::") {
-                Some((_, name)) => read(format!("docs/{name}.md")),
-                None if target.starts_with("src/") && target.ends_with(".md") => read(target),
-                None if target.is_empty() && file.extension().is_some_and(|found| found == "md") => {
-                    text.clone()
-                }
-                None => continue,
-            };
-            links += 1;
-            if !anchor.is_empty() && !has_section(&page, anchor) {
-                broken.push(format!("{}: {link}", file.display()));
-            }
+fn each_link_leads_to_a_file_and_a_section() {
+    for page in all_pages() {
+        assert!(
+            page.undefined_labels.is_empty(),
+            "{} does not define {:?}",
+            page.path,
+            page.undefined_labels
+        );
+        for link in &page.links {
+            assert_exists(&page.path, &link.file, link.anchor.as_deref());
         }
     }
-    assert!(links > 100 && broken.is_empty(), "{links} links, and these are broken: {broken:#?}");
 }
 
 #[test]
-fn the_test_in_the_readme_is_one_of_these_tests() {
-    assert!(
-        include_str!("../../README.md").contains(include_str!("readme.rs")),
-        "update tests/project/readme.rs"
-    );
+fn each_link_has_the_same_target_in_rustdoc() {
+    let targets = Page::read(RUSTDOC_LINKS).definitions;
+    for Page { path, links, .. } in pages_in_rustdoc() {
+        for link in links.iter().filter(|link| link.file != path) {
+            let target = targets.get(&link.label);
+            let target = target
+                .unwrap_or_else(|| panic!("{path}: {link:?} needs a label that {RUSTDOC_LINKS} defines"));
+            assert!(is_same_target(link, target), "{path}: {link:?} leads to {target} in rustdoc");
+        }
+    }
 }
 
 #[test]
-fn the_source_in_the_readme_is_that_of_the_example() {
-    let readme = read("README.md");
-    let source = readme.split_once("```rust,ignore").unwrap().1.split_once("```").unwrap().0;
-    assert!(source.contains("impl MessageSource") && read("examples/own_source/main.rs").contains(source));
+fn each_label_is_used() {
+    let mut unused_in_rustdoc = Page::read(RUSTDOC_LINKS).definitions;
+    for Page { path, links, definitions: mut unused, .. } in pages_in_rustdoc() {
+        for link in links {
+            unused.remove(&link.label);
+            unused_in_rustdoc.remove(&link.label);
+        }
+        assert!(unused.is_empty(), "remove {unused:?} from {path}");
+    }
+    assert!(unused_in_rustdoc.is_empty(), "remove {unused_in_rustdoc:?} from {RUSTDOC_LINKS}");
+}
+
+#[test]
+fn doc_comments_and_errors_name_pages_and_sections_that_exist() {
+    for file in files("src", ".rs") {
+        let source = read(&file).replace("](crate::guide", "](guide");
+        for rest in source.split("](guide").skip(1) {
+            let (module, anchor) = split_anchor(rest.split(')').next().unwrap());
+            assert_exists(&file, &file_of(module), anchor);
+        }
+        for page in source.split(['`', '"']).filter(|quoted| quoted.starts_with("docs/")) {
+            assert_exists(&file, page, None);
+        }
+    }
+}
+
+/// rustdoc refuses a link in the index unless `src/guide.rs` has its page.
+#[test]
+fn each_page_has_a_title_and_is_in_the_index() {
+    let index = Page::read(INDEX);
+    for Page { path, .. } in manual() {
+        assert!(read(&path).starts_with("# "), "{path} has no title");
+        assert!(path == INDEX || index.links.iter().any(|link| link.file == path), "add {path} to {INDEX}");
+    }
+}
+
+#[test]
+fn each_example_is_compiled_as_the_reader_sees_it() {
+    for Page { path, examples, .. } in all_pages() {
+        for example in examples {
+            let hidden = example.code.lines().find(|line| line.split_whitespace().next() == Some("#"));
+            assert_eq!(hidden, None, "{path} has a line that only rustdoc hides");
+            assert!(!example.attributes.contains("ignore"), "{path} has an example that is not compiled");
+            // An ordinary doctest drops test functions without compiling them.
+            let is_test = example.code.contains("#[tokio::test");
+            assert!(
+                !is_test || example.attributes.contains("test_harness"),
+                "{path} has a test without `test_harness`"
+            );
+        }
+    }
 }

@@ -1,8 +1,6 @@
 //! The client of the registry's API. Every call is bounded in time and size, and no error contains a secret.
 //!
-//! The crate schema_registry_converter 6.0 is no alternative. Its caches have no limit, and keep a 401, 404, 429 or 500 until
-//! the program clears them. Its errors have the status only as text, so they cannot be mapped to kinds. It reads replies of
-//! any size, and cannot ask for a reference that was deleted softly.
+//! `docs/architecture.md` says why this is not schema_registry_converter.
 
 use std::collections::HashSet;
 use std::sync::Arc;

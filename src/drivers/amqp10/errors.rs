@@ -48,7 +48,7 @@ pub(super) fn ended(reason: Option<&definitions::Error>) -> Error {
 
 /// Returns the error for a missing permission.
 pub(super) fn forbidden(text: &str) -> Error {
-    let text = format!("{text}; see the permissions in `windlass::amqp10`");
+    let text = format!("{text}; see the permissions in `docs/brokers/amqp10.md`");
     Error::new(ErrorKind::Refused, "access").with_message(text).with_transient(false).for_missing_permission()
 }
 

@@ -10,7 +10,7 @@ const FORMS: Forms = Forms {
     plain: "write `bullmq://[user:password@]host[:port][/database]`",
     sentinel: "write `bullmq+sentinel://[user:password@]host[:port],…/service[/database]`",
     encrypted: "bullmqs",
-    page: "windlass::bullmq",
+    page: "docs/brokers/bullmq.md",
 };
 
 /// The settings that Redis itself does not need.

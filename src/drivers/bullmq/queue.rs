@@ -78,7 +78,7 @@ impl Queue {
     pub(super) fn explain(&self, error: Error) -> Error {
         let error = match Reply::of(&error) {
             Some(reply) if reply.is_denial() => {
-                let text = format!("{reply}; see the permissions in `windlass::bullmq`");
+                let text = format!("{reply}; see the permissions in `docs/brokers/bullmq.md`");
                 error.with_message(text).with_context("keys", self.key("*"))
             }
             Some(reply) if reply.has(&["WRONGTYPE"]) => {

@@ -145,7 +145,7 @@ fn missing_topic(operation: &'static str, topic: &str, role: Role) -> Error {
     };
     Error::new(ErrorKind::NotFound, operation).with_message(format!(
         "the topic {topic:?} for {purpose} does not exist; call `create_queue` with the group in the URL, or create it \
-         as `windlass::kafka` describes"
+         as `docs/brokers/kafka.md` describes"
     ))
 }
 

@@ -486,7 +486,7 @@ fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> 
         };
         url.take(&name);
     }
-    url.refuse_unknown(LOG)
+    url.refuse_unknown("docs/brokers/kafka.md")
 }
 
 #[test]

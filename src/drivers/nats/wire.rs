@@ -1,10 +1,6 @@
 //! The client protocol of NATS, as bytes.
 //!
-//! The crate `async-nats` drops its connection at a header that is not UTF-8, or has a space in its name. The server
-//! delivers such a message again and again, so it would block its consumer. Here, headers and subjects stay bytes.
-//!
-//! The crate async-nats 0.53 is no alternative. It drops its connection at a header that is not UTF-8, or has a space in its
-//! name. The server delivers that message again, so it would block its consumer.
+//! Headers and subjects stay bytes, so no message can end the connection. `docs/architecture.md` says why this is not async-nats.
 
 use std::str::FromStr;
 

@@ -14,7 +14,9 @@ pub(crate) const DIALECT: Dialect =
 
 /// The settings of a connection to RabbitMQ.
 ///
-/// Read them from a [URI](Self::from_uri), from [environment variables](Self::from_env) or with serde, or set them:
+/// Prefer [`Settings`](crate::connection::Settings) with a [`Connector`](crate::Connector), which work for every broker.
+///
+/// Read these settings from a [URI](Self::from_uri), from [environment variables](Self::from_env) or with serde, or set them:
 ///
 /// ```
 /// use windlass::rabbitmq::Config;

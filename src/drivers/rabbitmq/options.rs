@@ -30,6 +30,8 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
 
 /// The options of a connection to RabbitMQ.
 ///
+/// Prefer [`Connector`](crate::Connector), which works for every broker, and also has events and rotating credentials.
+///
 /// Uses one connection to consume and one to publish. A broker that is short of memory reads nothing from a connection
 /// that publishes, so acks would not arrive there.
 #[must_use]

@@ -77,7 +77,7 @@ impl Options {
         if !matches!(url.take("immutable").as_deref(), None | Some("false" | "0")) {
             return Err(invalid("queues change, so remove `immutable`; use `mode=ro` to only read them"));
         }
-        url.refuse_unknown("windlass::sqlite")?;
+        url.refuse_unknown("docs/brokers/sqlite.md")?;
         let path = match mode {
             Mode::Memory => ":memory:".into(),
             _ if url.path.is_empty() => {

@@ -99,7 +99,7 @@ fn of_code(operation: &str, code: &str) -> Option<(ErrorKind, bool, &'static str
         "ExpiredToken" => (Unauthorized, true, "; renew the credentials"),
         "RequestExpired" => (Unauthorized, true, "; check the clock of this machine"),
         "AccessDenied" | "NotAuthorized" | "OptInRequired" => {
-            (Refused, false, "; see `windlass::sqs` for the permissions")
+            (Refused, false, "; see `docs/brokers/sqs.md` for the permissions")
         }
         "Throttling" | "RequestThrottled" | "KMS.Throttling" | "KmsThrottled" => (Refused, true, ""),
         "OverLimit" => (Refused, true, "; too many messages may be in flight, or wait for a retry"),

@@ -25,6 +25,9 @@ use crate::network::url::{Dialect, Host, Url, invalid, split_scheme, wrong_value
 
 /// The options of a connection to Amazon SQS.
 ///
+/// Prefer [`Connector`](crate::Connector), which works for every broker. Use this builder if you already have an
+/// AWS SDK configuration.
+///
 /// ```no_run
 /// # fn connect(sdk_config: aws_config::SdkConfig) -> windlass::Result<()> {
 /// use std::time::Duration;
@@ -55,7 +58,7 @@ impl Sqs {
         self
     }
 
-    /// Sends headers as [message attributes](crate::sqs#stored-format), for other programs. Default: false.
+    /// Sends headers as [message attributes](crate::guide::brokers::sqs#stored-format), for other programs. Default: false.
     pub fn native_attributes(mut self, on: bool) -> Self {
         self.features.native_attributes = on;
         self
@@ -68,7 +71,7 @@ impl Sqs {
         self
     }
 
-    /// Lets idle sources wait for 20 s in each receive, instead of 2 s. Default: true. See [Requests](super#requests).
+    /// Lets idle sources wait for 20 s in each receive, instead of 2 s. Default: true. See [Requests](crate::guide::brokers::sqs#requests).
     pub fn long_polls(mut self, on: bool) -> Self {
         self.features.only_short_polls = !on;
         self
@@ -129,7 +132,7 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
 async fn load_config(endpoint: &mut Endpoint) -> Result<SdkConfig> {
     let (region, address, profile) =
         (region(&endpoint.url)?, address(endpoint)?, endpoint.url.take("profile"));
-    endpoint.url.refuse_unknown("windlass::sqs")?;
+    endpoint.url.refuse_unknown("docs/brokers/sqs.md")?;
     let requested = endpoint.tls.take();
     let bundle = Tls { ca_file: ca_bundle(profile.as_deref()).await?, ..Tls::default() };
     let http = http::for_credentials(endpoint.tls.insert(requested.clone().unwrap_or_default().or(bundle)))?;

@@ -100,7 +100,7 @@ async fn a_child_stays_if_the_queue_of_its_parent_is_forbidden() {
     shop.node.run(add).await;
     let source = user(&shop.server, "worker", &rules(&CONSUME)).await.source("orders").await.unwrap();
     let error = source.ack(receive(&source).await.receipt).await.unwrap_err();
-    assert!(error.to_string().contains("`windlass::bullmq`"), "{error}");
+    assert!(error.to_string().contains("`docs/brokers/bullmq.md`"), "{error}");
     run::<()>(&plain(&shop.server).await, "ACL SETUSER worker ~bull:reports:*").await;
     ack_next(&source).await;
     assert_eq!(shop.broker.stats("reports").await.unwrap().ready, 1);

@@ -105,6 +105,7 @@ async fn build_from_the_package() {
     let unpacked = workshop.0.join("windlass");
     fs::create_dir(&unpacked).unwrap();
     run(Command::new("tar").arg("-xzf").arg(package).arg("--strip-components=1").current_dir(unpacked));
+    assert!(workshop.0.join("windlass/docs/brokers/sqlite.md").exists(), "the package lacks the manual");
     workshop.add_dependencies(PATH_OPTION);
     workshop.check_program().await;
 }
