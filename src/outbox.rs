@@ -110,7 +110,7 @@ impl Outbox {
         &self.name
     }
 
-    /// Returns the values that store a message for a destination. A text is the name of a queue.
+    /// Returns the values that store a message for a destination. A string names a queue.
     ///
     /// The message keeps its id, and so does a clone of it. An inbox takes two messages with one id for duplicates, so create a
     /// new message for each body. In a handler, pass it through [`Context::carry`](crate::Context::carry), which adds the

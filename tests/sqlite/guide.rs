@@ -145,7 +145,8 @@ mod with_outbox {
         }
         sql.execute("UPDATE account SET balance = balance - ?1", [cents])?;
 
-        let receipt = OUTBOX.row("receipts", context.carry("paid".into()))?;
+        let message = context.carry("paid".into()).with_key("account-7");
+        let receipt = OUTBOX.row("receipts", message)?;
         sql.execute(Outbox::SQLITE, (receipt.queue(), receipt.body(), receipt.id(), receipt.properties()))?;
         Ok(())
     }
