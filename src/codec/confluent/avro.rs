@@ -2,6 +2,7 @@
 //!
 //! `docs/architecture.md` says why this is not apache-avro.
 
+mod budget;
 mod decimal;
 mod decoder;
 mod float;

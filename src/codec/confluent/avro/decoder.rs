@@ -10,6 +10,7 @@ use std::mem;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::budget::ConversionBudget;
 use super::forms::{Defaults, Form, Forms, Offer};
 use super::input::{Input, Variants};
 use super::mismatch::{Mismatch, Refusal, Scalar};
@@ -42,6 +43,7 @@ pub(super) struct Decoder<'a> {
     bytes: &'a [u8],
     closed_enums: Vec<Variants>,
     forms: Forms,
+    budget: ConversionBudget,
     /// The offers of each read with default forms that has failed.
     failures: Vec<Vec<Offer>>,
     /// The refusals of the last read.
@@ -55,6 +57,7 @@ impl<'a> Decoder<'a> {
             bytes,
             closed_enums: Vec::new(),
             forms: Forms::new(COMMON[0]),
+            budget: ConversionBudget::default(),
             failures: Vec::new(),
             refusals: Vec::new(),
         }
@@ -63,7 +66,10 @@ impl<'a> Decoder<'a> {
     pub(super) fn decode<T: Serialize + DeserializeOwned>(mut self) -> Result<T> {
         let value = self.search()?;
         let value = self.recover_dropped(value)?;
-        self.correct_bytes(value)
+        let value = self.correct_bytes(value)?;
+        // These steps take a failed read for a wrong form.
+        self.budget.check()?;
+        Ok(value)
     }
 
     /// Returns the result of the first forms that the type accepts.
@@ -206,7 +212,9 @@ impl<'a> Decoder<'a> {
         loop {
             let known = self.closed_enums.len();
             self.forms.offers.clear();
-            let input = Input::new(self.types, self.bytes, &mut self.closed_enums, &mut self.forms);
+            self.budget.start_read()?;
+            let input =
+                Input::new(self.types, self.bytes, &mut self.closed_enums, &mut self.forms, &mut self.budget);
             let (result, refusals) = Refusal::during(|| input.read(PhantomData));
             self.refusals = refusals;
             if result.is_ok() || self.closed_enums.len() == known {

@@ -1,5 +1,6 @@
 //! The rest of a body that is being read, with its numbers, lengths and limits.
 
+use super::budget::ConversionBudget;
 use super::forms::{Forms, Path};
 use super::mismatch::Mismatch;
 use super::types::Types;
@@ -11,9 +12,6 @@ const MAX_EMPTY_ITEMS: usize = 65_536;
 /// The further fields without bytes that a body may have for each of its bytes.
 const EMPTY_FIELDS_PER_BYTE: usize = 8;
 
-/// The memory for converting the logical values of one body. A decimal of 2 bytes can have 257 as text.
-const MAX_CONVERTED_MIB: usize = 128;
-
 type Result<T> = std::result::Result<T, Mismatch>;
 pub(super) type Variants = &'static [&'static str];
 
@@ -23,10 +21,10 @@ pub(super) struct Input<'a> {
     /// The numbers of items and of fields without bytes that may still follow.
     pub(super) empty_items: usize,
     pub(super) empty_fields: usize,
-    converted_bytes: usize,
     /// The Rust enums that have refused an unknown symbol.
     pub(super) closed_enums: &'a mut Vec<Variants>,
     pub(super) forms: &'a mut Forms,
+    pub(super) budget: &'a mut ConversionBudget,
     /// The path of the current field.
     pub(super) path: Path,
 }
@@ -43,6 +41,7 @@ impl<'a> Input<'a> {
         bytes: &'a [u8],
         closed_enums: &'a mut Vec<Variants>,
         forms: &'a mut Forms,
+        budget: &'a mut ConversionBudget,
     ) -> Self {
         let empty_fields = bytes.len().saturating_mul(EMPTY_FIELDS_PER_BYTE).saturating_add(MAX_EMPTY_ITEMS);
         Self {
@@ -50,23 +49,11 @@ impl<'a> Input<'a> {
             bytes,
             empty_items: MAX_EMPTY_ITEMS,
             empty_fields,
-            converted_bytes: 0,
             closed_enums,
             forms,
+            budget,
             path: 0,
         }
-    }
-
-    /// Counts memory toward [`MAX_CONVERTED_MIB`].
-    pub(super) fn count_converted(&mut self, bytes: usize) -> Result<()> {
-        self.converted_bytes += bytes;
-        if self.converted_bytes <= MAX_CONVERTED_MIB << 20 {
-            return Ok(());
-        }
-        Err(Mismatch::new(format_args!(
-            "converting the decimals, dates and times needs more than {MAX_CONVERTED_MIB} MiB; \
-             read them into a plain struct, as bytes and integers"
-        )))
     }
 
     pub(super) fn long(&mut self) -> Result<i64> {

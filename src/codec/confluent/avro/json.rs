@@ -5,6 +5,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
+use super::budget::ConversionBudget;
 use super::forms::{Defaults, Forms};
 use super::input::Input;
 use super::mismatch::Mismatch;
@@ -15,7 +16,9 @@ const MAX_BYTES: usize = 8 << 20;
 
 pub(super) fn transcode(types: &Types, bytes: &[u8]) -> Result<String, Mismatch> {
     let mut json = Json(String::new());
-    Input::new(types, bytes, &mut Vec::new(), &mut Forms::new(Defaults::TEXT)).read(&mut json)?;
+    let mut forms = Forms::new(Defaults::TEXT);
+    Input::new(types, bytes, &mut Vec::new(), &mut forms, &mut ConversionBudget::default())
+        .read(&mut json)?;
     Ok(json.0)
 }
 

@@ -82,7 +82,7 @@ impl<'a> Reader<'_, 'a> {
             _ => Decimal::from_big_decimal(self.bytes()?),
         };
         let text = decimal?.to_string();
-        self.input.count_converted(text.len())?;
+        self.input.budget.spend(text.len())?;
         Ok(text)
     }
 
@@ -94,7 +94,7 @@ impl<'a> Reader<'_, 'a> {
         // serde's buffer is private, so only its name identifies it.
         let is_buffered = type_name::<V::Value>().contains("::Content");
         let offer = Offer { path, family, form, value: value.clone(), is_buffered };
-        self.input.count_converted(offer.size())?;
+        self.input.budget.spend(offer.size())?;
         self.input.forms.offers.push(offer);
         match self.input.forms.markers.get(&path).cloned().or(value) {
             Some(Scalar::Signed(number)) => visitor.visit_i64(number),
