@@ -271,9 +271,14 @@ async fn leave_if_cut_off(slot: &Slot, subscription: &Subscription, host: &Addre
         server.pass_over(host);
         while is_silent()? {
             // This future is large.
-            match Box::pin(subscription.attach()).await {
-                Ok(_) if is_silent()? => return slot.with(|_| Err(cut_off(queue))),
-                Ok(_) => {}
+            match Box::pin(subscription.attach()).await.map(drop) {
+                Ok(()) => {
+                    // A queue that has just regained its majority answers both links, in any order.
+                    SystemClock.sleep(READ_INTERVAL).await;
+                    if is_silent()? {
+                        return slot.with(|_| Err(cut_off(queue)));
+                    }
+                }
                 Err(error) => {
                     tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "another host does not help");
                     SystemClock.sleep(READ_INTERVAL).await;
