@@ -105,6 +105,16 @@ async fn no_fetcher_hangs_when_its_topic_is_created_again() {
     futures::future::join_all((0..16).map(repeat)).await;
 }
 
+/// The controller confirms a deletion before the broker applies it. Until then, records would go to the old topic.
+async fn until_empty(kafka: &Kafka, topic: &str) {
+    let is_empty = async || {
+        // A client remembers a topic as missing.
+        let offsets = kafka.admin().inner().fetch_watermarks(topic, 0, Duration::from_secs(5));
+        matches!(offsets, Ok((0, 0)))
+    };
+    until("the broker has the new topic", is_empty).await;
+}
+
 async fn create_twice_again(queue: &str, protocol: &str) {
     let kafka = Kafka::shared().await;
     kafka.queue(queue, 1).await;
@@ -123,6 +133,7 @@ async fn create_twice_again(queue: &str, protocol: &str) {
         if restarts {
             source.close().await.unwrap();
         }
+        until_empty(kafka, queue).await;
         kafka.fill(queue, first..first * 2 - 50, 1).await;
         if restarts {
             source = broker.source(queue).await.unwrap();
