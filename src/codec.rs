@@ -43,7 +43,7 @@
 //!
 //! A message that cannot be decoded is dead-lettered with the cause `validation:input`, without calling the handler.
 //!
-//! A codec can also fail for the moment, for example while its schema registry is down. The message is then retried, and the
+//! A codec can also have a transient error, for example while its schema registry is down. The message is then retried, and the
 //! failure counts like one of the handler. To fail in this way, return [`HandlerError::failed`](crate::HandlerError::failed).
 //! An error also counts if its cause is a broken connection, a timeout, or a [`windlass::Error`](crate::Error) that is not
 //! `Invalid`. A codec that must wait implements [`decode_async`](Codec::decode_async).
@@ -127,7 +127,7 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The reason why the body is invalid, or [cannot be decoded for the moment](self#errors).
+    /// The reason why the body is invalid, or [a transient error](self#errors).
     fn decode_async(&self, message: &Message) -> impl Future<Output = Result<T, BoxError>> + Send
     where
         Self: Sized,

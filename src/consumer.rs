@@ -244,7 +244,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self
     }
 
-    /// Sets the time limit for each call of the handler. Default: none.
+    /// Sets the timeout for each call of the handler. Default: none.
     ///
     /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
     /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
@@ -359,7 +359,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// # }
     /// ```
     ///
-    /// Each message is decoded twice: when it arrives, and for its call. If the codec fails for the moment, or waits for
+    /// Each message is decoded twice: when it arrives, and for its call. If the codec has a transient error, or waits for
     /// more than 5 s, the message may have any key, so it runs alone. With a router, use `ordered_by` and `field_key`.
     pub fn ordered_by_payload<K: Hash>(mut self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
         self.settings.ordered_by = Some(KeyOf::of_payload(self.decoder.clone(), key));

@@ -12,7 +12,7 @@ use crate::error::BoxError;
 
 type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 
-/// A handler with policies around it: validation, a concurrency limit, quick retries, a circuit breaker, a time limit.
+/// A handler with policies around it: validation, a concurrency limit, quick retries, a circuit breaker, a timeout.
 ///
 /// All policies are optional. Without a consumer, use [`call`](Self::call). To [share](crate::guide::http) the handler
 /// with an HTTP route, put it into an `Arc`.
@@ -50,7 +50,7 @@ type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 /// 3. output validation: an invalid output is not retried
 /// 4. retries
 /// 5. circuit breaker: each attempt counts, and an open circuit ends the attempts
-/// 6. time limit, for each attempt
+/// 6. timeout, for each attempt
 #[must_use]
 pub struct WithPolicies<H, T> {
     handler: H,
@@ -195,7 +195,7 @@ impl<H, T: 'static> WithPolicies<H, T> {
         self
     }
 
-    /// Sets the time limit for each attempt. Default: none.
+    /// Sets the timeout for each attempt. Default: none.
     ///
     /// After that time, the attempt fails with [`HandlerError::Timeout`]. Its future is dropped, and the token in
     /// [`Context::cancellation`] is cancelled. A handler that blocks its thread cannot be stopped.
