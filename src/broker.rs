@@ -44,9 +44,7 @@ pub use scan::Visitor;
 pub(crate) use scan::browse_by_scan;
 pub use shared_limit::SharedLimit;
 pub(crate) use shared_limit::{Grant, Permits, Reservation};
-#[cfg(feature = "admin")]
-pub(crate) use survey::ReportedFlow;
-pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, Retries, Survey, Totals};
+pub(crate) use survey::{Accuracies, Presence, Purpose, Remark, ReportedFlow, Retries, Survey, Totals};
 
 use self::caveats::Caveats;
 use self::sources::OpenSources;

@@ -144,6 +144,7 @@ impl<'a> Described<'a> {
         let reported = ReportedFlow {
             in_per_minute: incoming,
             out_per_minute: outgoing,
+            retries_per_minute: if is_failing { delays } else { 0 },
             published: self.counter("publish"),
         };
         // No counter has the rejections, but each one makes room for a delivery.

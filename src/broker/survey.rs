@@ -119,6 +119,8 @@ pub(crate) struct Totals {
 pub(crate) struct ReportedFlow {
     pub(crate) in_per_minute: u64,
     pub(crate) out_per_minute: u64,
+    /// 0 if retries cannot be told from delayed publishes.
+    pub(crate) retries_per_minute: u64,
     /// The messages that were published to the queue without a delay.
     pub(crate) published: u64,
 }

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Counts;
-use crate::broker::{Retries, Totals};
+use crate::broker::{ReportedFlow, Retries, Totals};
 
 /// The time over which rates are measured, and after which a lack of progress is reported.
 pub(super) const WINDOW: Duration = Duration::from_secs(60);
@@ -103,7 +103,6 @@ impl Reading {
 }
 
 /// The difference between two readings.
-#[derive(Default)]
 pub(super) struct Traffic {
     pub(super) arrived: u64,
     pub(super) acked: u64,
@@ -210,20 +209,25 @@ impl Meter {
     }
 
     /// Returns the rates of the broker itself, while the window is too short for its counters.
-    fn reported(&self) -> Option<(u64, u64)> {
+    fn reported(&self) -> Option<ReportedFlow> {
         let (first, last) = self.window()?;
-        let flow = last.totals.reported.filter(|_| last.at - first.at < WINDOW / 2)?;
-        Some((flow.in_per_minute, flow.out_per_minute))
+        last.totals.reported.filter(|_| last.at - first.at < WINDOW / 2)
     }
 
     /// Returns the traffic of the last minute.
     pub(super) fn traffic(&self) -> Option<Traffic> {
         let (first, last) = self.window()?;
-        if let Some((arrived, acked)) = self.reported() {
+        if let Some(flow) = self.reported() {
             // These rates cannot tell an ack from a failure.
             let is_doubtful =
                 last.totals.retries != Retries::Counted(0) || last.dead_letters > first.dead_letters;
-            return Some(Traffic { arrived, acked, is_doubtful, ..Traffic::default() });
+            return Some(Traffic {
+                arrived: flow.in_per_minute,
+                acked: flow.out_per_minute,
+                dead_lettered: 0,
+                retried: flow.retries_per_minute,
+                is_doubtful,
+            });
         }
         (last.at - first.at >= SHORTEST).then(|| Traffic::between(first, last))
     }

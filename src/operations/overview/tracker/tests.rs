@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Sample, Signs, Tracker};
-use crate::broker::{Retries, Totals};
+use crate::broker::{ReportedFlow, Retries, Totals};
 use crate::clock::{Clock, SystemClock};
 use crate::overview::Counts;
 
@@ -37,6 +37,17 @@ fn delayed_messages_that_succeed_are_not_taken_for_retries() {
         verdicts(|time| (with_backlog(0), Totals::new(9 * time, Retries::OrDelays(time)))),
         ["moving"]
     );
+}
+
+#[test]
+fn a_failing_queue_does_not_pass_for_a_delayed_one_at_first() {
+    let read = |time| {
+        let flow =
+            ReportedFlow { in_per_minute: 60, out_per_minute: 0, retries_per_minute: 120, published: time };
+        let counts = Counts { in_flight: Some(0), delayed: Some(time + 1), ..with_backlog(0) };
+        (counts, Totals { reported: Some(flow), ..Totals::new(2 * time, Retries::Counted(2 * time)) })
+    };
+    assert_eq!(verdicts(read), ["failing"]);
 }
 
 #[test]
