@@ -31,7 +31,7 @@ fn the_released_api_is_there_without_features_and_with_all() {
     let current = current("api-all", [(ALL, all)], &released);
     let expected = [
         (CORE.into(), released[CORE].clone()),
-        (ALL.into(), released.into_values().flatten().map(name_with_all_features).collect()),
+        (ALL.into(), with_shared_names(released.into_values().flatten().collect())),
     ];
     assert_kept(&expected.into(), &current);
 }
@@ -45,13 +45,25 @@ fn each_feature_has_its_released_api() {
     if env::var_os("WINDLASS_PIN_API").is_some() {
         fs::write(RELEASED, print(&current("api-each", sets, &Api::new()))).unwrap();
     } else {
-        assert_kept(&released, &current("api-each", sets, &released));
+        let current = current("api-each", sets, &released);
+        let expected = released.into_iter().map(|(feature, lines)| (feature, with_shared_names(lines)));
+        assert_kept(&expected.collect(), &current);
     }
 }
 
 /// Both RabbitMQ drivers export the same `Properties`. With both, the listing has each path, and names the type by the shorter one.
-fn name_with_all_features(line: String) -> String {
-    if line.starts_with("use ") { line } else { line.replace("rabbitmq::Properties", "amqp10::Properties") }
+fn with_shared_names(lines: BTreeSet<String>) -> BTreeSet<String> {
+    if !lines.contains("feature amqp10") {
+        return lines;
+    }
+    let renamed = lines.into_iter().map(|line| {
+        if line.starts_with("use ") {
+            line
+        } else {
+            line.replace("rabbitmq::Properties", "amqp10::Properties")
+        }
+    });
+    renamed.collect()
 }
 
 fn assert_kept(released: &Api, current: &Api) {
