@@ -1,6 +1,7 @@
 //! Queues, exchanges and logins that change while a source is open.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lapin::types::FieldTable;
 use windlass::source::{Health, Nack, SourceOptions};
@@ -9,7 +10,7 @@ use windlass::{ErrorKind, MessageSource};
 use crate::connection::observed;
 use crate::foreign::{Foreign, assert_fails, text};
 use crate::support::rabbit::{Node, Options, QueueType};
-use crate::support::{Logs, Proxy, bounded, log_to, receive, until, until_some};
+use crate::support::{Direction, Logs, Proxy, bounded, log_to, receive, until, until_some};
 use crate::url;
 
 /// Receives until the health of the source names `cause`. No error may end a consumer.
@@ -121,6 +122,31 @@ async fn a_queue_that_does_not_answer_is_not_taken_for_an_empty_one() {
     source.ack(held.receipt).await.unwrap();
     broker.publish("silent", "{}").await.unwrap();
     until_received(&source).await;
+}
+
+/// The source's host is slower than the probed one, so the recovered queue answers the probe first.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_source_keeps_its_messages_when_its_queue_regains_the_majority() {
+    let node = Node::start(Options::new()).await;
+    let own = Proxy::start(node.amqp_port());
+    let probed = Proxy::start(node.amqp_port());
+    let hosts = format!("amqp10://127.0.0.1:{},127.0.0.1:{}", own.port(), probed.port());
+    let broker = windlass::open(&hosts).await.unwrap();
+    broker.create_queue("recovers").await.unwrap();
+    broker.publish("recovers", "{}").await.unwrap();
+    let source = broker.source("recovers").await.unwrap();
+    let held = receive(&source).await;
+
+    node.suspend("recovers").await;
+    until_not_ready(&source, "majority").await;
+    probed.until(|counts| counts.accepted > 0).await;
+    own.delay(Direction::ToClient, Duration::from_millis(300));
+    node.resume("recovers").await;
+
+    broker.publish("recovers", "{}").await.unwrap();
+    until_received(&source).await;
+    source.ack(held.receipt).await.expect("the link is still open");
 }
 
 /// A suspended session is like one on a node that is cut off from its cluster: only its heartbeats arrive.
