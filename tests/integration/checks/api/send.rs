@@ -6,8 +6,9 @@ use std::future::ready;
 
 use bytes::Bytes;
 use windlass::admin::Admin;
+use windlass::broker::SharedLimit;
 use windlass::clock::{ControlledClock, within};
-use windlass::codec::{ConfluentAvro, ConfluentJson, ConfluentProtobuf, Raw};
+use windlass::codec::{ConfluentAvro, ConfluentJson, ConfluentProtobuf, Raw, RecordViewer};
 use windlass::consumer::Journal;
 use windlass::dead_letters::DeadLetters;
 use windlass::deliveries::StreamDelivery;
@@ -48,8 +49,13 @@ fn brokers(broker: &Broker) {
     is_send((broker.publish("", ""), broker.publish_after("", "", any()), broker.broadcast("", "")));
     is_send((broker.send::<Bytes, Raw>(any(), any()), broker.send_to_all::<Bytes, Raw>(any(), any())));
     is_send((broker.publish_once("", "", any()), broker.send_after::<Bytes, Raw>(any(), any(), any())));
-    is_send((broker.migrate(), broker.create_queues([""])));
+    is_send((broker.migrate(), broker.migrate_with_lock_wait(any()), broker.create_queues([""])));
     is_send((broker.create_queue(""), broker.delete_queue(""), broker.stats(""), broker.browse("", 1)));
+}
+
+fn keys_and_limits(broker: &Broker, limit: &SharedLimit) {
+    is_send((broker.create_keyed_queue("", 1), broker.convert_queue("", None)));
+    is_send((broker.shared_limit("", 1, any()), limit.acquire()));
 }
 
 fn operations(letters: &DeadLetters, admin: &Admin) {
@@ -64,7 +70,7 @@ fn testing(clock: &ControlledClock, journal: &Journal, queue: &MemoryQueue) {
 }
 
 fn waiting_messages(waiting: &WaitingMessages) {
-    is_send((waiting.list(), waiting.plan_delete(), waiting.plan_run_now()));
+    is_send((waiting.list(), waiting.caveats(), waiting.plan_delete(), waiting.plan_run_now()));
     is_send((Plan::delete_queue(any(), "", any()), Plan::empty_queue(any(), "", any()), Plan::run(any())));
 }
 
@@ -75,4 +81,10 @@ fn monitoring(broker: &Broker, metrics: &QueueMetrics, watch: &mut Watch) {
 fn schemas(avro: &ConfluentAvro, json: &ConfluentJson, protobuf: &ConfluentProtobuf) {
     is_send((avro.with_schema("", ""), json.with_schema("", ""), protobuf.with_schema("", "")));
     is_send((avro.with_latest_schema(""), json.with_latest_schema(""), protobuf.with_latest_schema("")));
+}
+
+fn records(avro: &ConfluentAvro, protobuf: &ConfluentProtobuf, viewer: &RecordViewer) {
+    is_send((avro.record_name(any()), protobuf.record_name(any())));
+    is_send((avro.decode_key::<String>(any()), protobuf.decode_key::<String>(any())));
+    is_send((viewer.body(any()), viewer.key(any())));
 }
