@@ -96,7 +96,7 @@ impl Group {
         waiting
     }
 
-    /// Checks that these processes have handled each number once, and have committed all.
+    /// Checks that these stopped processes have handled each number once, and have committed all.
     async fn finish(self, processes: &[&Process]) {
         let mut numbers = Vec::new();
         for process in processes {
@@ -172,12 +172,7 @@ async fn add_partition(released_queues: usize) {
     .await;
     group.publish(1, PARTITIONS).await;
     expect_handled(&[&released, &new], &[group.published - 1]).await;
-    // The released process keeps running, because its close can time out if several of its members leave at once.
-    let broker = windlass::open(&group.url).await.unwrap();
-    for queue in &group.queues {
-        until("all is committed", async || broker.stats(queue).await.unwrap().ready == 0).await;
-    }
-    new.ask(Request::StopConsumers).await;
+    tokio::join!(released.ask(Request::StopConsumers), new.ask(Request::StopConsumers));
     group.finish(&[&released, &new]).await;
 }
 
