@@ -1,4 +1,4 @@
-//! A process of the last release runs through a migration, a conversion and a rollback.
+//! Both versions keep the order of one keyed queue, and the release runs through a migration, a conversion and a rollback.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -6,10 +6,54 @@ use std::ops::Range;
 use futures::TryStreamExt;
 use windlass::{Broker, Message};
 
-use crate::peer::{QUEUE, Request};
-use crate::support::sqlite::File;
-use crate::support::{Server, receive};
-use crate::{Process, Version, expect_empty};
+use crate::databases::on_databases;
+use crate::peer::{Outcome, QUEUE, Request, describe, sample};
+use crate::support::receive;
+use crate::{DELAY, Process, Version, expect_empty};
+
+async fn both_keep_the_order_of_a_queue_that_the_release_created(url: &str) {
+    keep_order(url, [Version::Released, Version::New]).await;
+}
+
+async fn both_keep_the_order_of_a_queue_that_the_new_version_created(url: &str) {
+    keep_order(url, [Version::New, Version::Released]).await;
+}
+
+async fn keep_order(url: &str, [creator, guest]: [Version; 2]) {
+    let creator = Process::start(creator, url).await;
+    creator.ask(Request::CreateKeyedQueue).await;
+    let guest = Process::start(guest, url).await;
+    hand_over_a_key(&creator, &guest).await;
+    hand_over_a_key(&guest, &creator).await;
+    expect_empty(url).await;
+}
+
+async fn hand_over_a_key(one: &Process, other: &Process) {
+    for (publisher, id) in [(other, "a1"), (one, "a2"), (other, "a3")] {
+        publisher.ask(Request::PublishKeyed { key: "a".into(), id: id.into() }).await;
+    }
+    expect_message(one, Request::Hold, "a1", 1).await;
+    // A service creates its queues at each start.
+    other.ask(Request::CreateKeyedQueue).await;
+
+    // A message in flight blocks its key in the other process, so a later key overtakes it.
+    one.ask(Request::PublishKeyed { key: "b".into(), id: "b1".into() }).await;
+    expect_message(other, Request::Receive(Outcome::Ack), "b1", 1).await;
+
+    // A retry keeps its place, while an ack and a dead letter free the key.
+    one.ask(Request::Settle(Outcome::RetryAfter(DELAY))).await;
+    expect_message(other, Request::Receive(Outcome::Ack), "a1", 2).await;
+    expect_message(one, Request::Receive(Outcome::DeadLetter), "a2", 1).await;
+
+    // A redriven message joins the end.
+    assert_eq!(other.ask(Request::Redrive).await, 1);
+    expect_message(other, Request::Receive(Outcome::Ack), "a3", 1).await;
+    expect_message(one, Request::Receive(Outcome::Ack), "a2", 1).await;
+}
+
+async fn expect_message(process: &Process, request: Request, id: &str, attempt: u32) {
+    assert_eq!(process.ask(request).await, describe(&sample().with_id(id).with_attempt(attempt)));
+}
 
 async fn publish(broker: &Broker, numbers: Range<u32>) {
     let messages = numbers.map(|number| Message::new(number.to_string()).with_key(number % 10));
@@ -21,7 +65,7 @@ async fn consume(process: &Process) {
     process.ask(Request::StartConsumer(QUEUE.into())).await;
 }
 
-async fn loses_nothing_and_blocks_no_key(url: &str) {
+async fn a_conversion_and_a_rollback_lose_nothing_and_block_no_key(url: &str) {
     let released = Process::start(Version::Released, url).await;
     released.ask(Request::CreateQueue).await;
     consume(&released).await;
@@ -47,21 +91,8 @@ async fn loses_nothing_and_blocks_no_key(url: &str) {
     assert_eq!(BTreeSet::from_iter(handled.concat()), BTreeSet::from_iter(0..700));
 }
 
-#[tokio::test]
-async fn postgres() {
-    let server = Server::start("POSTGRES_SERVER", &["-c", "fsync=off"]).await;
-    loses_nothing_and_blocks_no_key(&format!("postgres://postgres@127.0.0.1:{}/postgres", server.port()))
-        .await;
-}
-
-#[tokio::test]
-async fn redis() {
-    let server = Server::start("REDIS_SERVER", &[]).await;
-    loses_nothing_and_blocks_no_key(&format!("redis://127.0.0.1:{}", server.port())).await;
-}
-
-#[tokio::test]
-async fn sqlite() {
-    let file = File::new();
-    loses_nothing_and_blocks_no_key(&file.url()).await;
-}
+on_databases!(
+    both_keep_the_order_of_a_queue_that_the_release_created,
+    both_keep_the_order_of_a_queue_that_the_new_version_created,
+    a_conversion_and_a_rollback_lose_nothing_and_block_no_key
+);

@@ -4,9 +4,11 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod databases;
 mod kafka_groups;
 mod keyed;
 mod peer;
+mod shared_limit;
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};

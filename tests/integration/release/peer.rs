@@ -2,6 +2,7 @@
 //!
 //! The program takes a URL. For each line of JSON on its input, it prints one line of JSON.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,25 +15,41 @@ use tokio::sync::watch;
 use windlass::consumer::RetryPolicy;
 use windlass::dead_letters::DeadLetters;
 use windlass::message::HeaderValue;
-use windlass::source::{Cause, DeadLetter, Nack};
+use windlass::source::{Cause, DeadLetter, Nack, Receipt};
 use windlass::sqs::Sqs;
-use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer, Result};
+use windlass::{
+    Broker, ConsumerHandle, Context, HandlerError, Message, MessageSource, QueueConsumer, Result,
+};
 
 pub(crate) const QUEUE: &str = "orders";
 
 /// The delay after a failed call. A consumer needs less time to stop.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
+/// The rate of the shared limit.
+pub(crate) const CALLS_PER_SECOND: u32 = 10;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     CreateQueue,
+    /// Creates the queue with one message in flight per key.
+    CreateKeyedQueue,
     /// Publishes the [`sample`].
     Publish,
     PublishAfter(Duration),
     /// Publishes each number of the range as a message.
-    PublishNumbers(std::ops::Range<u32>),
+    PublishNumbers(Range<u32>),
+    PublishKeyed {
+        key: String,
+        id: String,
+    },
     /// Opens a source, settles one message, and closes the source. Returns the message.
     Receive(Outcome),
+    /// Like `Receive`, but keeps the message in flight until `Settle`.
+    Hold,
+    Settle(Outcome),
+    /// Waits until the shared limit has allowed this number of calls.
+    Acquire(u32),
     ListDeadLetters,
     /// Returns the number of redriven messages.
     Redrive,
@@ -86,6 +103,7 @@ pub(crate) fn describe(message: &Message) -> Value {
 
 pub(crate) struct Peer {
     pub(crate) broker: Broker,
+    held: Option<(Arc<dyn MessageSource>, Receipt)>,
     consumers: Vec<ConsumerHandle>,
     may_proceed: watch::Sender<bool>,
     calls: Arc<Mutex<Calls>>,
@@ -104,6 +122,7 @@ impl Peer {
         let broker = if url.starts_with("http://") { sqs(url)? } else { windlass::open(url).await? };
         Ok(Self {
             broker,
+            held: None,
             consumers: Vec::new(),
             may_proceed: watch::Sender::new(false),
             calls: Arc::default(),
@@ -114,11 +133,13 @@ impl Peer {
         let letters = DeadLetters::new(&self.broker, QUEUE);
         match request {
             Request::Receive(outcome) => return self.receive(outcome).await,
+            Request::Hold => return self.hold().await,
             Request::ListDeadLetters => return Ok(letters.list().await?.iter().map(describe).collect()),
             Request::Redrive => return Ok(letters.redrive().await?.done.into()),
             Request::Handled => return Ok(json!(self.calls.lock().unwrap().handled)),
             Request::Failed => return Ok(json!(self.calls.lock().unwrap().failed)),
             Request::CreateQueue => self.broker.create_queue(QUEUE).await?,
+            Request::CreateKeyedQueue => self.broker.create_keyed_queue(QUEUE, 1).await?,
             Request::Publish => self.broker.publish(QUEUE, sample()).await?,
             Request::PublishAfter(delay) => self.broker.publish_after(QUEUE, sample(), delay).await?,
             Request::PublishNumbers(numbers) => {
@@ -126,6 +147,11 @@ impl Peer {
                     self.broker.publish(QUEUE, number.to_string()).await?;
                 }
             }
+            Request::PublishKeyed { key, id } => {
+                self.broker.publish(QUEUE, sample().with_key(key).with_id(id)).await?;
+            }
+            Request::Settle(outcome) => self.settle(outcome).await?,
+            Request::Acquire(calls) => self.acquire(calls).await?,
             Request::StartConsumer(queue) => self.consumers.push(self.start_consumer(&queue).await?),
             Request::FailFirstAttempts => self.calls.lock().unwrap().fails_first_attempts = true,
             Request::Proceed => self.may_proceed.send_modify(|may| *may = true),
@@ -139,20 +165,39 @@ impl Peer {
         Ok(Value::Null)
     }
 
-    async fn receive(&self, outcome: Outcome) -> Result<Value> {
+    async fn receive(&mut self, outcome: Outcome) -> Result<Value> {
+        let message = self.hold().await?;
+        self.settle(outcome).await?;
+        Ok(message)
+    }
+
+    async fn hold(&mut self) -> Result<Value> {
         let source = self.broker.source(QUEUE).await?;
         let delivery = source.receive().await?;
         // Otherwise the source could prefetch the next attempt, which NATS would count.
         source.release().await?;
-        let (receipt, cause) = (delivery.receipt, Cause::new("declined").with_detail("no funds"));
+        self.held = Some((source, delivery.receipt));
+        Ok(describe(&delivery.message))
+    }
+
+    async fn settle(&mut self, outcome: Outcome) -> Result<()> {
+        let (source, receipt) = self.held.take().expect("a message is in flight");
+        let cause = Cause::new("declined").with_detail("no funds");
         let settled = match outcome {
             Outcome::Ack => source.ack(receipt),
             Outcome::RetryAfter(delay) => source.nack(receipt, Nack::retry_after(delay, cause)),
             Outcome::DeadLetter => source.nack(receipt, Nack::dead_letter(cause)),
         };
         settled.await?;
-        source.close().await?;
-        Ok(describe(&delivery.message))
+        source.close().await
+    }
+
+    async fn acquire(&self, calls: u32) -> Result<()> {
+        let limit = self.broker.shared_limit("payments", CALLS_PER_SECOND, Duration::from_secs(1)).await?;
+        for _ in 0..calls {
+            limit.acquire().await?;
+        }
+        Ok(())
     }
 
     async fn start_consumer(&self, queue: &str) -> Result<ConsumerHandle> {
