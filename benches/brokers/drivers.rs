@@ -23,7 +23,6 @@ use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use windlass::Broker;
 
-use crate::recent_api;
 use crate::support::until;
 use crate::tally::Tally;
 use crate::traffic::{Order, Traffic};
@@ -121,7 +120,7 @@ pub(crate) trait Server {
 
 pub(crate) async fn create(broker: &Broker, queue: &str, traffic: Traffic) {
     if traffic.order == Order::KeyedQueue {
-        recent_api::create_keyed_queue(broker, queue, 1).await;
+        broker.create_keyed_queue(queue, 1).await.unwrap();
     } else {
         broker.create_queue(queue).await.unwrap();
     }

@@ -20,7 +20,6 @@ mod free_queue;
 mod job;
 mod meter;
 mod options;
-mod recent_api;
 mod report;
 mod side;
 mod stage;

@@ -7,8 +7,6 @@ use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use windlass::{Broker, Message};
 
-use crate::recent_api;
-
 pub(crate) const SMALL_BYTES: usize = 200;
 pub(crate) const MEDIUM_BYTES: usize = 32_000;
 const LARGE_BYTES: usize = 1_000_000;
@@ -153,7 +151,7 @@ impl Traffic {
         match self.order {
             Order::None | Order::ByKey | Order::Strict => message.with_header(KEY, key),
             Order::Fifo => message.with_header("MessageGroupId", key),
-            Order::KeyedQueue | Order::KeysIgnored => recent_api::with_key(message, key),
+            Order::KeyedQueue | Order::KeysIgnored => message.with_key(key),
         }
     }
 

@@ -14,7 +14,6 @@ use windlass::{Context, HandlerError, QueueConsumer};
 use super::limits::calls_within;
 use crate::job::{Job, Task};
 use crate::meter::Measurement;
-use crate::recent_api;
 use crate::report::{self, median};
 use crate::side::{Client, Side};
 use crate::stage::Stage;
@@ -81,8 +80,8 @@ pub(crate) async fn run(job: &Job, traffic: Traffic) -> Measurement {
     let broker = job.open().await;
     let source = broker.source(&job.queue).await.unwrap();
     let consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(traffic.workers);
-    let consumer = recent_api::with_shared_limit(consumer, &broker, &job.queue, CALLS_PER_SECOND).await;
-    let _consumer = consumer.start().unwrap();
+    let limit = broker.shared_limit(&job.queue, CALLS_PER_SECOND, Duration::from_secs(1)).await.unwrap();
+    let _consumer = consumer.shared_limit(limit).start().unwrap();
     println!("{STARTED}");
     // This blocks only the main thread, which has nothing else to do.
     io::read_to_string(io::stdin()).unwrap();
