@@ -1,19 +1,24 @@
 //! The message that the modules `stored` write and read.
 //!
-//! These modules have the literal data of four formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
+//! These modules have the literal data of five formats. Format 1 is that of commit a2f3bb0, for RabbitMQ only. Format 2
 //! is that of 0.1.0, commit 64a41b3. Format 3 is that of 0.1.1, commit c85670a, and adds Kafka, NATS, BullMQ and JSON
 //! Lines. Format 4 is that of 0.1.2, commit ee5cb53, and adds SQLite, the inbox, the outbox and PostgreSQL's schema 3.
+//! Format 5 is that of 0.1.3, commit e8970726, and adds keyed queues, shared limits, throughput counters and PostgreSQL's
+//! schema 4.
 //!
 //! Queues outlive upgrades, and old and new processes share them. So never change a literal to make a test pass.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::TryStreamExt;
 use windlass::clock::{Clock, SystemClock};
 use windlass::memory::MemoryBroker;
+use windlass::outbox::Outbox;
 use windlass::source::{Cause, DeadLetter, Nack};
-use windlass::{Broker, Message};
+use windlass::{Broker, Message, MessageSource};
 
-use super::wait::receive;
+use super::wait::{bounded, receive};
 
 pub const BODY: &[u8] = b"\x00\xff";
 
@@ -37,6 +42,19 @@ pub const OUTBOX_ROWS: [&str; 2] = [
     r#"{"headers":{"windlass-order-key":"7","windlass-to-queue":"parcels"}}"#,
     r#"{"headers":{"windlass-to-topic":"news"}}"#,
 ];
+
+/// The properties of a message with the key `a`.
+pub const KEY_A: &str = r#"{"headers":{"windlass-key":"a"}}"#;
+
+/// The properties of a message with the key `b`.
+pub const KEY_B: &str = r#"{"headers":{"windlass-key":"b"}}"#;
+
+/// The properties of an outbox row for the queue `parcels`, with the key `a`.
+pub const KEYED_OUTBOX_ROW: &str =
+    r#"{"headers":{"windlass-group-by-key":true,"windlass-key":"a","windlass-to-queue":"parcels"}}"#;
+
+/// The properties of a message without headers, after a stream has dropped it.
+pub const DROPPED: &str = r#"{"headers":{"windlass-last-error":"dropped"}}"#;
 
 pub fn order() -> Message {
     Message::new(BODY)
@@ -124,4 +142,80 @@ pub async fn assert_relayed(database: &Broker) {
         assert_eq!(receive(destination).await.message.body(), BODY);
     }
     assert_eq!(relay.stop().await.stats.acked, 2);
+}
+
+/// Returns an empty message whose key is the first letter of its id.
+pub fn keyed(id: &str) -> Message {
+    Message::new("").with_id(id).with_key(&id[..1])
+}
+
+/// Publishes `a1`, `a2`, `a3` with a delay of an hour, the [`KEYED_OUTBOX_ROW`], and a message whose key is 600 times `k`.
+pub async fn publish_keyed_backlog(broker: &Broker, queue: &str) {
+    broker.publish(queue, keyed("a1")).await.unwrap();
+    broker.publish(queue, keyed("a2")).await.unwrap();
+    broker.publish_after(queue, keyed("a3"), Duration::from_secs(3_600)).await.unwrap();
+    let row = Outbox::new("outbox").row("parcels", Message::new("").with_id("row").with_key("a")).unwrap();
+    broker.publish(queue, row.message().clone()).await.unwrap();
+    broker.publish(queue, Message::new("").with_id("long").with_key("k".repeat(600))).await.unwrap();
+}
+
+/// Checks that a keyed queue delivers `a1` and `b1`, and then `a2`, `a3` and a new message of their key, one at a time.
+///
+/// `a1` must be in its second attempt, with one unsettled delivery.
+pub async fn assert_keyed_backlog(broker: &Broker, queue: &str) {
+    broker.publish(queue, keyed("a4")).await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    let mut heads = [receive(&source).await, receive(&source).await];
+    heads.sort_by_key(|delivery| delivery.message.id().to_owned());
+    let [mut current, other] = heads;
+    assert_eq!([current.message.id(), other.message.id()], ["a1", "b1"]);
+    assert_eq!((current.message.attempt(), current.message.unsettled_deliveries()), (2, 1));
+    for id in ["a2", "a3", "a4"] {
+        // A later message arrives first only if the key is still blocked.
+        broker.publish(queue, keyed("z1")).await.unwrap();
+        let later = receive(&source).await;
+        assert_eq!(later.message.id(), "z1");
+        source.ack(later.receipt).await.unwrap();
+
+        source.ack(current.receipt).await.unwrap();
+        current = receive(&source).await;
+        assert_eq!((current.message.id(), current.message.key().as_deref()), (id, Some("a")));
+    }
+    source.close().await.unwrap();
+}
+
+/// Checks that the shared limit `payments` continues from its stored slot, in microseconds since the Unix epoch.
+pub async fn assert_limit_continues(
+    broker: &Broker,
+    store: impl AsyncFnOnce(i64),
+    load: impl AsyncFnOnce() -> i64,
+) {
+    let last = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros() as i64;
+    store(last).await;
+    let limit = broker.shared_limit("payments", 1, Duration::from_secs(1)).await.unwrap();
+    bounded("the limit allows a call", limit.acquire()).await.unwrap();
+    let next = load().await;
+    assert!(next >= last + 1_000_000, "{next} is too soon after {last}");
+    recent(next.unsigned_abs() / 1_000_000);
+}
+
+/// Publishes a message, retries it twice, and dead-letters it. Returns the source, which writes its counters while it is open.
+pub async fn fail_three_times(broker: &Broker, queue: &str) -> Arc<dyn MessageSource> {
+    broker.publish(queue, keyed("a1")).await.unwrap();
+    let source = broker.source(queue).await.unwrap();
+    for nack in [Nack::retry("test"), Nack::retry("test"), Nack::dead_letter(cause())] {
+        source.nack(receive(&source).await.receipt, nack).await.unwrap();
+    }
+    source
+}
+
+/// Publishes a message to `orders`, and drops its delivery, which stores [`DROPPED`].
+pub async fn drop_a_delivery(broker: &Broker) {
+    broker.publish("orders", Message::new("").with_id("order-7")).await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let mut deliveries = Arc::clone(&source).deliveries();
+    let delivery = bounded("a message arrives", deliveries.try_next()).await.unwrap().unwrap();
+    source.release().await.unwrap();
+    drop(delivery);
+    source.close().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! The schema and rows of [formats 2 and 4](crate::support::stored).
+//! The schema and rows of [formats 2, 4 and 5](crate::support::stored).
 
 use std::time::Duration;
 
@@ -10,15 +10,20 @@ use windlass::postgres::SCHEMA;
 use windlass::source::Nack;
 
 use crate::released::SCHEMA as FORMAT_2;
-use crate::support::receive;
 use crate::support::stored::{
-    AT, BODY, INBOX_KEY, OUTBOX_ROWS, PROPERTIES, assert_dead_letter, assert_order, assert_relayed, cause,
-    dead_letter_properties, dead_lettered_at, nack_next, order, retry_properties,
+    AT, BODY, DROPPED, INBOX_KEY, KEY_A, KEY_B, KEYED_OUTBOX_ROW, OUTBOX_ROWS, PROPERTIES,
+    assert_dead_letter, assert_keyed_backlog, assert_limit_continues, assert_order, assert_relayed, cause,
+    dead_letter_properties, dead_lettered_at, drop_a_delivery, fail_three_times, nack_next, order,
+    publish_keyed_backlog, retry_properties,
 };
+use crate::support::{receive, until};
 use crate::{connect, shared_server, url};
 
 /// Version 3 of the schema, and the inbox.
 const FORMAT_4: &str = include_str!("format-4.sql");
+
+/// Version 4 of the schema.
+const FORMAT_5: &str = include_str!("format-5.sql");
 
 /// Describes each column, constraint and function. Triggers stand in for the foreign key, and `due_at` has a later default.
 const CATALOG: &str = "
@@ -51,14 +56,16 @@ async fn row(client: &Client) -> (String, String) {
 }
 
 #[tokio::test]
-async fn the_schema_contains_those_of_formats_2_and_4() {
+async fn the_schema_contains_those_of_formats_2_4_and_5() {
     let catalog = async |name, script| -> Vec<String> {
         let (_, client) = database(name, &[script]).await;
         client.query(CATALOG, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
     };
     let current = catalog("catalog_current", SCHEMA).await;
-    for line in [catalog("catalog_2", FORMAT_2).await, catalog("catalog_4", FORMAT_4).await].concat() {
-        assert!(current.contains(&line), "`{line}` is missing from {current:#?}");
+    for (name, script) in [("catalog_2", FORMAT_2), ("catalog_4", FORMAT_4), ("catalog_5", FORMAT_5)] {
+        for line in catalog(name, script).await {
+            assert!(current.contains(&line), "`{line}` is missing from {current:#?}");
+        }
     }
 }
 
@@ -71,6 +78,9 @@ async fn rows_of_format_2_are_read_whichever_version_created_the_schema() {
         ("old_4", &[FORMAT_4]),
         ("upgraded_4", &[FORMAT_4, SCHEMA]),
         ("shared_4", &[SCHEMA, FORMAT_4]),
+        ("old_5", &[FORMAT_5]),
+        ("upgraded_5", &[FORMAT_5, SCHEMA]),
+        ("shared_5", &[SCHEMA, FORMAT_5]),
     ] {
         let (broker, client) = database(&format!("stored_{name}"), scripts).await;
         let insert = r"INSERT INTO windlass.messages (queue, body, id, properties, attempt, leased_until, delivery, unsettled)
@@ -130,4 +140,131 @@ async fn outbox_rows_of_format_4_are_relayed() {
             .unwrap();
     }
     assert_relayed(&broker).await;
+}
+
+/// Returns the only column of each row.
+async fn texts(client: &Client, select: &str) -> Vec<String> {
+    client.query(select, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
+}
+
+/// Restores the rows of the keyed queue `orders`, and checks its order with and without a migration.
+async fn assert_restored_backlog(name: &str, rows: &str) {
+    for migrates in [false, true] {
+        let (broker, client) = database(&format!("{name}_{migrates}"), &[FORMAT_5]).await;
+        // Triggers would rewrite the rows.
+        let restore =
+            format!("SET session_replication_role = replica; {rows}; RESET session_replication_role");
+        client.batch_execute(&restore).await.unwrap();
+        if migrates {
+            broker.migrate().await.unwrap();
+        }
+        assert_keyed_backlog(&broker, "orders").await;
+    }
+}
+
+#[tokio::test]
+async fn a_keyed_queue_of_format_5_keeps_its_order() {
+    let rows = format!(
+        "UPDATE windlass.queues SET max_per_key = 1 WHERE name = 'orders';
+        INSERT INTO windlass.messages (queue, body, id, properties, due_at, message_key, turn) VALUES
+            ('orders', '', 'a1', '{KEY_A}', '2023-11-14 22:13Z', 'a', 0),
+            ('orders', '', 'a3', '{KEY_A}', '7020-07-20 22:14Z', 'a', 2),
+            ('orders', '', 'a2', '{KEY_A}', '7020-07-20 22:13Z', 'a', 1),
+            ('orders', '', 'b1', '{KEY_B}', '7020-07-20 22:13Z', 'b', 1);
+        UPDATE windlass.messages SET attempt = 2, leased_until = '2023-11-14 22:14Z', delivery = 41, unsettled = 1
+        WHERE id = 'a1';
+        INSERT INTO windlass.notes VALUES ('orders', '2023-11-14 22:14Z', 2, 'a'), ('orders', '2023-11-14 22:13Z', 4, 'b')"
+    );
+    assert_restored_backlog("stored_keyed", &rows).await;
+}
+
+#[tokio::test]
+async fn an_interrupted_conversion_of_format_5_is_finished() {
+    let rows = format!(
+        "UPDATE windlass.queues SET max_per_key = 1, is_converting = true WHERE name = 'orders';
+        INSERT INTO windlass.messages (queue, body, id, properties, due_at, message_key, turn) VALUES
+            ('orders', '', 'a1', '{KEY_A}', '2023-11-14 22:13Z', NULL, NULL),
+            ('orders', '', 'a2', '{KEY_A}', '2023-11-14 22:13Z', NULL, NULL),
+            ('orders', '', 'a3', '{KEY_A}', '7020-07-20 22:13Z', 'a', 1),
+            ('orders', '', 'b1', '{KEY_B}', '7020-07-20 22:13Z', 'b', 1);
+        UPDATE windlass.messages SET attempt = 2, leased_until = '2023-11-14 22:14Z', delivery = 41, unsettled = 1
+        WHERE id = 'a1';
+        INSERT INTO windlass.notes VALUES
+            ('orders', '-infinity', 2, NULL), ('orders', '2023-11-14 22:15Z', 3, 'a'), ('orders', '2023-11-14 22:15Z', 4, 'b')"
+    );
+    assert_restored_backlog("stored_converting", &rows).await;
+}
+
+#[tokio::test]
+async fn a_keyed_queue_is_written_as_in_format_5() {
+    // In hours, so 43,800,000 are the 5,000 years of a parked message.
+    const ROWS: &str = "
+        SELECT concat_ws(' ', id, message_key, turn, (extract(epoch FROM due_at - stored_at) / 3600)::int, properties)
+        FROM windlass.messages ORDER BY number";
+    const NOTES: &str = "
+        SELECT concat_ws(' ', queue, id, (extract(epoch FROM notes.due_at - stored_at) / 3600)::int)
+        FROM windlass.notes JOIN windlass.messages USING (queue, number, message_key) ORDER BY number";
+    let long = "k".repeat(600);
+    let hashed = "k".repeat(64) + "2d330bc98435ecd7cb32a036c14399b2ca5136f8e6f0bd5ccd2062cd04f2f944";
+    for (name, script) in [("stored_parked_5", FORMAT_5), ("stored_parked", SCHEMA)] {
+        let (broker, client) = database(name, &[script]).await;
+        broker.create_keyed_queue("keyed", 1).await.unwrap();
+        publish_keyed_backlog(&broker, "keyed").await;
+        let queue =
+            "SELECT concat_ws(' ', max_per_key, is_converting) FROM windlass.queues WHERE name = 'keyed'";
+        assert_eq!(texts(&client, queue).await, ["1 f"]);
+        assert_eq!(
+            texts(&client, ROWS).await,
+            [
+                format!("a1 a 1 43800000 {KEY_A}"),
+                format!("a2 a 1 43800000 {KEY_A}"),
+                format!("a3 a 2 43800001 {KEY_A}"),
+                format!("row parcels/a 1 43800000 {KEYED_OUTBOX_ROW}"),
+                format!(r#"long {hashed} 1 43800000 {{"headers":{{"windlass-key":"{long}"}}}}"#),
+            ]
+        );
+        assert_eq!(
+            texts(&client, NOTES).await,
+            ["keyed a1 0", "keyed a2 0", "keyed a3 1", "keyed row 0", "keyed long 0"]
+        );
+
+        let _unsettled = receive(&broker.source("keyed").await.unwrap()).await;
+        let active = "SELECT id FROM windlass.messages WHERE turn = 0 AND due_at <= now() ORDER BY number";
+        assert_eq!(texts(&client, active).await, ["a1", "row", "long"]);
+    }
+}
+
+#[tokio::test]
+async fn a_shared_limit_is_read_and_written_as_in_format_5() {
+    const STORE: &str = "INSERT INTO windlass.limits VALUES ('payments', $1)";
+    const LOAD: &str = "SELECT last_slot FROM windlass.limits WHERE name = 'payments'";
+    for (name, script) in [("stored_limit_5", FORMAT_5), ("stored_limit", SCHEMA)] {
+        let (broker, client) = database(name, &[script]).await;
+        assert_limit_continues(
+            &broker,
+            async |slot| assert_eq!(client.execute(STORE, &[&slot]).await.unwrap(), 1),
+            async || client.query_one(LOAD, &[]).await.unwrap().get(0),
+        )
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn settlements_are_added_to_the_counters_of_format_5() {
+    const STORE: &str = "INSERT INTO windlass.progress VALUES ('orders', 70, 20, 10, '2023-11-14 22:13Z')";
+    const LOAD: &str = "SELECT concat_ws(' ', queue, settled, retried, dead_lettered) FROM windlass.progress
+        WHERE updated_at > now() - interval '10 min'";
+    for (name, script) in [("stored_progress_5", FORMAT_5), ("stored_progress", SCHEMA)] {
+        let (broker, client) = database(name, &[script, STORE]).await;
+        let _source = fail_three_times(&broker, "orders").await;
+        until("the settlements are counted", async || texts(&client, LOAD).await == ["orders 73 22 11"])
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_message_is_marked_as_in_format_5() {
+    let (broker, client) = database("stored_dropped", &[FORMAT_5]).await;
+    drop_a_delivery(&broker).await;
+    assert_eq!(row(&client).await.1, DROPPED);
 }
