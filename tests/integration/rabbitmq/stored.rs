@@ -1,7 +1,8 @@
-//! The queues and headers of [formats 1, 2 and 4](crate::support::stored).
+//! The queues and headers of [formats 1, 2, 4 and 5](crate::support::stored).
 
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use windlass::dead_letters::DeadLetters;
@@ -13,6 +14,7 @@ use crate::support::rabbit::stored::{
 };
 use crate::support::rabbit::{Node, QueueType, Raw};
 use crate::support::stored::{assert_order, cause, nack_next, order, recent};
+use crate::support::{bounded, receive, until};
 
 /// Returns the arguments of a wait queue in format 1.
 fn wait_arguments(queue: &str, milliseconds: i64) -> FieldTable {
@@ -126,4 +128,56 @@ async fn properties_that_a_copy_cannot_have_are_written_and_read_as_in_format_4(
     let copy = take(&raw, "withheld").await;
     assert_eq!(copy.header("windlass-expiration"), Some(&AMQPValue::LongString("3600000".into())));
     assert_eq!(copy.properties.expiration(), &None);
+}
+
+#[tokio::test]
+async fn the_counts_of_format_5_apply_only_in_their_queue() {
+    const COUNTED_FOR: &[u8] = b"\x14windlass-counted-forS\0\0\0\x122 0 stored-counted";
+    for (queue, attempt) in [("stored-counted", 2), ("stored-copied", 1)] {
+        let (node, broker) = broker_with(queue).await;
+        store(&Raw::connect(&node.uri()).await, queue, &[ATTEMPT_2, COUNTED_FOR].concat()).await;
+        assert_order(&receive(&broker.source(queue).await.unwrap()).await.message, (attempt, 0));
+    }
+}
+
+/// Declares a marker queue as in format 5. The broker refuses that if the queue exists with other arguments.
+async fn declare_marker(raw: &Raw, name: &str, expiry_millis: i64) {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-expires".into(), AMQPValue::LongLongInt(expiry_millis));
+    raw.declare(name, QueueType::Classic, arguments).await;
+}
+
+#[tokio::test]
+async fn format_5_can_declare_the_marker_for_redeliveries_again() {
+    const MARKER: &str = "stored-classic.wait.redelivered";
+    let (node, broker) = broker_with("any").await;
+    let raw = Raw::connect(&node.uri()).await;
+    for queue in ["stored-classic", "stored-classic.dlq"] {
+        raw.declare(queue, QueueType::Classic, FieldTable::default()).await;
+    }
+    store(&raw, "stored-classic", b"").await;
+    nack_next(&broker, "stored-classic", Nack::requeue_now("test")).await;
+
+    // Only consumers and streams count crashes.
+    let mut deliveries = broker.source("stored-classic").await.unwrap().deliveries();
+    let _redelivered = bounded("the message returns", deliveries.try_next()).await.unwrap().unwrap();
+    until("the source consumes the marker", async || raw.count(MARKER).await == Some((0, 1))).await;
+    declare_marker(&raw, MARKER, 3_600_000).await;
+}
+
+#[tokio::test]
+#[ignore = "slow; see `tests/run long`"]
+async fn format_5_can_declare_the_marker_for_failures_again() {
+    const MARKER: &str = "stored-failing.wait.failing";
+    let (node, broker) = broker_with("stored-failing").await;
+    let raw = Raw::connect(&node.uri()).await;
+    store(&raw, "stored-failing", b"").await;
+    let source = broker.source("stored-failing").await.unwrap();
+    until("the source declares the marker", async || {
+        let retry = Nack::retry_after(Duration::from_secs(1), "test");
+        source.nack(receive(&source).await.receipt, retry).await.unwrap();
+        raw.count(MARKER).await.is_some()
+    })
+    .await;
+    declare_marker(&raw, MARKER, 150_000).await;
 }

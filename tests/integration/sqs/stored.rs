@@ -1,10 +1,11 @@
-//! The bodies and attributes of [formats 2 and 4](crate::support::stored).
+//! The bodies and attributes of [formats 2, 4 and 5](crate::support::stored).
 
 use std::collections::HashMap;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::MessageAttributeValue;
 use serde_json::{Value, json};
+use windlass::Message;
 use windlass::dead_letters::DeadLetters;
 use windlass::source::{Nack, SourceOptions};
 
@@ -13,7 +14,7 @@ use crate::support::stored::{
     AT, PROPERTIES, assert_dead_letter, assert_order, cause, dead_letter_properties, dead_lettered_at,
     nack_next, order,
 };
-use crate::support::until_some;
+use crate::support::{receive, until_some};
 use crate::{broker, config, dead_letter_next, new_queue, shared_server};
 
 const BODY: &str = "data:;base64,AP8=";
@@ -84,4 +85,41 @@ async fn an_attribute_that_makes_room_is_written_and_read_as_in_format_4() {
 
     DeadLetters::new(&broker, &queue.name).options(options).limit(1).redrive().await.unwrap();
     assert_eq!(queue.peek().await.message_attributes, Some(attributes));
+}
+
+#[tokio::test]
+async fn earlier_deliveries_are_written_and_read_as_in_format_5() {
+    const COUNTED: &str =
+        r#"{"headers":{"windlass-counted-for":"3 stored-counted","windlass-earlier-deliveries":3}}"#;
+    const FORMAT_4: &str = r#"{"headers":{"windlass-earlier-deliveries":3}}"#;
+    let port = shared_server().await;
+    let broker = broker(port);
+    let client = Client::new(&config(port));
+    let dead = Plain::new("stored-exhausted").await;
+    let own = Plain::with_policy("stored-counted", &dead, 1).await;
+    let other = Plain::with_policy("stored-copied", &dead, 1).await;
+
+    // The redrive policy would move a requeued message, so a copy replaces it.
+    for properties in [FORMAT_4, COUNTED] {
+        store(&client, &own.name, properties).await;
+        assert_eq!(nack_next(&broker, &own.name, Nack::requeue_now("test")).await.attempt(), 4);
+        assert_eq!(take(&client, &own.name).await, COUNTED);
+    }
+
+    store(&client, &other.name, COUNTED).await;
+    assert_eq!(receive(&broker.source(&other.name).await.unwrap()).await.message.attempt(), 1);
+}
+
+/// With another group, a message could overtake those that a released process has published.
+#[tokio::test]
+async fn a_key_has_the_message_group_of_format_5() {
+    let broker = broker(shared_server().await);
+    broker.create_keyed_queue("stored-keyed.fifo", 1).await.unwrap();
+    let source = broker.source("stored-keyed.fifo").await.unwrap();
+    for (key, group) in [("acme", "acme"), ("Acme GmbH", "30149704-b8ba-58b8-a391-53b1463cfb61")] {
+        broker.publish("stored-keyed.fifo", Message::new("{}").with_key(key)).await.unwrap();
+        let delivery = receive(&source).await;
+        assert_eq!(delivery.message.headers().get("MessageGroupId"), Some(&group.into()));
+        source.ack(delivery.receipt).await.unwrap();
+    }
 }
