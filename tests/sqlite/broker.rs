@@ -8,7 +8,7 @@ use windlass::{ErrorKind, Message};
 
 use crate::support::broker_cases::broker_tests;
 use crate::support::imitation_cases::imitation_tests;
-use crate::support::receive;
+use crate::support::{is_empty, receive};
 use crate::{File, assert_fails, ids, set_up};
 
 broker_tests! { File::of_thread().open(""); }
@@ -75,4 +75,21 @@ async fn only_the_default_dead_letter_queue_is_created_again() {
     }
     assert_eq!(ids(&broker, "orders.dlq").await, ["orders.dlq"]);
     assert_eq!(broker.stats("orders").await.unwrap().delayed, Some(1));
+}
+
+/// `VACUUM` rebuilds the file, so all cached pages and statements become invalid.
+#[tokio::test]
+async fn unsettled_deliveries_are_counted_and_survive_a_vacuum() {
+    let (file, broker) = set_up().await;
+    broker.publish("orders", "lamp").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    let mut held = Vec::new();
+    for round in 0..25 {
+        file.execute("VACUUM; UPDATE windlass_leases SET ends_at = 1");
+        let delivery = receive(&source).await;
+        assert_eq!((delivery.message.unsettled_deliveries(), delivery.message.attempt()), (round, 1));
+        held.push(delivery.receipt);
+    }
+    source.ack(held.pop().unwrap()).await.unwrap();
+    assert!(is_empty(&broker, "orders").await);
 }

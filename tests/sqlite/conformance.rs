@@ -1,4 +1,4 @@
-//! The conformance suite.
+//! The conformance suite. A file has no connection to cut, so the cases that need `cut_connections` are skipped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,12 +43,6 @@ impl Harness for OnSqlite {
 
     async fn dead_letters(&self) -> Result<Vec<Message>> {
         self.publisher.browse("orders.dlq", 1_000).await
-    }
-
-    /// A file has no connection to cut. Rebuilding it comes closest: all cached pages and statements become invalid.
-    async fn cut_connections(&self) -> Result<()> {
-        self.file.execute("VACUUM");
-        Ok(())
     }
 
     async fn pass(&self, time: Duration) {
