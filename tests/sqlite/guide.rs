@@ -12,6 +12,8 @@ use windlass::inbox::Inbox;
 use windlass::memory::MemoryBroker;
 use windlass::{Broker, Context, QueueConsumer};
 
+use crate::support::sized;
+
 const GUIDE: &str = include_str!("../../docs/once.md");
 
 type Charge = fn(&Transaction<'_>, i64, &Context) -> anyhow::Result<()>;
@@ -64,7 +66,9 @@ fn one_payment(charge: Charge) -> CrashTest<Database> {
     let serve = async |broker: Broker, database| {
         QueueConsumer::new(broker.source("payments").await?, WithState::new(database, handle)).start()
     };
-    CrashTest::new(async move || Database::new(charge), serve).publish("payments", "250")
+    CrashTest::new(async move || Database::new(charge), serve)
+        .seeds(sized(10, 100))
+        .publish("payments", "250")
 }
 
 async fn handle_and_forward(database: Database, cents: i64, context: Context) -> anyhow::Result<Forward> {
@@ -77,7 +81,10 @@ fn one_forwarded_payment(charge: Charge) -> CrashTest<Database> {
         let handler = Forward::with(broker.clone(), WithState::new(database, handle_and_forward));
         QueueConsumer::new(broker.source("payments").await?, handler).start()
     };
-    CrashTest::new(async move || Database::new(charge), serve).publish("payments", "250").queue("receipts")
+    CrashTest::new(async move || Database::new(charge), serve)
+        .seeds(sized(10, 100))
+        .publish("payments", "250")
+        .queue("receipts")
 }
 
 /// Removes the imports, and all that depends on the width of the lines.

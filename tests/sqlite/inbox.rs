@@ -10,8 +10,8 @@ use windlass::memory::MemoryBroker;
 use windlass::outbox::{self, Outbox};
 
 use crate::set_up;
-use crate::support::bounded;
 use crate::support::sqlite::File;
+use crate::support::{bounded, sized};
 
 const INBOX: Inbox = Inbox::new("billing");
 
@@ -65,13 +65,14 @@ fn a_key_is_kept_for_its_retention_and_no_longer() {
 
 #[test]
 fn inserts_delete_expired_rows_and_no_others() {
+    let keys = sized(200, 1_000);
     let file = create();
     let mut connection = file.connect();
-    // Each round is a tenth of the retention. After ten of them, 1,000 keys expire for each 1,000 new ones.
+    // Each round is a tenth of the retention. After ten of them, one key expires for each new one.
     for round in 0..30 {
         file.execute("UPDATE windlass_inbox SET expires_at = expires_at - 3 * 24 * 3600000 - 1");
         let transaction = connection.transaction().unwrap();
-        (0..1_000).for_each(|id| assert!(is_new(&transaction, &INBOX, round * 1_000 + id)));
+        (0..keys).for_each(|id| assert!(is_new(&transaction, &INBOX, round * keys + id)));
         transaction.commit().unwrap();
     }
     let count = |sign| {
@@ -79,8 +80,8 @@ fn inserts_delete_expired_rows_and_no_others() {
             "SELECT count(*) FROM windlass_inbox WHERE expires_at {sign} unixepoch() * 1000 + 1000"
         ))
     };
-    assert_eq!(count(">"), 10_000);
-    assert!(count("<=") < 1_500, "{} rows have expired", count("<="));
+    assert_eq!(count(">"), 10 * keys);
+    assert!(count("<=") < keys * 3 / 2, "{} rows have expired", count("<="));
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use windlass::{Context, HandlerError, QueueConsumer};
 use crate::set_up;
 use crate::support::child::{Child, arguments, send};
 use crate::support::ledger::Ledger;
+use crate::support::sized;
 #[cfg(target_os = "linux")]
 use crate::support::until;
 
@@ -37,7 +38,7 @@ async fn child_that_publishes_and_consumes() {
 /// `WINDLASS_KILLS` sets the number of kills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_processes_that_are_killed_again_and_again_lose_no_message() {
-    let kills: u64 = std::env::var("WINDLASS_KILLS").map_or(40, |kills| kills.parse().unwrap());
+    let kills: u64 = std::env::var("WINDLASS_KILLS").map_or(sized(16, 40), |kills| kills.parse().unwrap());
     let ((file, broker), ledger) = (set_up().await, Ledger::default());
     // Some restarts must recover the log.
     broker.close().await.unwrap();

@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use windlass::{Broker, ErrorKind};
 
 use crate::support::ledger::Ledger;
-use crate::support::{Logs, is_empty, log_to, receive, until};
+use crate::support::{Logs, is_empty, log_to, receive, sized, until};
 use crate::{File, assert_fails, ids, set_up};
 
 const MIB: u64 = 1 << 20;
@@ -30,7 +30,7 @@ async fn pass_through(file: &File, broker: &Broker, megabytes: u64) -> u64 {
 #[tokio::test]
 async fn the_space_of_acked_messages_is_used_again() {
     let (file, broker) = set_up().await;
-    assert!(pass_through(&file, &broker, 60).await < 12 * MIB);
+    assert!(pass_through(&file, &broker, sized(24, 60)).await < 12 * MIB);
     broker.close().await.unwrap();
     assert!(file.size("") < 3 * MIB && file.size("-wal") == 0, "{} bytes", file.size(""));
 }
@@ -45,7 +45,7 @@ async fn the_log_stays_short_while_another_broker_scans() {
             assert_eq!(ids(&other, "orders.dlq").await.len(), 2_000);
         }
     };
-    tokio::join!(scans, async { largest.set(Some(pass_through(&file, &broker, 150).await)) });
+    tokio::join!(scans, async { largest.set(Some(pass_through(&file, &broker, sized(90, 150)).await)) });
     assert!(largest.get().unwrap() < 64 * MIB, "{largest:?}");
 }
 
@@ -54,7 +54,8 @@ async fn the_log_stays_short_with_several_busy_writers() {
     let ((file, _broker), is_long) = (set_up().await, Arc::new(AtomicBool::new(false)));
     let publish = async |_| {
         let broker = file.open("").await;
-        let publishes = stream::iter(0..600).map(|_| broker.publish("orders", vec![7; 1 << 16])).buffered(16);
+        let publishes =
+            stream::iter(0..sized(300, 600)).map(|_| broker.publish("orders", vec![7; 1 << 16])).buffered(16);
         let look = |()| _ = is_long.fetch_or(file.size("-wal") > 48 * MIB, Ordering::Relaxed);
         publishes.map_ok(look).try_collect::<()>().await.unwrap();
     };

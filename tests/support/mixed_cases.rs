@@ -14,6 +14,7 @@ use windlass::consumer::Status;
 use windlass::source::Prefetch;
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer};
 
+use super::sizes::sized;
 use super::wait::{LIMIT, bounded, is_empty, until};
 
 /// Creates a test for each of these [`cases`](super::cases::cases). Both expressions are futures that return a broker.
@@ -41,18 +42,24 @@ macro_rules! mixed_tests {
 }
 pub use mixed_tests;
 
-/// The lease for [`a_busy_key_keeps_its_order_behind_a_slow_handler`], whose handler outlasts it four times.
+/// The lease for [`a_busy_key_keeps_its_order_behind_a_slow_handler`], whose handler outlasts it at least twice.
 pub const SHORT_LEASE: Duration = Duration::from_secs(6);
 
 /// The body of a message that always fails.
 const BAD: Bytes = Bytes::from_static(b"bad");
 const SMALL: Bytes = Bytes::from_static(&[b'x'; 200]);
 
+fn busy_key_messages() -> usize {
+    sized(400, 3_000)
+}
+
 /// A queue of numbered messages, and the calls of their handler.
 struct Traffic<'a> {
     broker: &'a Broker,
     queue: &'static str,
     calls: watch::Sender<Calls>,
+    /// Replaces the default limit of the consumers.
+    max_prefetch: Option<usize>,
 }
 
 #[derive(Default)]
@@ -67,7 +74,15 @@ struct Calls {
 impl<'a> Traffic<'a> {
     async fn new(broker: &'a Broker, queue: &'static str) -> Self {
         broker.create_queue(queue).await.unwrap();
-        Self { broker, queue, calls: watch::Sender::default() }
+        Self { broker, queue, calls: watch::Sender::default(), max_prefetch: None }
+    }
+
+    /// Creates a queue in which one key has more messages than a consumer prefetches.
+    async fn with_busy_key(broker: &'a Broker, queue: &'static str) -> Self {
+        let mut traffic = Self::new(broker, queue).await;
+        traffic.max_prefetch = sized(Some(200), None);
+        traffic.publish_bursts(1, busy_key_messages()).await;
+        traffic
     }
 
     /// Publishes messages in any order.
@@ -117,6 +132,9 @@ impl<'a> Traffic<'a> {
         };
         let source = self.broker.source(self.queue).await.unwrap();
         let mut consumer = QueueConsumer::with_codec(source, Raw, handle).max_concurrent(workers);
+        if let Some(max) = self.max_prefetch {
+            consumer = consumer.max_prefetch(max);
+        }
         if let Some(key) = key {
             consumer =
                 consumer.ordered_by(move |message| Some(message.headers().get(key)?.as_str()?.to_owned()));
@@ -188,14 +206,14 @@ impl<'a> Traffic<'a> {
         .await;
     }
 
-    /// Replaces a blocked consumer with a new one, and checks the order of all 3,000 messages.
+    /// Replaces a blocked consumer with a new one, and checks the order of all messages of the busy key.
     async fn restart(&self, first: ConsumerHandle, unblock: CancellationToken) {
         tokio::join!(bounded("the consumer stops", first.stop()), async {
             until("the consumer drains", async || first.status() != Status::Running).await;
             unblock.cancel();
         });
         let second = self.consume(4, Some("key"), async |_| {}).await;
-        self.finish_in_order(second, 3_000).await;
+        self.finish_in_order(second, busy_key_messages()).await;
     }
 }
 
@@ -241,8 +259,9 @@ pub async fn a_thousand_failing_messages_do_not_hold_up_a_healthy_one(broker: &B
 }
 
 pub async fn bursts_of_keys_stay_in_order_and_use_all_workers(broker: &Broker) {
+    let burst = sized(20, 50);
     let traffic = Traffic::new(broker, "mixed-bursts").await;
-    traffic.publish_bursts(32, 50).await;
+    traffic.publish_bursts(32, burst).await;
     // The first handlers wait for each other, so that the speed of the machine does not decide the peak.
     let unblock = CancellationToken::new();
     let token = unblock.clone();
@@ -256,46 +275,42 @@ pub async fn bursts_of_keys_stay_in_order_and_use_all_workers(broker: &Broker) {
     let consumer = traffic.consume(16, Some("key"), work).await;
     traffic.until("16 handlers run at once", |calls| calls.running >= 16).await;
     unblock.cancel();
-    let mut handled = traffic.finish(consumer, 32 * 50).await;
-    handled.sort_by_key(|number| number / 50); // stable, so each key keeps its order
+    let mut handled = traffic.finish(consumer, 32 * burst).await;
+    handled.sort_by_key(|number| number / burst); // stable, so each key keeps its order
     assert_in_order(&handled);
     assert_eq!(traffic.calls.borrow().peak, 16);
 }
 
 pub async fn a_busy_key_keeps_its_order_behind_a_slow_handler(broker: &Broker) {
-    let traffic = Traffic::new(broker, "mixed-slow").await;
-    traffic.publish_bursts(1, 3_000).await;
+    let traffic = Traffic::with_busy_key(broker, "mixed-slow").await;
     let work = async |number| {
         if number == 0 {
-            SystemClock.sleep(Duration::from_secs(25)).await;
+            SystemClock.sleep(Duration::from_secs(sized(13, 25))).await;
         }
     };
     let consumer = traffic.consume(4, Some("key"), work).await;
-    traffic.finish_in_order(consumer, 3_000).await;
+    traffic.finish_in_order(consumer, busy_key_messages()).await;
 }
 
 pub async fn a_busy_key_keeps_its_order_across_a_pause(broker: &Broker) {
-    let traffic = Traffic::new(broker, "mixed-pause").await;
-    traffic.publish_bursts(1, 3_000).await;
+    let traffic = Traffic::with_busy_key(broker, "mixed-pause").await;
     let (consumer, unblock) = traffic.consume_until_blocked().await;
     bounded("the consumer pauses", consumer.pause()).await;
     consumer.resume();
     unblock.cancel();
-    traffic.finish_in_order(consumer, 3_000).await;
+    traffic.finish_in_order(consumer, busy_key_messages()).await;
 }
 
 pub async fn a_busy_key_keeps_its_order_across_a_restart(broker: &Broker) {
-    let traffic = Traffic::new(broker, "mixed-restart").await;
-    traffic.publish_bursts(1, 3_000).await;
+    let traffic = Traffic::with_busy_key(broker, "mixed-restart").await;
     let (first, unblock) = traffic.consume_until_blocked().await;
     traffic.restart(first, unblock).await;
 }
 
 /// Stops a consumer on `distant` when it has read ahead as far as it will. `near` connects to the same broker.
 pub async fn a_busy_key_keeps_its_order_across_a_distant_restart(near: &Broker, distant: &Broker) {
-    let traffic = Traffic::new(near, "mixed-distant").await;
-    traffic.publish_bursts(1, 3_000).await;
-    let remote = Traffic { broker: distant, queue: traffic.queue, calls: traffic.calls.clone() };
+    let traffic = Traffic::with_busy_key(near, "mixed-distant").await;
+    let remote = Traffic { broker: distant, calls: traffic.calls.clone(), ..traffic };
     let (first, unblock) = remote.consume_until_blocked().await;
     traffic.until_nothing_is_fetched().await;
     traffic.restart(first, unblock).await;
@@ -356,14 +371,17 @@ pub async fn two_restarts_in_a_row_keep_the_order(broker: &Broker) {
 }
 
 pub async fn large_messages_after_small_ones_are_handled_once(broker: &Broker) {
+    let small = sized(1_000, 3_000);
+    // The large messages exceed the 64 MiB that a consumer prefetches.
+    let count = small + sized(80, 150);
     let traffic = Traffic::new(broker, "mixed-large").await;
-    traffic.publish(0..3_000, SMALL).await;
-    traffic.publish(3_000..3_150, vec![b'x'; 1_000_000].into()).await;
-    let work = async |number| {
-        if number >= 3_000 {
+    traffic.publish(0..small, SMALL).await;
+    traffic.publish(small..count, vec![b'x'; 1_000_000].into()).await;
+    let work = move |number| async move {
+        if number >= small {
             SystemClock.sleep(Duration::from_millis(100)).await;
         }
     };
     let consumer = traffic.consume(4, None, work).await;
-    traffic.finish(consumer, 3_150).await;
+    traffic.finish(consumer, count).await;
 }
