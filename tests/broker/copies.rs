@@ -6,7 +6,7 @@ use windlass::source::{Nack, SourceOptions};
 use windlass::{Broker, Message};
 
 use crate::support::copy_cases::{Peer, Seen, Way, copy_tests};
-use crate::support::receive;
+use crate::support::{receive, sized};
 
 copy_tests! { async { Memory(windlass::open("memory:").await.unwrap()) }; }
 
@@ -18,12 +18,13 @@ impl Peer for Memory {
     }
 
     async fn send(&self, queue: &str) -> usize {
-        for number in 0..600 {
+        let count = sized(300, 600);
+        for number in 0..count {
             let message = Message::new(number.to_string()).with_id("same").with_correlation_id("request-7");
             let list = vec![HeaderValue::U8(1), HeaderValue::Timestamp(7)];
             self.0.publish(queue, message.with_header("list", list)).await.unwrap();
         }
-        600
+        count
     }
 
     async fn take(&self, queue: &str, way: Way, count: usize) -> Vec<Seen> {

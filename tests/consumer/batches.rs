@@ -11,6 +11,7 @@ use windlass::handler::{BatchHandler, BatchResult, CircuitBreaker, CircuitState}
 use windlass::{BatchConsumer, BatchContext, ErrorKind, HandlerError, Message};
 
 use crate::bench::{Bench, bench, secs};
+use crate::support::sized;
 
 const MILLI: Duration = Duration::from_millis(1);
 
@@ -151,7 +152,7 @@ async fn a_message_that_fails_its_batches_is_dead_lettered_alone() {
 
 #[tokio::test]
 async fn an_outage_of_10_minutes_dead_letters_at_most_20_messages() {
-    check_outage(300).await;
+    check_outage(sized(120, 300)).await;
 }
 
 #[tokio::test]

@@ -14,6 +14,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use windlass::crash_test::{CrashTest, FailedRun, Report, point};
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Message, QueueConsumer, Result};
 
+use crate::support::sized;
+
 type Handled<T = ()> = Result<T, HandlerError>;
 
 #[derive(Debug, Clone, Default)]
@@ -90,7 +92,7 @@ fn orders<H: 'static>(
     CrashTest::new(async || Database::default(), start)
         .publish("orders", order("1"))
         .publish("orders", order("2"))
-        .seeds(30)
+        .seeds(sized(5, 30))
 }
 
 /// Like `orders`, for a consumer with the default settings.

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use windlass::backoff::Backoff;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::codec::Raw;
-use windlass::consumer::{PauseReason, Status, ThrottleReason};
+use windlass::consumer::{PauseReason, RetryPolicy, Status, ThrottleReason};
 use windlass::engine::Engine;
 use windlass::handler::{CircuitBreaker, Handler, WithPolicies};
 use windlass::memory::{MemoryBroker, MemoryQueue};
@@ -19,6 +19,7 @@ use windlass::{
 };
 
 use crate::overtaking::Overtaking;
+use crate::support::sized;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
@@ -101,21 +102,36 @@ async fn healthy_messages_run_within_1_s_after_10_bad_ones() {
 #[tokio::test]
 async fn healthy_messages_get_past_a_run_of_bad_ones() {
     for kind in KINDS {
-        for (bad, healthy, workers, seconds) in [(100, 1_000, 16, 10), (1_000, 1, 1, 60), (5_000, 1, 4, 500)]
-        {
-            let service = Service::new(kind);
-            service.publish(bad, "bad");
-            service.publish(healthy, "healthy");
-            let _consumer = service.consumer(workers).start().unwrap();
-            assert_eq!(service.after(seconds).await.0, healthy as u64, "{bad} bad messages, {kind:?}");
+        check_gets_past(kind, 100, sized(100, 1_000), 16, 10).await;
+        check_gets_past(kind, sized(200, 1_000), 1, 1, sized(12, 60)).await;
+    }
+}
+
+/// More than 3,000 messages that return each minute would take all 50 starts of each second, if their retries come first.
+#[tokio::test]
+async fn a_healthy_message_gets_past_more_bad_ones_than_can_start_in_a_minute() {
+    for &kind in sized(&[Kind::Overtaking][..], &KINDS) {
+        check_gets_past(kind, sized(3_200, 5_000), 1, 4, sized(320, 500)).await;
+    }
+}
+
+async fn check_gets_past(kind: Kind, bad: usize, healthy: usize, workers: usize, seconds: u64) {
+    let service = Service::new(kind);
+    service.publish(bad, "bad");
+    service.publish(healthy, "healthy");
+    let _consumer = service.consumer(workers).start().unwrap();
+    for _ in 0..seconds {
+        if service.after(1).await.0 == healthy as u64 {
+            return;
         }
     }
+    panic!("{} of {healthy} acked behind {bad} bad messages, {kind:?}", service.queue.acked());
 }
 
 #[tokio::test]
 async fn an_outage_of_10_minutes_costs_at_most_20_messages_and_ends_within_2_s() {
-    check_recovery(&KINDS, 30).await;
-    check_recovery(&[Kind::Overtaking], 10_000).await;
+    check_recovery(sized(&[Kind::Plain, Kind::Counting][..], &KINDS), 30).await;
+    check_recovery(&[Kind::Overtaking], sized(100, 10_000)).await;
 }
 
 #[tokio::test]
@@ -192,9 +208,11 @@ async fn outages_cost_no_more_with_other_workers_and_times() {
 /// Runs outages with these numbers of workers, whose calls fail after these milliseconds.
 async fn check_outages(timings: &[(usize, u64)]) {
     let shapes = [Shape::Single, Shape::InPlace, Shape::Batches, Shape::BatchesInPlace];
-    for (kind, shape) in KINDS.into_iter().flat_map(|kind| shapes.map(|shape| (kind, shape))) {
+    let pairs = KINDS.into_iter().flat_map(|kind| shapes.map(|shape| (kind, shape)));
+    // Every third pair still has each kind and each shape.
+    for (kind, shape) in pairs.step_by(sized(3, 1)) {
         for &(workers, milliseconds) in timings {
-            for (waiting, arriving, limit) in [(10_000, 0, 20), (0, 1, 30)] {
+            for (waiting, arriving, limit) in [(sized(1_000, 10_000), 0, 20), (0, 1, 30)] {
                 let service = Service::new(kind);
                 service.publish(waiting, "healthy");
                 let consumer = service.start_failing(shape, workers, Duration::from_millis(milliseconds));
@@ -229,24 +247,30 @@ async fn ten_failing_messages_are_dead_lettered_after_7_s() {
 
 #[tokio::test]
 async fn retries_of_bad_messages_do_not_hold_up_healthy_ones() {
+    let bad = sized(100, 1_000);
     for kind in KINDS {
         let service = Service::new(kind);
-        (0..4_000).for_each(|number| service.publish(1, if number % 4 == 0 { "bad" } else { "healthy" }));
+        (0..4 * bad).for_each(|number| service.publish(1, if number % 4 == 0 { "bad" } else { "healthy" }));
         let consumer = service.consumer(16).start().unwrap();
         service.after(2).await;
         service.publish(10, "healthy");
         service.clock.advance(Duration::from_millis(100)).await;
-        assert_eq!((service.queue.acked(), consumer.status()), (3_010, Status::Running), "{kind:?}");
+        assert_eq!((service.queue.acked(), consumer.status()), (3 * bad + 10, Status::Running), "{kind:?}");
     }
 }
 
 #[tokio::test]
 async fn bad_messages_on_a_quiet_queue_get_all_attempts_and_end_as_dead_letters() {
+    // After the first 20 failures, each attempt takes 30 s.
+    let bad = sized(21, 30);
+    let retries = sized(1, 3);
+    let policy = sized(RetryPolicy::delays([Duration::from_secs(1)]), RetryPolicy::default());
     for kind in KINDS {
         let service = Service::new(kind);
-        service.publish(30, "bad");
-        let consumer = service.consumer(4).start().unwrap();
-        assert_eq!((service.after(3_600).await, consumer.stats().retried), ((0, 30), 90), "{kind:?}");
+        service.publish(bad, "bad");
+        let consumer = service.consumer(4).retry_policy(policy.clone()).start().unwrap();
+        assert_eq!(service.after(sized(790, 3_600)).await, (0, bad), "{kind:?}");
+        assert_eq!(consumer.stats().retried, bad as u64 * retries, "{kind:?}");
     }
 }
 
@@ -263,7 +287,7 @@ async fn invalid_messages_are_not_throttled() {
 #[tokio::test]
 async fn an_outage_spares_the_queue_of_a_handler_that_retries_by_itself() {
     let service = Service::new(Kind::Plain);
-    service.publish(500, "bad");
+    service.publish(sized(100, 500), "bad");
     let handler = WithPolicies::new(service.handler()).retry(2, Backoff::new(Duration::from_millis(1)));
     let _consumer = QueueConsumer::with_codec(service.queue.source(), Raw, handler).start().unwrap();
     assert_eq!(service.after(29).await, (0, 20));

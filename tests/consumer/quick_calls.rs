@@ -13,7 +13,7 @@ use windlass::memory::MemoryBroker;
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
 use crate::bench::{bench, secs};
-use crate::support::bounded;
+use crate::support::{bounded, sized};
 
 fn number(context: &Context) -> usize {
     context.message().id()[2..].parse().unwrap()
@@ -113,7 +113,9 @@ async fn others_pass(workers: usize, blocker: usize, block: fn(&dyn Fn())) -> bo
 /// With `block_in_place`, tokio leaves no other task on the thread. So only the worker could hold up a message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_worker_that_is_blocked_among_quick_calls_holds_up_no_other_message() {
-    for (workers, blocker) in (0..20).flat_map(|round| [(2, round * 15), (16, round * 15)]) {
+    for (workers, blocker) in
+        (0..20).step_by(sized(4, 1)).flat_map(|round| [(2, round * 15), (16, round * 15)])
+    {
         let have_passed = others_pass(workers, blocker, |wait| tokio::task::block_in_place(wait)).await;
         assert!(have_passed, "{workers} workers, blocked at message {blocker}");
     }

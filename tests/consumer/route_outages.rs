@@ -12,7 +12,7 @@ use windlass::router::Undecoded;
 use windlass::{Context, HandlerError, Message, MessageSource, QueueConsumer, Router};
 
 use crate::outages::{KINDS, Kind, SUSPECTED, open};
-use crate::support::{Logs, log_to};
+use crate::support::{Logs, is_full_size, log_to, sized};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -99,20 +99,27 @@ impl Service {
     }
 }
 
+fn kinds_and_workers() -> Vec<(Kind, usize)> {
+    let all = KINDS.into_iter().flat_map(|kind| [(kind, 1), (kind, 16)]);
+    sized(vec![(Kind::Plain, 1), (Kind::Overtaking, 16), (Kind::Counting, 1)], all.collect())
+}
+
 #[tokio::test]
 async fn an_outage_of_one_route_dead_letters_few_messages_and_does_not_delay_the_other() {
-    for (kind, workers) in KINDS.into_iter().flat_map(|kind| [(kind, 1), (kind, 16)]) {
+    let seconds = sized(15, 60);
+    let count = 10 * seconds as usize;
+    for (kind, workers) in kinds_and_workers() {
         let (service, logs) = (Service::new(kind, Duration::ZERO), Logs::default());
         let _guard = log_to(logs.clone());
         let consumer = service.consumer(workers).start().unwrap();
-        service.traffic(60).await;
+        service.traffic(seconds).await;
         // The other drivers are polled.
         let latency = if matches!(kind, Kind::Plain) { Duration::ZERO } else { SECOND / 10 };
-        assert_eq!((service.take("bill"), consumer.status()), ((600, latency), SUSPECTED), "{kind:?}");
-        service.recover(61).await;
+        assert_eq!((service.take("bill"), consumer.status()), ((count, latency), SUSPECTED), "{kind:?}");
+        service.recover(seconds + 1).await;
         let dead = service.queue.dead_letters().len();
         assert!(dead <= 30, "{kind:?}: {dead}");
-        assert_eq!((service.take("mail").0, consumer.status()), (600 - dead, Status::Running), "{kind:?}");
+        assert_eq!((service.take("mail").0, consumer.status()), (count - dead, Status::Running), "{kind:?}");
         for line in ["a route holds back", "a route no longer holds back"] {
             let lines = logs.text();
             assert!(logs.count(line) == 1 && lines.contains(r#"kind="mail""#), "{lines}");
@@ -122,32 +129,37 @@ async fn an_outage_of_one_route_dead_letters_few_messages_and_does_not_delay_the
 
 #[tokio::test]
 async fn a_backlog_of_a_suspected_route_waits_in_the_broker() {
+    let backlog = sized(200, 5_000);
     for kind in KINDS {
         let service = Service::new(kind, Duration::ZERO);
-        service.publish("mail", 5_000);
+        service.publish("mail", backlog);
         service.publish("bill", 1);
         let _consumer = service.consumer(4).start().unwrap();
         service.clock.advance(SECOND / 2).await;
         assert_eq!(service.take("bill"), (1, Duration::ZERO), "{kind:?}");
         assert!(service.queue.in_flight().len() <= 50, "{kind:?}: {}", service.queue.in_flight().len());
-        service.clock.advance(SECOND * 90).await;
-        service.recover(122).await;
+        service.clock.advance(SECOND * sized(15, 90)).await;
+        service.recover(sized(20, 122)).await;
         let dead = service.queue.dead_letters().len();
-        assert!(dead <= 20 && service.take("mail").0 == 5_000 - dead, "{kind:?}: {dead}");
+        assert!(dead <= 20 && service.take("mail").0 == backlog - dead, "{kind:?}: {dead}");
     }
 }
 
 #[tokio::test]
 async fn slow_failures_of_a_suspected_route_leave_workers_to_the_other() {
+    let seconds = sized(20, 60);
     for (workers, limit) in [(8, Duration::ZERO), (1, SECOND * 5)] {
         let service = Service::new(Kind::Plain, SECOND * 5);
         service.publish("mail", 20);
         let _consumer = service.consumer(workers).start().unwrap();
         service.clock.advance(SECOND * 110).await;
-        service.traffic(60).await;
+        service.traffic(seconds).await;
         service.clock.advance(limit).await;
         let (count, latency) = service.take("bill");
-        assert!(count == 600 && latency <= limit, "{workers} workers: {count} within {latency:?}");
+        assert!(
+            count == 10 * seconds as usize && latency <= limit,
+            "{workers} workers: {count} within {latency:?}"
+        );
     }
 }
 
@@ -156,10 +168,10 @@ async fn a_good_message_behind_many_bad_ones_of_its_route_gets_its_call() {
     for kind in KINDS {
         let service = Service::new(kind, SECOND / 200);
         service.is_down.store(false, SeqCst);
-        (0..1_000).for_each(|_| service.queue.publish(Message::new("-1").with_kind("mail")));
+        (0..sized(200, 1_000)).for_each(|_| service.queue.publish(Message::new("-1").with_kind("mail")));
         service.publish("mail", 1);
         let _consumer = service.consumer(2).start().unwrap();
-        service.clock.advance(SECOND * 60).await;
+        service.clock.advance(SECOND * sized(12, 60)).await;
         assert_eq!(service.take("mail").0, 1, "{kind:?}");
     }
 }
@@ -235,15 +247,17 @@ async fn the_open_circuit_of_one_route_does_not_stop_the_other() {
 
 #[tokio::test]
 async fn a_suspected_route_leaves_the_rate_limit_to_the_other() {
-    for (kind, workers) in KINDS.into_iter().flat_map(|kind| [(kind, 1), (kind, 16)]) {
+    let seconds = sized(20, 60);
+    let count = 4 * seconds as usize;
+    for (kind, workers) in kinds_and_workers() {
         let service = Service::new(kind, Duration::ZERO);
         let _consumer = service.consumer(workers).rate_limit(10, SECOND).start().unwrap();
-        service.traffic_at(4, 60).await;
+        service.traffic_at(4, seconds).await;
         service.clock.advance(SECOND).await;
         let (done, latency) = service.take("bill");
-        assert!(done == 240 && latency < SECOND, "{kind:?} {workers}: {done} within {latency:?}");
-        service.recover(90).await;
-        assert_eq!(service.take("mail").0 + service.queue.dead_letters().len(), 240, "{kind:?}");
+        assert!(done == count && latency < SECOND, "{kind:?} {workers}: {done} within {latency:?}");
+        service.recover(seconds * 3 / 2).await;
+        assert_eq!(service.take("mail").0 + service.queue.dead_letters().len(), count, "{kind:?}");
     }
 }
 
@@ -264,11 +278,17 @@ fn own_key(message: &Message) -> Option<String> {
 
 #[tokio::test]
 async fn the_ordered_keys_of_a_suspected_route_do_not_hold_up_other_keys() {
+    let seconds = sized(10, 60);
     let service = Service::new(Kind::Plain, Duration::ZERO);
-    let _consumer = service.consumer(16).ordered_by(own_key).start().unwrap();
-    service.traffic_at(100, 60).await;
+    let mut consumer = service.consumer(16).ordered_by(own_key);
+    if !is_full_size() {
+        // The messages of the suspected route must fill the prefetch.
+        consumer = consumer.max_prefetch(100);
+    }
+    let _consumer = consumer.start().unwrap();
+    service.traffic_at(100, seconds).await;
     let (done, latency) = service.take("bill");
-    assert!(done == 6_000 && latency < SECOND * 2, "{done} within {latency:?}");
+    assert!(done == 100 * seconds as usize && latency < SECOND * 2, "{done} within {latency:?}");
     assert!(service.queue.dead_letters().len() <= 30);
 }
 
@@ -313,7 +333,7 @@ async fn a_wrapper_keeps_the_routes_with_one_method_which_a_warning_names() {
         let service = Service::new(Kind::Plain, Duration::ZERO);
         let wrapper = Wrapper { router: service.router(), names_inner_handler };
         let _consumer = QueueConsumer::new(Arc::clone(&service.source), wrapper).start().unwrap();
-        service.traffic(30).await;
+        service.traffic(sized(10, 30)).await;
         assert_eq!(service.queue.dead_letters().is_empty(), names_inner_handler);
         assert_eq!(logs.count("`Handler::inner_handler`"), usize::from(!names_inner_handler));
     }

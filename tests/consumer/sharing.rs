@@ -9,6 +9,7 @@ use windlass::{ConsumerHandle, Context, HandlerError, Message, MessageSource, Qu
 
 use crate::bench::{Bench, bench, secs};
 use crate::overtaking::Overtaking;
+use crate::support::sized;
 
 /// Starts a consumer with `turns` for each of 3 tenants, whose handler takes 1 s.
 fn start(bench: &Bench, source: Arc<dyn MessageSource>, turns: usize) -> ConsumerHandle {
@@ -24,7 +25,7 @@ fn start(bench: &Bench, source: Arc<dyn MessageSource>, turns: usize) -> Consume
 
 #[tokio::test]
 async fn a_second_consumer_gets_its_share_within_30_s() {
-    for head_start in [1, 14, 16, 40] {
+    for &head_start in sized(&[14, 16][..], &[1, 14, 16, 40]) {
         let bench = bench(1_500);
         let first = start(&bench, bench.queue.source(), 2);
         bench.clock.advance(secs(head_start)).await;

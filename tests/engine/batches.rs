@@ -14,7 +14,7 @@ use windlass::source::{Nack, Receipt};
 use windlass::{BatchConsumer, BatchContext, Error, ErrorKind, HandlerError, MessageSource};
 
 use crate::hooked::hooked;
-use crate::support::{drive, receive};
+use crate::support::{drive, receive, sized};
 
 const LEASE: Duration = Duration::from_secs(30);
 
@@ -76,18 +76,18 @@ async fn a_batch_of_acks_gets_all_its_results_when_a_slow_broker_splits_it() {
 }
 
 #[tokio::test]
-async fn the_leases_of_a_batch_of_10_000_need_no_task_each() {
-    let (clock, queue) = leased_backlog(10_000);
+async fn the_leases_of_a_large_batch_need_no_task_each() {
+    let size = sized(1_000, 10_000);
+    let (clock, queue) = leased_backlog(size);
     let slow = |_: Vec<Bytes>, batch: BatchContext| {
         batch.contexts()[0].clock().sleep(LEASE * 2).map(Ok::<_, HandlerError>)
     };
-    let consumer =
-        BatchConsumer::with_codec(queue.source(), Raw, slow).max_batch_size(10_000).start().unwrap();
+    let consumer = BatchConsumer::with_codec(queue.source(), Raw, slow).max_batch_size(size).start().unwrap();
     clock.advance(LEASE).await;
-    assert_eq!(consumer.in_flight(), 10_000);
+    assert_eq!(consumer.in_flight(), size);
     assert_few_tasks_and_timers(&clock);
     clock.advance(LEASE * 2).await;
-    assert_eq!((queue.acked(), consumer.stats().not_settled), (10_000, 0));
+    assert_eq!((queue.acked(), consumer.stats().not_settled), (size as u64, 0));
 }
 
 #[tokio::test]

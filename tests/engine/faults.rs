@@ -17,7 +17,7 @@ use windlass::source::Nack;
 use windlass::{Context, Error, ErrorKind, HandlerError, Message, MessageSource, QueueConsumer};
 
 use crate::hooked::{Hook, Hooked, hooked};
-use crate::support::{bounded, receive};
+use crate::support::{bounded, receive, sized};
 
 fn world(messages: usize) -> (ControlledClock, MemoryQueue) {
     let clock = ControlledClock::new();
@@ -345,6 +345,7 @@ async fn a_short_pause_keeps_the_order_of_a_key() {
 
 #[tokio::test]
 async fn the_circuit_closes_although_its_first_trial_hangs() {
+    let time = secs(sized(1_200, 36_000));
     let (clock, queue) = world(20);
     let calls = Arc::new(AtomicUsize::new(0));
     let handler = move |_: Bytes, _: Context| {
@@ -362,12 +363,13 @@ async fn the_circuit_closes_although_its_first_trial_hangs() {
         .max_concurrent(8)
         .start()
         .unwrap();
-    clock.advance(secs(36_000)).await;
-    assert_eq!(queue.acked(), 19, "10 hours later, with 7 idle workers: {:?}", consumer.status());
+    clock.advance(time).await;
+    assert_eq!(queue.acked(), 19, "{time:?} later, with 7 idle workers: {:?}", consumer.status());
 }
 
 #[tokio::test]
 async fn a_message_that_must_be_handled_alone_does_not_block_the_others() {
+    let time = secs(sized(1_200, 36_000));
     let (clock, queue) = world(0);
     queue.publish(Message::new("").with_id("hangs"));
     queue.publish(Message::new("").with_id("suspicious"));
@@ -384,8 +386,8 @@ async fn a_message_that_must_be_handled_alone_does_not_block_the_others() {
     };
     let consumer =
         QueueConsumer::with_codec(engine(driver, &clock), Raw, handler).max_concurrent(4).start().unwrap();
-    clock.advance(secs(36_000)).await;
-    assert!(queue.acked() >= 10, "10 hours later: {} acked, {:?}", queue.acked(), consumer.status());
+    clock.advance(time).await;
+    assert!(queue.acked() >= 10, "{time:?} later: {} acked, {:?}", queue.acked(), consumer.status());
 }
 
 #[tokio::test]
@@ -678,7 +680,7 @@ async fn a_fast_consumer_of_a_slow_broker_prefetches() {
         driver.fetch = Box::new(move |_| time.sleep(Duration::from_millis(fetch)));
         driver.prefetch_time = Duration::from_millis(prefetch_time);
         let _consumer = QueueConsumer::with_codec(engine(driver, &clock), Raw, done).start().unwrap();
-        for _ in 0..50_000 {
+        for _ in 0..sized(5_100, 50_000) {
             queue.publish("x");
         }
         for _ in 0..30 {

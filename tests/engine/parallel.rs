@@ -13,7 +13,7 @@ use windlass::source::{Health, Prefetch};
 use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
 use crate::hooked::{Hooked, hooked};
-use crate::support::{Logs, drive, log_to};
+use crate::support::{Logs, drive, log_to, sized};
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 
@@ -127,10 +127,11 @@ async fn a_single_worker_has_one_fetch_at_a_time() {
 
 #[tokio::test]
 async fn large_messages_after_small_ones_get_a_warning_unless_their_number_is_limited() {
+    let small = sized(3_000, 10_000);
     for (max_prefetch, warnings) in [(2_000, 1), (50, 0)] {
         let logs = Logs::default();
         let _logging = log_to(logs.clone());
-        let far = Far::new(10_000);
+        let far = Far::new(small);
         let large = Bytes::from(vec![0; 1 << 20]);
         (0..500).for_each(|_| far.queue.publish(large.clone()));
         let handle = |body: Bytes, context: Context| async move {
@@ -145,7 +146,7 @@ async fn large_messages_after_small_ones_get_a_warning_unless_their_number_is_li
             .start()
             .unwrap();
         far.clock.advance(Duration::from_secs(20)).await;
-        assert_eq!(far.queue.acked(), 10_000);
+        assert_eq!(far.queue.acked(), small as u64);
         assert_eq!(logs.count("lower `max_prefetch`"), warnings, "{}", logs.text());
     }
 }

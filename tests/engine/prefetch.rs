@@ -15,7 +15,7 @@ use windlass::source::Prefetch;
 use windlass::{Context, HandlerError, MessageSource, QueueConsumer};
 
 use crate::hooked::hooked;
-use crate::support::receive;
+use crate::support::{receive, sized};
 
 const MB: usize = 1_000_000;
 
@@ -82,7 +82,7 @@ async fn the_limits_of_the_user_cover_prefetched_and_waiting_messages() {
         [(10, usize::MAX, 14), (0, usize::MAX, 4), (usize::MAX, 10 * MB, 14), (9, 0, 4)]
     {
         for key in [None, Some("busy")] {
-            let traffic = Traffic::new(2_000, 200);
+            let traffic = Traffic::new(sized(200, 2_000), sized(50, 200));
             let consumer = traffic.consumer(traffic.queue.source()).ordered_by(move |_| key);
             let peak = traffic.run(consumer.max_prefetch(messages).max_prefetch_bytes(bytes)).await;
             // One waiting message of a busy key already exceeds a limit of 0 bytes.

@@ -18,6 +18,8 @@ mod example;
 
 use example::{Client, Response, WEBHOOKS, Webhook};
 
+use crate::support::sized;
+
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Receivers whose URL is the name of their tenant. The body says how they answer.
@@ -113,9 +115,10 @@ async fn no_second_has_more_than_100_requests() {
 
 #[tokio::test]
 async fn busy_receivers_cost_no_attempts_and_only_broken_ones_get_dead_letters() {
+    let busy = sized(6, 30);
     let broken = ["gone", "reset", "hanging"].map(|body| (body.to_owned(), body, 1));
-    let service = Service::run(tenants(30, "busy", 10).chain(broken), SECOND * 340).await;
-    assert_eq!((service.queue.acked(), service.queue.dead_letters().len()), (300, 3));
+    let service = Service::run(tenants(busy, "busy", 10).chain(broken), SECOND * 340).await;
+    assert_eq!((service.queue.acked(), service.queue.dead_letters().len()), (10 * busy as u64, 3));
     assert_eq!(
         ["gone", "reset", "hanging"].map(|name| service.requests(|tenant| tenant == name).len()),
         [1, 4, 4]

@@ -14,6 +14,7 @@ use super::{
     CRASH_AFTER_COMMIT, Database, Handled, add_blindly, add_once, assert_faults, check_total, handled_by,
     orders,
 };
+use crate::support::sized;
 
 #[tokio::test]
 async fn ids_in_the_memory_of_the_service_do_not_survive_a_crash() {
@@ -153,13 +154,15 @@ async fn another_order_keeps_the_order_of_each_key() {
             },
         );
         let orders = Mutex::new(BTreeSet::new());
-        test.check(async |database, _| {
-            let log = database.read().await.log;
-            let of = |customer| Vec::from_iter(log.iter().copied().filter(|number| number / 10 == customer));
-            assert_eq!((of(1), of(2)), (vec![11, 12, 13], vec![21, 22]));
-            orders.lock().unwrap().insert(log);
-        })
-        .await;
+        test.seeds(sized(10, 100))
+            .check(async |database, _| {
+                let log = database.read().await.log;
+                let of =
+                    |customer| Vec::from_iter(log.iter().copied().filter(|number| number / 10 == customer));
+                assert_eq!((of(1), of(2)), (vec![11, 12, 13], vec![21, 22]));
+                orders.lock().unwrap().insert(log);
+            })
+            .await;
         let orders = orders.into_inner().unwrap();
         assert!(
             orders.contains(&vec![21, 22, 11, 12, 13]) && orders.contains(&vec![11, 12, 13, 21, 22]),

@@ -12,6 +12,7 @@ use super::{
     DUPLICATE, Database, Handled, add_blindly, add_once, assert_cause, assert_faults, check_total,
     handled_by, orders,
 };
+use crate::support::sized;
 
 const SHORT: Duration = Duration::from_secs(1);
 
@@ -76,11 +77,12 @@ async fn seeds_repeat_their_runs_exactly() {
             QueueConsumer::new(broker.source("orders").await?, handler).max_concurrent(2).start()
         });
         let logs = Mutex::new(Vec::new());
-        test.check(async |database, _| {
-            let log = database.read().await.log;
-            logs.lock().unwrap().push(log);
-        })
-        .await;
+        test.seeds(sized(15, 30))
+            .check(async |database, _| {
+                let log = database.read().await.log;
+                logs.lock().unwrap().push(log);
+            })
+            .await;
         logs.into_inner().unwrap()
     };
     let first = logs().await;

@@ -16,6 +16,17 @@ use super::fakes::{
     Ledger, ORDERS, Rows, Store, UserChange, Users, consume, orders_in, patient_retries, user_change,
     with_orders,
 };
+use crate::support::{is_full_size, sized};
+
+/// Each fault still happens alone, and a slow call still outlasts the locks and the timeouts of these services.
+fn shortened<S: Clone + Send + 'static>(test: CrashTest<S>) -> CrashTest<S> {
+    if is_full_size() { test } else { test.seeds(5).longest_delay(Duration::from_secs(60)) }
+}
+
+/// Publishes only these orders, for a service whose many waits make each one expensive.
+fn with_only<S: Clone + Send + 'static>(orders: &[u64], test: CrashTest<S>) -> CrashTest<S> {
+    orders.iter().fold(test, |test, order| test.publish("orders", order.to_string()))
+}
 
 /// The cache holds only committed orders, and the transaction recognizes all other duplicates.
 #[tokio::test]
@@ -34,7 +45,7 @@ async fn a_local_cache_stands_in_front_of_an_inbox() {
     }
 
     let test = with_orders(CrashTest::new(async || Store::default(), serve));
-    test.check(async |store, _| store.snapshot().assert_each_order_charged_once()).await;
+    shortened(test).check(async |store, _| store.snapshot().assert_each_order_charged_once()).await;
 }
 
 /// A row commits with its charge, and is deleted only after the broker has confirmed its message.
@@ -75,11 +86,12 @@ async fn every_replica_relays_a_shared_outbox() {
     let test = with_orders(CrashTest::new(async || Store::default(), serve))
         .queue("shipments")
         .until(async |store: Store<State>| store.snapshot().outbox.is_empty());
-    test.check(async |store, queues| {
-        store.snapshot().ledger.assert_each_order_charged_once();
-        assert_eq!(orders_in(&queues, "shipments"), Rows::from(ORDERS));
-    })
-    .await;
+    shortened(test)
+        .check(async |store, queues| {
+            store.snapshot().ledger.assert_each_order_charged_once();
+            assert_eq!(orders_in(&queues, "shipments"), Rows::from(ORDERS));
+        })
+        .await;
 }
 
 /// The lock of a dead replica expires, and the write of a stalled one is refused and repeated.
@@ -123,8 +135,11 @@ async fn an_expiring_lock_fences_its_former_holders() {
         .await
     }
 
-    let test = with_orders(CrashTest::new(async || Store::default(), serve));
-    test.check(async |store, _| assert_eq!(store.snapshot().manifest, Rows::from(ORDERS))).await;
+    let orders = &ORDERS[..sized(2, 3)];
+    let test = with_only(orders, CrashTest::new(async || Store::default(), serve));
+    shortened(test)
+        .check(async |store, _| assert_eq!(Vec::from_iter(store.snapshot().manifest), orders))
+        .await;
 }
 
 /// Each version applies once and in order: an early one is postponed, and an old one is skipped.
@@ -153,11 +168,12 @@ async fn an_early_change_waits_for_its_predecessor() {
         .publish("users", user_change(1, 1, Some("Ada")))
         .publish("users", user_change(2, 1, Some("Bob")))
         .publish("users", user_change(1, 2, None));
-    test.check(async |store, _| {
-        let expected = Users::from([(1, (2, None)), (2, (1, Some("Bob".to_owned())))]);
-        assert_eq!(store.snapshot(), expected);
-    })
-    .await;
+    shortened(test)
+        .check(async |store, _| {
+            let expected = Users::from([(1, (2, None)), (2, (1, Some("Bob".to_owned())))]);
+            assert_eq!(store.snapshot(), expected);
+        })
+        .await;
 }
 
 /// Each order has its own key and its own result, so the grouping into batches does not matter.
@@ -184,12 +200,13 @@ async fn a_batch_rejects_only_its_invalid_order() {
     let test = with_orders(CrashTest::new(async || Store::default(), serve))
         .publish("orders", "0")
         .allow_dead_letters();
-    test.check(async |store, queues| {
-        store.snapshot().assert_each_order_charged_once();
-        let rejected = queues.dead_letters("orders");
-        assert!(!rejected.is_empty());
-    })
-    .await;
+    shortened(test)
+        .check(async |store, queues| {
+            store.snapshot().assert_each_order_charged_once();
+            let rejected = queues.dead_letters("orders");
+            assert!(!rejected.is_empty());
+        })
+        .await;
 }
 
 /// The ack comes last, and each step can repeat. After an error, the process exits and is restarted.
@@ -206,11 +223,12 @@ async fn a_loop_exits_at_any_broker_error() {
     }
 
     let test = with_orders(CrashTest::new(async || Store::default(), serve)).queue("shipments");
-    test.check(async |store, queues| {
-        store.snapshot().assert_each_order_charged_once();
-        assert_eq!(orders_in(&queues, "shipments"), Rows::from(ORDERS));
-    })
-    .await;
+    shortened(test)
+        .check(async |store, queues| {
+            store.snapshot().assert_each_order_charged_once();
+            assert_eq!(orders_in(&queues, "shipments"), Rows::from(ORDERS));
+        })
+        .await;
 }
 
 /// A background task does the writes, but no handler returns before its order has committed.
@@ -240,7 +258,7 @@ async fn handlers_wait_for_a_group_commit() {
     }
 
     let test = with_orders(CrashTest::new(async || Store::default(), serve));
-    test.check(async |store, _| assert_eq!(store.snapshot(), Rows::from(ORDERS))).await;
+    shortened(test).check(async |store, _| assert_eq!(store.snapshot(), Rows::from(ORDERS))).await;
 }
 
 /// Parcels are recorded in a set, and every delivery that finds the set complete publishes.
@@ -274,12 +292,13 @@ async fn an_order_ships_when_both_of_its_parcels_are_packed() {
         Ok(Consumers::new([orders, parcels]))
     }
 
-    let test = CrashTest::new(async || Store::default(), serve)
-        .publish("orders", "1")
-        .publish("orders", "2")
+    let orders = &ORDERS[..sized(1, 2)];
+    let test = with_only(orders, CrashTest::new(async || Store::default(), serve))
         .queue("parcels")
         .queue("shipments");
-    test.check(async |_, queues| assert_eq!(orders_in(&queues, "shipments"), Rows::from([1, 2]))).await;
+    shortened(test)
+        .check(async |_, queues| assert_eq!(Vec::from_iter(orders_in(&queues, "shipments")), orders))
+        .await;
 }
 
 /// A page is appended only at its own offset, and a cancelled export fails, so it is delivered again.
@@ -310,8 +329,12 @@ async fn a_slow_export_resumes_from_its_last_page() {
         .await
     }
 
-    let test = with_orders(CrashTest::new(async || Store::default(), serve));
-    test.check(async |store, _| assert_eq!(Vec::from_iter(store.snapshot().into_values()), [[0, 1]; 3]))
+    let orders = &ORDERS[..sized(1, 3)];
+    let test = with_only(orders, CrashTest::new(async || Store::default(), serve));
+    shortened(test)
+        .check(async |store, _| {
+            assert_eq!(Vec::from_iter(store.snapshot().into_values()), vec![[0, 1]; orders.len()])
+        })
         .await;
 }
 
@@ -347,5 +370,5 @@ async fn a_loop_acks_early_and_recovers_its_jobs_at_startup() {
 
     let test = with_orders(CrashTest::new(async || Store::default(), serve))
         .until(async |store: Store<State>| store.snapshot().jobs.is_empty());
-    test.check(async |store, _| store.snapshot().ledger.assert_each_order_charged_once()).await;
+    shortened(test).check(async |store, _| store.snapshot().ledger.assert_each_order_charged_once()).await;
 }
