@@ -20,10 +20,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Once, OnceLock};
 
 /// Few enough for each edit. CI has 2,000, and `tests/run long` 200,000.
-const RUNS: u64 = 500;
+const RUNS: u64 = 50;
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect("a number"))
+}
+
+fn runs() -> u64 {
+    setting("WINDLASS_SIM_RUNS").unwrap_or(RUNS)
 }
 
 #[test]
@@ -81,7 +85,7 @@ fn for_each_seed(test: &str, weight: u64, simulate: fn(u64, bool)) {
     if let Some(seed) = setting("WINDLASS_SIM_SEED") {
         return simulate(seed, true);
     }
-    let runs = setting("WINDLASS_SIM_RUNS").unwrap_or(RUNS).div_ceil(weight);
+    let runs = runs().div_ceil(weight);
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let failed = OnceLock::new();
     std::thread::scope(|scope| {
@@ -103,7 +107,7 @@ fn for_each_seed(test: &str, weight: u64, simulate: fn(u64, bool)) {
 
 #[test]
 fn a_seed_repeats_its_run() {
-    for seed in 0..20 {
+    for seed in 0..runs().div_ceil(25).min(20) {
         assert_eq!(world::trace(seed), world::trace(seed), "seed {seed}");
         assert_eq!(stream::trace(seed), stream::trace(seed), "seed {seed} of the stream");
     }
