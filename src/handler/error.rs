@@ -239,7 +239,7 @@ impl HandlerError {
             Self::Failed(_) | Self::Panicked { .. } | Self::Validation { .. } => 500,
             Self::Timeout { .. } => 504,
             Self::CircuitOpen { .. } | Self::BackpressureReject | Self::Dropped | Self::NotRunning => 503,
-            Self::RetryExhausted { last, .. } => last.find::<Self>().map_or(500, Self::http_status),
+            Self::RetryExhausted { last, .. } => last.downcast_ref::<Self>().map_or(500, Self::http_status),
         }
     }
 
@@ -271,7 +271,7 @@ impl HandlerError {
 
     /// Returns a delay if the error comes from a codec that knows that its service is down.
     pub(crate) fn outage_delay(&self) -> Option<Duration> {
-        self.failure()?.find::<Error>()?.outage_delay()
+        self.failure()?.downcast_ref::<Error>()?.outage_delay()
     }
 
     /// Returns true if the cause may be temporary, such as a database that is down.

@@ -1,15 +1,14 @@
 //! The error inside a `HandlerError`, which keeps its type behind wrappers.
 
-use std::any::{Any, type_name};
-use std::collections::BTreeSet;
+use std::any::Any;
 use std::error::Error as StdError;
 use std::fmt;
 use std::iter::successors;
 use std::mem::replace;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use super::error::{Class, HandlerError};
-use crate::error::{BoxError, Escaped};
+use crate::error::BoxError;
 
 /// The error inside a [`HandlerError`](super::HandlerError).
 #[derive(Debug, Clone)]
@@ -41,35 +40,10 @@ impl Failure {
     /// assert_eq!(cause.map(io::Error::kind), Some(io::ErrorKind::TimedOut));
     /// ```
     ///
-    /// An `anyhow::Error` hides its outermost type for good when it is boxed, as by a tower layer or by
-    /// `HandlerError::terminal(error)`. Convert it with `HandlerError::from` before that, or add a `context`. If this call finds
-    /// nothing in such an error, it warns once. A handler that returns the error, or uses `?`, needs neither.
+    /// This cannot find the outermost type of an `anyhow::Error` that was boxed, as by a tower layer or by
+    /// `HandlerError::terminal(error)`. Convert it with `HandlerError::from` before that, or add a `context`. A handler that
+    /// returns the error, or uses `?`, needs neither.
     pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
-        let found = self.find();
-        if found.is_none() {
-            self.warn_if_hidden(type_name::<E>());
-        }
-        found
-    }
-
-    /// Warns once for each `wanted` type that an error may be hiding.
-    fn warn_if_hidden(&self, wanted: &'static str) {
-        static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
-
-        let has_warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner).contains(wanted);
-        if !has_warned
-            && self.links().any(is_boxed_anyhow)
-            && WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted)
-        {
-            tracing::warn!(
-                target: "windlass::consumer::worker", wanted, error = %Escaped(self),
-                "`downcast_ref` cannot see the type of an `anyhow::Error` that was boxed, as by a tower layer; \
-                 add `.map_err(HandlerError::from)` as the innermost layer, or give the error a `context`"
-            );
-        }
-    }
-
-    pub(super) fn find<E: StdError + 'static>(&self) -> Option<&E> {
         self.links().find_map(|link| link.downcast_ref())
     }
 
@@ -77,22 +51,6 @@ impl Failure {
     fn links(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
         chain(self.error()).map(|link| link.downcast_ref::<Self>().map_or(link, |inner| inner.error()))
     }
-}
-
-/// Returns true if this looks like a boxed `anyhow::Error` around a typed error.
-///
-/// The type in that box is private, so only its formats show it: `{:?}` prints a report, and `{:#?}` the inner value.
-fn is_boxed_anyhow(error: &(dyn StdError + 'static)) -> bool {
-    let inner = format!("{error:#?}");
-    let is_text_or_context = inner.starts_with('"') || inner.starts_with("Error {\n    context:");
-    if is_text_or_context {
-        return false;
-    }
-    let report = format!("{error:?}");
-    report != inner
-        && report
-            .strip_prefix(&error.to_string())
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with("\n\n"))
 }
 
 impl fmt::Display for Failure {

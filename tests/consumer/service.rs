@@ -11,8 +11,6 @@ use windlass::error::BoxError;
 use windlass::handler::{Handler, service, service_with};
 use windlass::{Context, Error, ErrorKind, HandlerError, Message};
 
-use crate::support::{Logs, log_to};
-
 fn context() -> Context {
     Context::new(Message::new("").with_id("order-7"), CancellationToken::new())
 }
@@ -113,13 +111,11 @@ async fn parse(text: &'static str) -> anyhow::Result<u32> {
 }
 
 #[tokio::test]
-async fn the_type_of_an_anyhow_error_behind_a_layer_is_found_or_a_warning_has_the_fix() {
+async fn the_type_of_an_anyhow_error_behind_a_layer_is_found_after_a_conversion_or_with_a_context() {
     async fn is_found(handler: impl Handler<&'static str, Output = u32>) -> bool {
         let error = handler.handle("seven", context()).await.unwrap_err();
         error.failure().unwrap().downcast_ref::<std::num::ParseIntError>().is_some()
     }
-    let logs = Logs::default();
-    let _guard = log_to(logs.clone());
     let layers = ServiceBuilder::new().load_shed().timeout(Duration::from_secs(5));
 
     assert!(is_found(service(layers.clone().map_err(HandlerError::from).service_fn(parse))).await);
@@ -129,17 +125,5 @@ async fn the_type_of_an_anyhow_error_behind_a_layer_is_found_or_a_warning_has_th
         ))
         .await
     );
-    assert!(
-        !is_found(service(layers.clone().map_err(|_| anyhow::anyhow!("no number")).service_fn(parse))).await
-    );
-    assert!(
-        !is_found(service(layers.clone().map_err(|_| std::io::Error::other("reset")).service_fn(parse)))
-            .await
-    );
-    assert_eq!(logs.text(), "");
-
-    for _ in 0..2 {
-        assert!(!is_found(service(layers.clone().service_fn(parse))).await);
-    }
-    assert_eq!(logs.count("`.map_err(HandlerError::from)`"), 1, "{}", logs.text());
+    assert!(!is_found(service(layers.service_fn(parse))).await);
 }
