@@ -45,7 +45,7 @@ pub(super) fn erase<O: 'static>(
             Err(error) => Err(error),
         };
         match &check {
-            Some(check) => check.run(&result, || decide(&result, message)),
+            Some(check) => check.run::<O>(|| decide(&result, message)),
             None => decide(&result, message),
         }
     })

@@ -4,15 +4,11 @@
 
 use std::any::type_name;
 use std::cell::Cell;
-use std::hash::BuildHasher;
-use std::mem::discriminant;
 use std::sync::Once;
-
-use rustc_hash::FxBuildHasher;
 
 use super::log::LOG;
 use crate::error::Escaped;
-use crate::handler::{Forward, HandlerError};
+use crate::handler::Forward;
 use crate::source::Settlement;
 
 thread_local! {
@@ -66,26 +62,16 @@ impl OutputCheck {
         is_left_to_on_result(type_name::<O>()).then(|| Self { queue: queue.to_owned(), warning: Once::new() })
     }
 
-    pub(super) fn run<O>(
-        &self,
-        result: &Result<O, HandlerError>,
-        decide: impl FnOnce() -> Settlement,
-    ) -> Settlement {
+    pub(super) fn run<O>(&self, decide: impl FnOnce() -> Settlement) -> Settlement {
         ACKED_BY_DEFAULT.set("");
         let settlement = decide();
-        let is_default_ack = settlement == Settlement::Ack && ACKED_BY_DEFAULT.get() == type_name::<O>();
-        if is_default_ack && !result.as_ref().is_ok_and(is_plain_ok) {
-            self.warning.call_once(|| warn_about_output(&self.queue, type_name::<O>()));
+        if settlement == Settlement::Ack && ACKED_BY_DEFAULT.get() == type_name::<O>() {
+            self.warning.call_once(|| tracing::warn!(
+                target: LOG, queue = self.queue, output = type_name::<O>(),
+                "`default_on_result` acks each `Ok` of this type, even one that contains an error or unfinished work; \
+                 match every `Ok` in `on_result`, and return `Settlement::Ack` for a success"
+            ));
         }
         settlement
     }
-}
-
-/// Returns true for an `Ok` that hides nothing more. An `on_result` with an arm for `Ok(Err(..))` leaves only those.
-fn is_plain_ok<O>(output: &O) -> bool {
-    let parameters = type_name::<O>().strip_prefix(bare_name::<Result<(), ()>>());
-    // The discriminants of two types cannot be compared, but their hashes can.
-    parameters.is_some_and(|parameters| find_harm(parameters).is_none())
-        && FxBuildHasher.hash_one(discriminant(output))
-            == FxBuildHasher.hash_one(discriminant(&Ok::<(), ()>(())))
 }

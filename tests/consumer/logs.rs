@@ -135,7 +135,7 @@ async fn warnings_behind_on_result<O: Send + 'static>(output: fn() -> O) -> usiz
         other => default_on_result(other),
     });
     let lines = lines(&bench, || consumer.start()).await;
-    lines.iter().filter(|line| line.starts_with("WARN message=each `Ok` of this type is acked")).count()
+    lines.iter().filter(|line| line.starts_with("WARN") && line.contains("each `Ok` of this type")).count()
 }
 
 #[tokio::test]
@@ -144,6 +144,19 @@ async fn unfinished_work_that_on_result_leaves_to_the_default_gets_one_warning()
     assert_eq!(warnings_behind_on_result(|| Some(Err::<(), _>("declined"))).await, 1);
     assert_eq!(warnings_behind_on_result(Forward::new).await, 1);
     assert_eq!(warnings_behind_on_result(|| tokio::spawn(async {})).await, 1);
-    // Another arm may handle `Ok(Err(..))`.
-    assert_eq!(warnings_behind_on_result(|| Ok::<_, String>(7)).await, 0);
+    assert_eq!(warnings_behind_on_result(|| Ok::<_, String>(7)).await, 1);
+}
+
+#[tokio::test]
+async fn an_explicit_ack_of_a_nested_result_gets_no_warning() {
+    let bench = bench(3);
+    let consumer = bench.consumer(async |_: Bytes, _: Context| Ok::<_, HandlerError>(Ok::<_, String>(7)));
+    let consumer = consumer.on_result(|result, _| match result {
+        Ok(Ok(_)) => windlass::source::Settlement::Ack,
+        Ok(Err(_)) => Nack::dead_letter("declined").into(),
+        other => default_on_result(other),
+    });
+    let lines = lines(&bench, || consumer.start()).await;
+    assert_eq!(bench.queue.acked(), 3);
+    assert!(!lines.iter().any(|line| line.starts_with("WARN")), "{lines:?}");
 }
