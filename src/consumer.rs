@@ -409,7 +409,6 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// - `shared_limit` is set twice.
     /// - `retry_in_place` is set without keys.
     /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
-    /// - The source declares a lease, but lacks [`extend`](MessageSource::extend).
     pub fn start(self) -> Result<ConsumerHandle> {
         self.settings.start()
     }

@@ -119,17 +119,13 @@ pub trait MessageSourceExt: MessageSource + Sized {
 impl<S: MessageSource> MessageSourceExt for S {}
 
 fn decoded<T: Send + 'static>(source: Arc<dyn MessageSource>, decoder: Decoder<T>) -> Payloads<T> {
-    let source = match adapt(source) {
-        Ok(source) => source,
-        Err(error) => return stream::iter([Err(error)]).boxed(),
-    };
     let next = |state: Option<(Receiver, _)>| async move {
         let (mut receiver, decoder) = state?;
         let item = receiver.next(&decoder).await;
         let state = item.is_ok().then_some((receiver, decoder));
         Some((item, state))
     };
-    stream::unfold(Some((Receiver::new(source), decoder)), next).boxed()
+    stream::unfold(Some((Receiver::new(adapt(source)), decoder)), next).boxed()
 }
 
 /// The messages of a source as a stream.

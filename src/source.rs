@@ -206,7 +206,7 @@ pub trait MessageSource: Send + Sync + 'static {
     /// Returns false if the partition is moving, or the delivery has ended. Then do not handle the message, because it is
     /// delivered again. A [`QueueConsumer`](crate::QueueConsumer) calls this for each message that has to wait. Default: true.
     fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
-        self.inner_source().is_none_or(|inner| inner.set_in_use(receipt, in_use))
+        Method::SetInUse.delegate(self).is_none_or(|inner| inner.set_in_use(receipt, in_use))
     }
 
     /// Returns prefetched messages to the queue, so that other consumers get them, unless the broker is

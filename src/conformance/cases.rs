@@ -795,7 +795,7 @@ pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &H) 
     let error =
         soon("a receive on a closed source", source.receive()).await.expect_err("the source is closed");
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Closed, false));
-    if has_extend(&source) {
+    if has_extend(&source, &a.receipt) {
         expect_stale("an extension", source.extend(&a.receipt)).await;
     }
     expect_stale("an ack", source.ack(a.receipt)).await;

@@ -20,8 +20,8 @@ pub(super) async fn has_close<H: Harness>(harness: &H, source: &Source) -> bool 
     !is_default
 }
 
-pub(super) fn has_extend(source: &Source) -> bool {
-    !Method::Extend.is_default(|| source.extend(&Receipt::new()))
+pub(super) fn has_extend(source: &Source, receipt: &Receipt) -> bool {
+    !Method::Extend.is_default(|| source.extend(receipt))
 }
 
 /// Cuts the connections. Returns false if the harness cannot do that.

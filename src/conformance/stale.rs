@@ -52,6 +52,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
     for id in &ids {
         stale.push(next(&source, id).await.receipt);
     }
+    let can_extend = harness.capabilities().lease.is_some() || has_extend(&source, &stale[0]);
     release(&source).await;
     if !take_back(harness).await {
         return skip(if harness.capabilities().lease.is_some() {
@@ -71,7 +72,7 @@ async fn settle_late<H: Harness>(harness: &H, successor: Successor) {
         current.push(delivery);
     }
 
-    let implemented = ACTIONS.len() - usize::from(!has_extend(&source));
+    let implemented = ACTIONS.len() - usize::from(!can_extend);
     for (receipt, action) in stale.into_iter().zip(ACTIONS).take(implemented) {
         expect_refused(&source, receipt, action).await;
     }

@@ -23,7 +23,7 @@ pub(super) async fn soon<R>(what: &str, work: impl Future<Output = R>) -> R {
 /// Opens a source as a consumer or a stream sees it.
 pub(super) async fn open<H: Harness>(harness: &H) -> Source {
     let source = soon("opening a source", harness.source()).await.expect("open a source");
-    adapt(source).unwrap_or_else(|refused| panic!("{refused}"))
+    adapt(source)
 }
 
 /// Publishes a message for each id, with the id as its body.

@@ -1,8 +1,8 @@
 //! The lines of the log about the results of messages. Consumers and streams share them.
 
-use crate::error::{Chain, ErrorKind, Escaped, Result, catch};
+use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::{MessageSource, Nack, Receipt, Settlement};
+use crate::source::{Nack, Settlement};
 
 /// The target of these lines.
 pub(super) const LOG: &str = "windlass::consumer::reporter";
@@ -67,24 +67,11 @@ pub(super) fn summarize<'a>(
     true
 }
 
-/// Warns about a source that has the default of a method on which the consumer depends, as older wrappers have.
-pub(super) fn warn_about_source(source: &dyn MessageSource, may_break_order: bool) {
-    let queue = source.queue_name();
-    if may_break_order {
-        tracing::warn!(
-            target: LOG, queue,
-            "the source ignores `set_prefetch`, so a busy key holds up the others, and a prefetched message can lose its \
-             place; in a wrapper, implement `inner_source`, or forward `set_prefetch` and `release_with`"
-        );
-    }
-    // No source has delivered this receipt, so only the default accepts it.
-    let accepts_any =
-        || catch("set in use", || source.set_in_use(&Receipt::new(), true)).is_ok_and(|accepts| accepts);
-    if source.capabilities().partitioned && accepts_any() {
-        tracing::warn!(
-            target: LOG, queue,
-            "the source ignores `set_in_use`, so waiting messages delay a rebalance, and can be handled here although \
-             their partition is moving; in a wrapper, implement `inner_source`, or forward `set_in_use`"
-        );
-    }
+/// Warns that a consumer with keys has a source with the default `set_prefetch`, as older wrappers have.
+pub(super) fn warn_about_ignored_prefetch(queue: &str) {
+    tracing::warn!(
+        target: LOG, queue,
+        "the source ignores `set_prefetch`, so a busy key holds up the others, and a prefetched message can lose its \
+         place; in a wrapper, implement `inner_source`, or forward `set_prefetch` and `release_with`"
+    );
 }

@@ -15,7 +15,7 @@ use super::event::ConsumerEvent;
 use super::handle::ConsumerHandle;
 use super::keys::KeyOf;
 use super::limits::{check_concurrency, check_rate_limit, invalid};
-use super::log::warn_about_source;
+use super::log::warn_about_ignored_prefetch;
 use super::output::{is_left_to_on_result, warn_about_output};
 use super::probe::{self, Probed, ProbedConsumer};
 use super::reporter::Reporter;
@@ -108,7 +108,7 @@ impl Settings {
 
     pub(super) fn start(mut self) -> Result<ConsumerHandle> {
         self.check()?;
-        self.source = adapt(self.source)?;
+        self.source = adapt(self.source);
         if let Some(engine) = innermost(&*self.source).internals().filter(|_| self.limits_deliveries) {
             engine.state.watch_crashes();
         }
@@ -119,9 +119,10 @@ impl Settings {
                 .watches_rivals
                 .store(rules.order != Order::None && rules.per_key == 1, Ordering::Relaxed);
         }
-        let takes_limits = self.source.set_prefetch(prefetch(rules));
-        warn_about_source(&*self.source, rules.order != Order::None && !takes_limits);
-        if !takes_limits {
+        if !self.source.set_prefetch(prefetch(rules)) {
+            if rules.order != Order::None {
+                warn_about_ignored_prefetch(self.source.queue_name());
+            }
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }
         self.breakers.extend(self.circuit_breaker.clone());

@@ -17,7 +17,7 @@ use self::attempts::AttemptCheck;
 use self::completion::Settlements;
 use self::failures::Failures;
 use super::defaults::{Method, relies_on_defaults};
-use super::{Delivery, DropGuard, MessageSource, Nack, Prefetch, Receipt, innermost, lease_without_extend};
+use super::{Delivery, DropGuard, MessageSource, Nack, Prefetch, Receipt, innermost};
 use crate::clock::{Clock, within};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 
@@ -27,28 +27,24 @@ const LOG: &str = "windlass::source";
 const SETTLING_LIMIT: Duration = Duration::from_secs(3);
 
 /// Returns the source that a consumer or a stream uses in place of this one. An engine stays as it is.
-pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Result<Arc<dyn MessageSource>> {
+pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
     if source.internals().is_some() {
-        return Ok(source);
-    }
-    let allows_trials = relies_on_defaults(&*source);
-    let lacks_extend = || Method::Extend.is_default(|| source.extend(&Receipt::new()));
-    if allows_trials && source.capabilities().lease.is_some() && lacks_extend() {
-        return Err(lease_without_extend().with_context("queue", source.queue_name()));
+        return source;
     }
     if let Some(engine) = innermost(&*source).internals() {
         engine.is_wrapped.store(true, Relaxed);
     }
-    Ok(Arc::new(Custom {
-        lacks_release: allows_trials && Method::Release.is_default(|| source.release()),
+    Arc::new(Custom {
+        lacks_release: relies_on_defaults(&*source) && Method::Release.is_default(|| source.release()),
         clock: source.clock(),
         settlements: Settlements::new(&*source),
         failures: Failures::new(&*source),
         attempts: Mutex::default(),
         wraps_engine: AtomicBool::new(false),
         wrapper_warning: Once::new(),
+        partition_warning: Once::new(),
         source,
-    }))
+    })
 }
 
 struct Custom {
@@ -61,6 +57,7 @@ struct Custom {
     /// True once a delivery has shown it.
     wraps_engine: AtomicBool,
     wrapper_warning: Once,
+    partition_warning: Once,
 }
 
 impl Custom {
@@ -160,6 +157,18 @@ impl MessageSource for Custom {
         let (extended, is_default) = Method::Extend.observe(|| self.source.extend(receipt));
         self.check_wrapper("extend", is_default);
         extended
+    }
+
+    fn set_in_use(&self, receipt: &Receipt, in_use: bool) -> bool {
+        let (may_use, is_default) = Method::SetInUse.observe(|| self.source.set_in_use(receipt, in_use));
+        if is_default && self.capabilities().partitioned {
+            self.partition_warning.call_once(|| tracing::warn!(
+                target: LOG, queue = self.queue_name(),
+                "the source ignores `set_in_use`, so waiting messages delay a rebalance, and can be handled here although \
+                 their partition is moving; in a wrapper, implement `inner_source`, or forward `set_in_use`"
+            ));
+        }
+        may_use
     }
 
     fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {

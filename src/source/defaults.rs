@@ -9,7 +9,7 @@ thread_local! {
     static REACHED: Cell<u8> = const { Cell::new(0) };
 }
 
-/// The methods that were required up to 0.1.2, and now have a default.
+/// The optional methods whose absence can matter.
 #[derive(Clone, Copy)]
 pub(crate) enum Method {
     QueueName,
@@ -17,6 +17,7 @@ pub(crate) enum Method {
     Capabilities,
     Health,
     Extend,
+    SetInUse,
     Release,
     Close,
 }
@@ -50,7 +51,7 @@ impl Method {
 
 /// Returns true if a source uses one of the defaults that can be called without any effect.
 ///
-/// No source for 0.1.2 or earlier does. Such a source expects no trial calls of its other methods, so it gets none.
+/// No source for 0.1.2 or earlier does. Those all implement `release`, so they need no call to find that out.
 pub(crate) fn relies_on_defaults(source: &dyn MessageSource) -> bool {
     Method::QueueName.is_default(|| source.queue_name())
         || Method::System.is_default(|| source.system())

@@ -340,6 +340,8 @@ impl Keeper {
         let due = match result.inspect_err(|error| self.warn(error, "could not renew a lease")) {
             Ok(()) => Some(after(began, length / 3)),
             Err(error) if error.kind() == ErrorKind::Stale => None,
+            // A source without `extend` would only fill the log.
+            Err(error) if error.kind() == ErrorKind::Invalid => Some(after(began, length / 3)),
             Err(_) => Some(after(self.clock.now(), length / 30)),
         };
         self.entries[id.slot].lease = due.map_or(Lease::Lost(Loss::Lease), Lease::RenewAt);

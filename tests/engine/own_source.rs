@@ -68,13 +68,20 @@ async fn a_shutdown_waits_for_slow_acks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_without_extend_is_refused() {
-    let source = Arc::new(FaultySource(jobs_with(&["2"]), Fault::DeclaresLease));
-    let of_consumer = QueueConsumer::new(source.clone(), fail_odd).start().unwrap_err();
-    for error in [of_consumer, source.deliveries().try_next().await.unwrap_err()] {
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert!(error.to_string().contains("`MessageSource::extend`"), "{error}");
-    }
+async fn the_first_renewal_reports_a_lease_without_extend() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let slow = async |_: u32, context: Context| {
+        context.clock().sleep(Duration::from_secs(15)).await;
+        context.stop_consumer();
+        Ok::<_, HandlerError>(())
+    };
+    let source = Arc::new(FaultySource(jobs_with(&["2", "4"]), Fault::DeclaresLease));
+    assert_eq!(QueueConsumer::new(source.clone(), slow).start().unwrap().wait().await.stats.acked, 1);
+    assert_eq!(logs.count("`MessageSource::extend`"), 1, "{}", logs.text());
+
+    let delivery = source.deliveries().try_next().await.unwrap().unwrap();
+    assert_eq!(delivery.extend().await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +133,7 @@ async fn the_conformance_suite_finds_and_explains_each_fault() {
             "takes longer",
         ),
         (Fault::IsNotCancelSafe, "dropping_a_receive_loses_no_message", "drop `receive`", "takes longer"),
-        (Fault::DeclaresLease, "the_capabilities_are_as_declared", "capabilities", "`MessageSource::extend`"),
+        (Fault::DeclaresLease, "extending_a_lease_keeps_the_message", "`extend`", "`MessageSource::extend`"),
     ] {
         let run = FAULT.scope(fault, windlass::conformance::run::<FaultySource>(case));
         let Err(panic) = AssertUnwindSafe(run).catch_unwind().await else { panic!("{fault:?} has passed") };

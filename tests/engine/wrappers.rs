@@ -88,13 +88,21 @@ async fn a_consumer_warns_about_each_default_of_a_wrapper_that_matters_to_it() {
         driver.capabilities.partitioned = is_partitioned;
         let source: Arc<dyn MessageSource> = Arc::new(Engine::new(driver, Arc::new(clock.clone())));
         let source = if is_wrapped { Arc::new(Wrapper(source)) } else { source };
-        let succeed = async |_: Bytes, _: Context| Ok::<_, HandlerError>(());
+        let succeed = async |_: Bytes, _: Context| {
+            tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+            Ok::<_, HandlerError>(())
+        };
         let consumer = QueueConsumer::with_codec(source, Raw, succeed).max_concurrent(4);
         let _consumer =
             if has_keys { consumer.ordered_by(|_| Some("key")) } else { consumer }.start().unwrap();
         queue.until(|queue| queue.acked() == 100).await.unwrap();
         let warnings = ["forward `set_prefetch`", "forward `set_in_use`"].map(|fix| logs.count(fix));
-        assert_eq!(warnings, [has_keys, is_partitioned].map(|matters| usize::from(matters && is_wrapped)));
+        // Without keys, no message waits.
+        assert_eq!(
+            warnings,
+            [has_keys, has_keys && is_partitioned].map(|matters| usize::from(matters && is_wrapped))
+        );
     }
 }
 

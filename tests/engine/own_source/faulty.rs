@@ -107,6 +107,10 @@ impl Harness for FaultySource {
         Ok(Self(Jobs::default(), FAULT.get()))
     }
 
+    fn capabilities(&self) -> Capabilities {
+        MessageSource::capabilities(self)
+    }
+
     async fn source(&self) -> Result<Arc<dyn MessageSource>> {
         Ok(Arc::new(self.clone()))
     }
