@@ -30,6 +30,17 @@ impl Backoff {
     pub const LONGEST: Duration = Duration::from_secs(u32::MAX as u64);
 
     /// Creates a backoff that starts at `first`, doubles up to 30 s, and has 10 % jitter.
+    ///
+    /// A `first` of 30 s or more never grows, unless you raise the limit with [`with_max`](Self::with_max):
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use windlass::backoff::Backoff;
+    ///
+    /// let backoff = Backoff::new(Duration::from_secs(120)).with_jitter(0.0);
+    /// assert_eq!(backoff.delay(3, 0), Duration::from_secs(120));
+    /// assert_eq!(backoff.with_max(Duration::from_secs(3_600)).delay(3, 0), Duration::from_secs(480));
+    /// ```
     pub const fn new(first: Duration) -> Self {
         let max = if first.as_secs() < 30 { Duration::from_secs(30) } else { first };
         Self { first, factor: 2.0, max, jitter: 0.1 }

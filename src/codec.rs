@@ -3,6 +3,7 @@
 //! | codec | body |
 //! |---|---|
 //! | [`Json`], the default | JSON, with serde |
+//! | [`Text`] | plain text, as a `String` |
 //! | [`Raw`] | the bytes as they are |
 //! | `Protobuf` (feature `protobuf`) | Protocol Buffers, with prost |
 //! | `ConfluentAvro` (feature `confluent-avro`) | Avro for a `SchemaRegistry`, with serde |
@@ -50,7 +51,7 @@
 //!
 //! # Compression
 //!
-//! The codecs for JSON, Protobuf and Avro decompress a body by its [content encoding](Message::content_encoding), in any case
+//! The codecs for JSON, text, Protobuf and Avro decompress a body by its [content encoding](Message::content_encoding), in any case
 //! and also in a list such as `gzip, identity` or `gzip:UTF-8`. Any other label, such as `ISO-8859-1`, is ignored.
 //!
 //! | content encoding | body | feature |
@@ -79,6 +80,7 @@ mod optional;
 #[cfg(feature = "protobuf")]
 mod protobuf;
 mod schema_id;
+mod text;
 
 use std::borrow::Cow;
 
@@ -94,13 +96,14 @@ pub use confluent::SchemaRegistry;
 pub use confluent::{ConfluentAvro, RecordViewer};
 pub use decompress::Decompress;
 #[cfg(feature = "json")]
-pub(crate) use json::{decode as decode_json, json_of, refuse_spring_batch};
+pub(crate) use json::{decode_by_default, json_of, refuse_spring_batch};
 #[cfg(feature = "lz4")]
 pub use lz4::Lz4;
 pub use optional::Optional;
 #[cfg(feature = "protobuf")]
 pub use protobuf::Protobuf;
 pub use schema_id::SchemaId;
+pub use text::Text;
 
 use crate::error::BoxError;
 use crate::message::Message;

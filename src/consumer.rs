@@ -140,8 +140,8 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         Self::with_decoder(source, Decoder::json(), handler)
     }
 
-    /// Creates a consumer with another codec, such as [`Raw`](crate::codec::Raw). A typed [`Queue`] is a
-    /// codec, too.
+    /// Creates a consumer with another codec, such as [`Text`](crate::codec::Text) or [`Raw`](crate::codec::Raw). A typed
+    /// [`Queue`] is a codec, too.
     pub fn with_codec(source: Arc<dyn MessageSource>, codec: impl Codec<T>, handler: H) -> Self {
         Self::with_decoder(source, Decoder::new(codec), handler)
     }
@@ -247,7 +247,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// Sets the timeout for each call of the handler. Default: none.
     ///
     /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
-    /// [`HandlerError::Timeout`]. Its future is dropped, and its [token](crate::Context::cancellation) is cancelled.
+    /// [`HandlerError::Timeout`]. Its future is dropped at once, so only other tasks see that its
+    /// [token](crate::Context::cancellation) is cancelled.
     ///
     /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
     /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
@@ -415,7 +416,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
 
     /// Runs the consumer until `shutdown` ends, and then drains it.
     ///
-    /// Pass [`shutdown_signal()`], or `token.cancelled()` of a `CancellationToken`.
+    /// Pass [`shutdown_signal()`], or `token.clone().cancelled_owned()` for a `CancellationToken`. Unlike
+    /// `token.cancelled()`, that borrows nothing, so you can pass this call to `tokio::spawn`.
     ///
     /// # Errors
     ///

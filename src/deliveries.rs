@@ -125,13 +125,13 @@ fn decoded<T: Send + 'static>(source: Arc<dyn MessageSource>, decoder: Decoder<T
         let state = item.is_ok().then_some((receiver, decoder));
         Some((item, state))
     };
-    stream::unfold(Some((Receiver::new(adapt(source)), decoder)), next).boxed()
+    stream::unfold(Some((Receiver::new(adapt(source)), decoder)), next).fuse().boxed()
 }
 
 /// The messages of a source as a stream.
 ///
 /// Tries again after a [transient](crate::Error::is_transient) error, such as a lost connection. Any other error is the
-/// last item.
+/// last item. After that, each poll returns `None`.
 pub type Deliveries = BoxStream<'static, Result<StreamDelivery>>;
 
 /// The payloads of a source as a stream. Treats errors like [`Deliveries`].

@@ -82,7 +82,8 @@ use crate::error::BoxError;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a handler",
     label = "not a handler",
-    note = "a handler is an `async fn(payload: T, context: Context) -> Result<O, E>`, where `E` converts to a boxed error",
+    note = "a handler is an `async fn(payload: T, context: Context) -> Result<O, E>`",
+    note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`",
     note = "for a further argument, such as a pool, take it first, and pass `WithState::new(pool, function)`; the pool must be `Clone`",
     note = "a handler must not hold a value that is not `Send` across an `.await`"
 )]

@@ -1,5 +1,7 @@
+use std::any::TypeId;
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Track};
@@ -30,6 +32,27 @@ fn to_message(body: serde_json::Result<Vec<u8>>) -> Result<Message, BoxError> {
 pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, BoxError> {
     let json = json_of(message)?;
     serde_json::from_slice(&json).map_err(|error| explain(message, &json, error, find_field::<T>))
+}
+
+/// Decodes a body for a program that has chosen no codec. If it asks for text or bytes, it may not expect JSON at all.
+pub(crate) fn decode_by_default<T: DeserializeOwned + 'static>(message: &Message) -> Result<T, BoxError> {
+    decode(message).map_err(|error| suggest_codec(message, error, TypeId::of::<T>()))
+}
+
+#[cold]
+fn suggest_codec(message: &Message, error: BoxError, payload: TypeId) -> BoxError {
+    if message.is_tombstone() {
+        error
+    } else if payload == TypeId::of::<String>() {
+        format!("{error}; for plain text, use `with_codec` and `windlass::codec::Text`").into()
+    } else if payload == TypeId::of::<Vec<u8>>() || payload == TypeId::of::<Bytes>() {
+        format!(
+            "{error}; for plain bytes, use `with_codec` and `windlass::codec::Raw`, and take `bytes::Bytes`"
+        )
+        .into()
+    } else {
+        error
+    }
 }
 
 /// Returns the text to decode, which is decompressed, and is `null` for a tombstone.

@@ -46,3 +46,14 @@ impl<T, C: Codec<T>> Codec<Option<T>> for Optional<C> {
 pub(super) fn tombstone() -> Message {
     Message::new("").with_header(Message::TOMBSTONE, true)
 }
+
+/// Returns an error for a tombstone, whose empty body would pass as a payload with defaults.
+pub(super) fn refuse_tombstone(message: &Message) -> Result<(), BoxError> {
+    if message.is_tombstone() {
+        return Err(
+            "the record is a tombstone; wrap the codec in `Optional`, and let the handler take an `Option`"
+                .into(),
+        );
+    }
+    Ok(())
+}

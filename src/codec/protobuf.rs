@@ -1,5 +1,6 @@
 //! The codec for Protocol Buffers without a registry.
 
+use super::optional::refuse_tombstone;
 use super::{Codec, compression};
 use crate::error::BoxError;
 use crate::message::Message;
@@ -42,17 +43,6 @@ impl<T: prost::Message + Default> Codec<T> for Protobuf {
         }
         parse(&body)
     }
-}
-
-/// Returns an error for a tombstone, whose empty body would pass as a payload with defaults.
-pub(super) fn refuse_tombstone(message: &Message) -> Result<(), BoxError> {
-    if message.is_tombstone() {
-        return Err(
-            "the record is a tombstone; wrap the codec in `Optional`, and let the handler take an `Option`"
-                .into(),
-        );
-    }
-    Ok(())
 }
 
 pub(super) fn parse<T: prost::Message + Default>(bytes: &[u8]) -> Result<T, BoxError> {

@@ -35,7 +35,8 @@ impl RetryPolicy {
         Self(Delays::List(delays.into_iter().collect()))
     }
 
-    /// Retries up to `retries` times with growing delays.
+    /// Retries up to `retries` times with growing delays. They stop growing at 30 s, unless you set
+    /// [`Backoff::with_max`].
     pub fn backoff(backoff: Backoff, retries: u32) -> Self {
         Self(Delays::Backoff { backoff, retries })
     }

@@ -24,6 +24,7 @@ use crate::message::Message;
     message = "`{Self}` is not a handler of batches",
     label = "not a handler of batches",
     note = "such a handler is an `async fn(payloads: Vec<T>, context: BatchContext) -> Result<(), E>`, or returns a `Vec` of results",
+    note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`",
     note = "for a further argument, such as a pool, take it first, and pass `WithState::new(pool, function)`"
 )]
 pub trait BatchHandler<T>: Send + Sync + 'static {

@@ -187,10 +187,31 @@ impl Context {
 
     /// Returns a token that is cancelled when the handler must stop.
     ///
-    /// This happens when a shutdown takes too long, when a [time limit](crate::QueueConsumer::timeout) is over, and
-    /// when the broker takes the message back, as after a lost connection, lease or partition. Return
-    /// [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not count as an attempt,
-    /// except on SQS and NATS.
+    /// This happens when a shutdown takes too long, and when the broker takes the message back, as after a lost connection,
+    /// lease or partition. Return [`HandlerError::failed`](super::HandlerError::failed) then. After a shutdown, this does not
+    /// count as an attempt, except on SQS and NATS.
+    ///
+    /// **A [timeout](crate::QueueConsumer::timeout) cancels the token, too, but drops the handler at the same moment.** Its
+    /// code after `cancelled().await` then never runs. Clean up in a `Drop` implementation or, if the cleanup is async, do the
+    /// work in a task. The retry does not wait for that task.
+    ///
+    /// ```
+    /// use windlass::{Context, HandlerError};
+    ///
+    /// # async fn render(_: u64) -> Result<(), HandlerError> { Ok(()) }
+    /// # async fn remove_partial_files(_: u64) {}
+    /// async fn handle(video: u64, context: Context) -> Result<(), HandlerError> {
+    ///     let token = context.cancellation().clone();
+    ///     let task = tokio::spawn(async move {
+    ///         let Some(result) = token.run_until_cancelled(render(video)).await else {
+    ///             remove_partial_files(video).await;
+    ///             return Err(HandlerError::failed("cancelled"));
+    ///         };
+    ///         result
+    ///     });
+    ///     task.await.map_err(HandlerError::failed)?
+    /// }
+    /// ```
     pub fn cancellation(&self) -> &CancellationToken {
         self.cancellation.as_ref().unwrap_or_else(|| self.record.token(&self.origin.shutdown))
     }

@@ -56,7 +56,7 @@ impl<T: 'static> Decoder<T> {
             let undecoded: &mut dyn std::any::Any = &mut Some(super::routes::Undecoded);
             match undecoded.downcast_mut().and_then(Option::take) {
                 Some(undecoded) => Ok(undecoded),
-                None => crate::codec::decode_json(message),
+                None => crate::codec::decode_by_default(message),
             }
         })
     }

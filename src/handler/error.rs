@@ -4,6 +4,9 @@ use std::any::Any;
 use std::error::Error as StdError;
 use std::fmt;
 use std::io;
+use std::num::{ParseFloatError, ParseIntError};
+use std::str::Utf8Error;
+use std::string::FromUtf8Error;
 use std::time::Duration;
 
 use super::failure::{Failure, boxed, chain, context_of};
@@ -16,8 +19,9 @@ use crate::error::{BoxError, Error, panic_text};
 /// [policies](super::WithPolicies). [`default_on_result`](crate::consumer::default_on_result) has a table of their
 /// effects.
 ///
-/// `?` converts the errors of I/O, windlass and anyhow, and a [`BoxError`]. For other types, use
-/// `.map_err(HandlerError::failed)?`, or let the handler return `anyhow::Result`.
+/// `?` converts a string, a [`BoxError`], and the errors of I/O, number parsing, UTF-8, serde_json, anyhow and windlass. The
+/// message is then retried. For other types, use `.map_err(HandlerError::failed)?`, or let the handler return
+/// `anyhow::Result`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum HandlerError {
@@ -283,19 +287,22 @@ impl HandlerError {
     }
 }
 
-/// Lets a handler use `?` on calls of windlass, such as publishing. The message is retried.
-impl From<Error> for HandlerError {
-    fn from(error: Error) -> Self {
-        Self::failed(error)
-    }
+macro_rules! convert_to_failed {
+    ($($error:ty),+) => {
+        $(
+            /// Lets a handler use `?`. The message is retried.
+            impl From<$error> for HandlerError {
+                fn from(error: $error) -> Self {
+                    Self::failed(error)
+                }
+            }
+        )+
+    };
 }
 
-/// Lets a handler use `?` on I/O. The message is retried.
-impl From<io::Error> for HandlerError {
-    fn from(error: io::Error) -> Self {
-        Self::failed(error)
-    }
-}
+convert_to_failed!(Error, io::Error, &str, String, ParseIntError, ParseFloatError, Utf8Error, FromUtf8Error);
+#[cfg(feature = "json")]
+convert_to_failed!(serde_json::Error);
 
 /// Like [`HandlerError::from_error`].
 impl From<BoxError> for HandlerError {

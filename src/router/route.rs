@@ -15,7 +15,8 @@ use crate::handler::{Context, Decoder, Handler, HandlerError, WithState};
     note = "a route is an `async fn(payload: T, context: Context) -> Result<O, E>`, and can have the state first",
     note = "the state of this router is `{S}`; set it with `with_state` before the route",
     note = "with a typed queue or a codec, `T` must be its payload",
-    note = "all routes of a router have the same `O`, and `E` converts to a boxed error"
+    note = "all routes of a router have the same `O`",
+    note = "`E` must be an error that is `Send + Sync`, such as `HandlerError`, `anyhow::Error` or `Box<dyn Error + Send + Sync>`"
 )]
 pub trait IntoHandler<S, T, O, M> {
     #[doc(hidden)]

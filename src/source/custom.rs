@@ -100,7 +100,7 @@ impl Custom {
                 target: LOG, queue = self.queue_name(),
                 "the source wraps another one, but does not forward `{}`, so leases may end during a call, and a \
                  shutdown may leave messages in flight; implement `MessageSource::inner_source` or, around several \
-                 sources, forward `capabilities`, `extend`, `release` and `close`", Escaped(method)
+                 sources, forward `capabilities`, `extend`, `release`, `close` and `clock`", Escaped(method)
             ));
         }
     }
@@ -113,7 +113,7 @@ impl Custom {
 fn foreign_receipt() -> Error {
     Error::new(ErrorKind::Invalid, "receive").with_message(
         "the source has returned a receipt that its `inner_source` has not issued; a source with several inner ones, or with \
-         receipts of its own, must implement `capabilities`, `extend`, `release` and `close` instead of `inner_source`",
+         receipts of its own, must implement `capabilities`, `extend`, `release`, `close` and `clock` instead of `inner_source`",
     )
 }
 

@@ -15,6 +15,7 @@ mod errors;
 mod events;
 mod exits;
 mod exporters;
+mod first_program;
 mod forward;
 mod http;
 mod inbox;

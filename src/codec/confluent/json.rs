@@ -13,8 +13,9 @@ use super::client::Client;
 use super::frame::{self, Frame};
 use super::registry::SchemaRegistry;
 use super::schema::{CANNOT_PUBLISH, Registered, Schema};
+use crate::codec::Codec;
+use crate::codec::json::decode as decode_json;
 use crate::codec::optional::tombstone;
-use crate::codec::{Codec, decode_json};
 use crate::error::{BoxError, Result};
 use crate::message::Message;
 

@@ -13,7 +13,8 @@ use super::registry::SchemaRegistry;
 use super::schema::{CANNOT_PUBLISH, Registered};
 use super::varint;
 use crate::codec::Codec;
-use crate::codec::protobuf::{parse, refuse_tombstone};
+use crate::codec::optional::refuse_tombstone;
+use crate::codec::protobuf::parse;
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::message::Message;
 
