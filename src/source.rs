@@ -117,7 +117,10 @@ pub trait MessageSource: Send + Sync + 'static {
         self.inner_source().is_some_and(|inner| inner.set_prefetch(limits))
     }
 
-    /// Waits for the next message. Cancel safe. Any number of tasks can wait at once.
+    /// Waits for the next message. Any number of tasks can wait at once.
+    ///
+    /// Cancel safe on the sources of windlass. Your own need not be, because consumers and streams
+    /// [finish a call](crate::guide::writing_a_source#pauses-and-shutdowns) that they have begun.
     ///
     /// # Errors
     ///
@@ -128,7 +131,7 @@ pub trait MessageSource: Send + Sync + 'static {
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>>;
 
     /// Waits for the next message, and returns it with those that are already there: at most `max`, and at least one.
-    /// Cancel safe.
+    /// Cancel safe if `receive` is.
     ///
     /// While this call waits, the source asks the broker for `max` messages at once, as far as its [`Prefetch`] limits
     /// allow. Default: calls [`receive`](Self::receive) once.

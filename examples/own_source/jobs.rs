@@ -38,7 +38,7 @@ impl Jobs {
         self.changed.notify_waiters();
     }
 
-    /// Waits for a job, and hides it from other callers. Cancel safe.
+    /// Waits for a job, and hides it from other callers.
     pub(crate) async fn reserve(&self) -> Job {
         loop {
             let changed = self.changed.notified();

@@ -10,8 +10,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future;
 use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio_util::task::TaskTracker;
 
-use self::idle::Overruns;
+use self::idle::{Overruns, QUIET_ROUNDS};
 use super::calls::{Asleep, Calls};
 use super::tasks::Tasks;
 use super::{Clock, Sleep, TEST_LIMIT, after, real_time, until};
@@ -44,6 +46,8 @@ struct Shared {
     state: Mutex<State>,
     /// Notified when a sleep begins.
     slept: Notify,
+    /// The calls of `advance` in progress.
+    advances: TaskTracker,
     tasks: Tasks,
     calls: Calls,
     waits_for_handlers: AtomicBool,
@@ -66,9 +70,12 @@ impl ControlledClock {
     pub fn new() -> Self {
         let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600);
         let state = State { now: Instant::now(), wall, sleepers: BTreeMap::new(), next_id: 0, activity: 0 };
+        let advances = TaskTracker::new();
+        advances.close(); // so that its `wait` returns whenever it is empty
         Self(Arc::new(Shared {
             state: Mutex::new(state),
             slept: Notify::new(),
+            advances,
             tasks: Tasks::default(),
             calls: Calls::default(),
             waits_for_handlers: AtomicBool::new(false),
@@ -106,6 +113,7 @@ impl ControlledClock {
     ///
     /// If a call exceeds the limit of [`wait_for_handlers`](Self::wait_for_handlers).
     pub async fn advance(&self, duration: Duration) {
+        let _advancing = self.0.advances.token();
         self.until_idle().await;
         let end = after(self.now(), duration);
         loop {
@@ -150,6 +158,19 @@ impl ControlledClock {
     /// If a call exceeds the limit of [`wait_for_handlers`](Self::wait_for_handlers).
     pub async fn until_idle(&self) {
         idle::until_idle(self).await;
+    }
+
+    /// Waits until other tasks have had some turns, and none of them advances this clock. A timeout cannot end then.
+    pub(crate) async fn until_not_advancing(&self) {
+        loop {
+            for _ in 0..QUIET_ROUNDS {
+                yield_now().await;
+            }
+            if self.0.advances.is_empty() {
+                return;
+            }
+            self.0.advances.wait().await;
+        }
     }
 
     /// Runs beside a shutdown, and explains it if it hangs because no task advances this clock. Never returns.

@@ -46,7 +46,7 @@ macro_rules! __conformance_cases {
             a_slow_consumer_leaves_messages_to_a_fast_one:
                 "A source must not reserve many more messages than it was asked for.",
             dropping_a_receive_loses_no_message:
-                "A consumer can drop `receive` at any `await`. Await nothing after taking a message, or keep it for the next call.",
+                "A consumer can stop waiting for `receive` at any `await`. A message that it has taken must still arrive.",
             // Settlement.
             an_acked_message_never_returns:
                 "`ack` must delete the message from the broker.",

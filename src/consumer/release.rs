@@ -63,12 +63,18 @@ async fn release(Control { source, rules, .. }: &Control, released: &mut Release
     let mut receipts: Vec<_> =
         released.messages.iter_mut().filter_map(|in_flight| in_flight.receipt.take()).collect();
     let mut requeued = Vec::new();
-    if released.is_offer && !rules.has_exact_attempts {
+    // The consumer goes on after an offer, so it must not drop a `receive` that may not be cancel safe.
+    let releases_source = !released.is_offer || rules.has_engine;
+    let requeue = if released.is_offer && !rules.has_exact_attempts {
         // Only after a delayed requeue does the source know that this delivery was no attempt.
-        let requeue = Nack::requeue_after(Duration::ZERO, OFFERED).into();
+        Some(Nack::requeue_after(Duration::ZERO, OFFERED).into())
+    } else {
+        (!releases_source).then(|| Nack::requeue_now(OFFERED).into())
+    };
+    if let Some(requeue) = requeue {
         requeued.extend(receipts.drain(..).map(|receipt| settle(&**source, Some(receipt), &requeue)));
     }
-    let result = source.release_with(receipts).await;
+    let result = if releases_source { source.release_with(receipts).await } else { Ok(()) };
     join_all(requeued).await.into_iter().fold(result, Result::and)
 }
 

@@ -749,9 +749,9 @@ impl Scheduler {
                 self.release_unpinned();
             }
         }
-        // An ordered source does not return its prefetched messages by itself.
-        if self.review.is_none() && (self.backlog.len() > 0 || is_blocked && self.rules.order != Order::None)
-        {
+        // Only an engine without an order returns its prefetched messages by itself.
+        let keeps_messages = self.rules.order != Order::None || !self.rules.has_engine;
+        if self.review.is_none() && (self.backlog.len() > 0 || is_blocked && keeps_messages) {
             self.review = Some(Review { at: after(now, REVIEW_INTERVAL), was_blocked: is_blocked });
         }
     }

@@ -213,6 +213,7 @@ impl Settings {
             // With one turn for each key, another consumer would break the order. A partition has only one consumer.
             shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,
+            has_engine: innermost(&*self.source).internals().is_some(),
             watches_outages: self.watches_outages,
             limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),

@@ -5,17 +5,19 @@
 mod attempts;
 mod completion;
 mod failures;
+mod receives;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 
 use self::attempts::AttemptCheck;
 use self::completion::Settlements;
 use self::failures::Failures;
+use self::receives::Receives;
 use super::defaults::{Method, relies_on_defaults};
 use super::{Delivery, DropGuard, MessageSource, Nack, Prefetch, Receipt, innermost};
 use crate::clock::{Clock, within};
@@ -23,7 +25,8 @@ use crate::error::{Error, ErrorKind, Escaped, Result};
 
 const LOG: &str = "windlass::source";
 
-/// The longest wait for settlements before the source is closed. It leaves the larger part of a shutdown's limit to `close`.
+/// The longest wait for the last replies and settlements before the source is closed. It leaves the larger part of a
+/// shutdown's limit to `close`.
 const SETTLING_LIMIT: Duration = Duration::from_secs(3);
 
 /// Returns the source that a consumer or a stream uses in place of this one. An engine stays as it is.
@@ -31,12 +34,14 @@ pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
     if source.internals().is_some() {
         return source;
     }
-    if let Some(engine) = innermost(&*source).internals() {
+    let engine = innermost(&*source).internals();
+    if let Some(engine) = &engine {
         engine.is_wrapped.store(true, Relaxed);
     }
     Arc::new(Custom {
         lacks_release: relies_on_defaults(&*source) && Method::Release.is_default(|| source.release()),
         clock: source.clock(),
+        receives: engine.is_none().then(|| Receives::new(Arc::clone(&source))),
         settlements: Settlements::new(&*source),
         failures: Failures::new(&*source),
         attempts: Mutex::default(),
@@ -51,6 +56,8 @@ struct Custom {
     source: Arc<dyn MessageSource>,
     clock: Arc<dyn Clock>,
     lacks_release: bool,
+    /// `None` around an engine, which itself requeues the message of a dropped `receive`.
+    receives: Option<Arc<Receives>>,
     settlements: Settlements,
     failures: Failures,
     attempts: Mutex<AttemptCheck>,
@@ -105,6 +112,16 @@ impl Custom {
         }
     }
 
+    /// Begins to end the calls of `receive` that nobody awaits, and to requeue their messages. That counts as a settlement.
+    fn end_receives(&self) {
+        let Some(receives) = self.receives.clone() else { return };
+        let source = Arc::clone(&self.source);
+        drop(self.settlements.complete(Box::pin(async move {
+            let receipts = receives.end().await.into_iter();
+            join_all(receipts.map(|receipt| source.nack(receipt, Nack::requeue_now("released")))).await
+        })));
+    }
+
     fn attempts(&self) -> MutexGuard<'_, AttemptCheck> {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -128,13 +145,22 @@ impl MessageSource for Custom {
     }
 
     fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
-        Box::pin(async { self.accept(self.failures.pace(|| self.source.receive()).await?) })
+        Box::pin(async {
+            let received = self.failures.pace(|| match &self.receives {
+                Some(receives) => receives.receive().boxed(),
+                None => self.source.receive(),
+            });
+            self.accept(received.await?)
+        })
     }
 
     fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
         Box::pin(async move {
-            let batch = self.failures.pace(|| self.source.receive_batch(max)).await?;
-            batch.into_iter().map(|delivery| self.accept(delivery)).collect()
+            let batch = self.failures.pace(|| match &self.receives {
+                Some(receives) => receives.receive_batch(max).boxed(),
+                None => self.source.receive_batch(max),
+            });
+            batch.await?.into_iter().map(|delivery| self.accept(delivery)).collect()
         })
     }
 
@@ -171,18 +197,35 @@ impl MessageSource for Custom {
         may_use
     }
 
-    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+    fn release(&self) -> BoxFuture<'_, Result<()>> {
+        if self.receives.is_some() { self.release_with(Vec::new()) } else { self.source.release() }
+    }
+
+    fn release_with(&self, mut receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
         receipts.iter().for_each(|receipt| self.attempts().note_end(receipt));
-        self.settlements.track(self.source.release_with(receipts)).boxed()
+        Box::pin(self.settlements.track(async {
+            if let Some(receives) = &self.receives {
+                receipts.extend(receives.end().await);
+            }
+            self.source.release_with(receipts).await
+        }))
     }
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
+            self.end_receives();
             // A settlement that takes longer goes on, and reports its own result.
             within(&*self.clock, SETTLING_LIMIT, self.settlements.until_ended()).await;
             let (closed, is_default) = Method::Close.observe(|| self.source.close());
             self.check_wrapper("close", is_default);
             closed.await
         })
+    }
+}
+
+/// A stream ends without a call of `close`.
+impl Drop for Custom {
+    fn drop(&mut self) {
+        self.end_receives();
     }
 }

@@ -4,6 +4,7 @@
 #[allow(dead_code)]
 mod example;
 mod faulty;
+mod remote;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -132,7 +133,6 @@ async fn the_conformance_suite_finds_and_explains_each_fault() {
             "until it is settled",
             "takes longer",
         ),
-        (Fault::IsNotCancelSafe, "dropping_a_receive_loses_no_message", "drop `receive`", "takes longer"),
         (Fault::DeclaresLease, "extending_a_lease_keeps_the_message", "`extend`", "`MessageSource::extend`"),
     ] {
         let run = FAULT.scope(fault, windlass::conformance::run::<FaultySource>(case));

@@ -15,7 +15,7 @@ use crate::clock::calls::{Asleep, Call};
 use crate::clock::{TEST_LIMIT, real_time};
 
 /// The number of turns for the program's own tasks, after all known work is done.
-const QUIET_ROUNDS: u32 = 16;
+pub(super) const QUIET_ROUNDS: u32 = 16;
 
 /// The number of rounds without progress after which each further one frees the thread for [`PAUSE`].
 const EAGER_ROUNDS: u32 = 256;

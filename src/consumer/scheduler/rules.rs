@@ -24,6 +24,8 @@ pub(crate) struct Rules {
     pub(crate) shares_backlog: bool,
     /// False if the broker counts each delivery as an attempt.
     pub(crate) has_exact_attempts: bool,
+    /// True if the source is an engine, or wraps one.
+    pub(in crate::consumer) has_engine: bool,
     pub(crate) watches_outages: bool,
     /// True if a message is dead-lettered after too many deliveries without a settlement.
     pub(crate) limits_deliveries: bool,

@@ -23,6 +23,7 @@ const RULES: Rules = Rules {
     is_partitioned: false,
     shares_backlog: false,
     has_exact_attempts: true,
+    has_engine: true,
     watches_outages: true,
     limits_deliveries: true,
     routes: 0,

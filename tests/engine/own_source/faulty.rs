@@ -25,7 +25,6 @@ pub(super) enum Fault {
     IsSlow,
     DeclaresLease,
     DeletesAtReceive,
-    IsNotCancelSafe,
     KeepsOnlyBody,
     IgnoresAcks,
     HidesErrors,
@@ -53,7 +52,6 @@ impl MessageSource for FaultySource {
             let mut delivery = JobSource(self.0.clone()).receive().await?;
             match self.1 {
                 Fault::DeletesAtReceive => self.0.delete(delivery.receipt.token()?).await?,
-                Fault::IsNotCancelSafe => yield_now().await,
                 Fault::KeepsOnlyBody => delivery.message = Message::new(delivery.message.body().clone()),
                 _ => {}
             }
