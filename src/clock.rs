@@ -52,6 +52,12 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
         self.sleep(duration)
     }
 
+    /// Returns a number to use in place of a random one, if this is the clock of a test.
+    #[doc(hidden)]
+    fn next_jitter_seed(&self) -> Option<u32> {
+        None
+    }
+
     /// Returns the controlled clock to which tasks and calls must report.
     #[doc(hidden)]
     fn controlled(&self) -> Option<&ControlledClock> {

@@ -8,6 +8,7 @@ mod crashes;
 pub(crate) mod field;
 mod headers;
 mod id;
+mod jitter;
 mod key;
 mod recent;
 mod returns;
@@ -26,6 +27,7 @@ use uuid::Uuid;
 
 use self::crashes::CrashFacts;
 use self::id::IdOrigin;
+use self::jitter::JitterSeed;
 use crate::backoff::RetryRule;
 
 pub use headers::{HeaderValue, Headers};
@@ -84,6 +86,7 @@ struct Content {
     /// See [`Message::grouped_by_key`].
     is_grouped_by_key: bool,
     last_error: Option<Box<str>>,
+    jitter_seed: JitterSeed,
 }
 
 impl Message {
@@ -110,7 +113,7 @@ impl Message {
 
     /// Creates a message with a random id. For borrowed text or bytes, use `Message::from`, which copies them.
     pub fn new(body: impl Into<Bytes>) -> Self {
-        Self::identified(Uuid::new_v4().to_string(), body.into())
+        Self::identified(Uuid::new_v4().to_string(), body.into()).marked_as_random()
     }
 
     /// Creates a message with this id. Faster than `new` and `with_id`, which create a random id first.
@@ -129,6 +132,7 @@ impl Message {
             is_edited: false,
             is_grouped_by_key: false,
             last_error: None,
+            jitter_seed: JitterSeed::Id,
         };
         Self {
             content: Arc::new(content),
@@ -279,7 +283,10 @@ impl Message {
     /// Sets the id.
     #[must_use]
     pub fn with_id(self, id: impl Into<String>) -> Self {
-        Self { id_origin: IdOrigin::Stored, ..self }.edit(|content| content.id = id.into())
+        Self { id_origin: IdOrigin::Stored, ..self }.edit(|content| {
+            content.id = id.into();
+            content.jitter_seed = JitterSeed::Id;
+        })
     }
 
     /// Sets the body.

@@ -132,7 +132,9 @@ impl SharedLimit {
             store_clock.lock().unwrap_or_else(PoisonError::into_inner).translate(grant.now, sent, received);
         let wait = Duration::from_micros(grant.first.abs_diff(grant.now));
         let ask_again_at = (grant.calls < calls).then(|| {
-            let seed = grant.now.unsigned_abs() + REFUSALS.fetch_add(1, Ordering::Relaxed);
+            let refusal =
+                clock.next_jitter_seed().map_or_else(|| REFUSALS.fetch_add(1, Ordering::Relaxed), u64::from);
+            let seed = grant.now.unsigned_abs() + refusal;
             after(granted_at, (wait + spacing.interval * grant.calls).saturating_sub(LEAD.delay(1, seed)))
         });
         Ok(Slots { first: after(granted_at, wait), count: grant.calls, ask_again_at })

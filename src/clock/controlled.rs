@@ -3,7 +3,7 @@ mod idle;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{Write, stderr};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
@@ -51,6 +51,7 @@ struct Shared {
     tasks: Tasks,
     calls: Calls,
     waits_for_handlers: AtomicBool,
+    next_jitter_seed: AtomicU32,
     overruns: Overruns,
     hint: Once,
 }
@@ -79,6 +80,7 @@ impl ControlledClock {
             tasks: Tasks::default(),
             calls: Calls::default(),
             waits_for_handlers: AtomicBool::new(false),
+            next_jitter_seed: AtomicU32::new(0),
             overruns: Overruns::default(),
             hint: Once::new(),
         }))
@@ -273,6 +275,10 @@ impl Clock for ControlledClock {
 
     fn time_limit(&self, duration: Duration) -> Sleep {
         self.begin_sleep(after(self.now(), duration), true)
+    }
+
+    fn next_jitter_seed(&self) -> Option<u32> {
+        Some(self.0.next_jitter_seed.fetch_add(1, SeqCst))
     }
 
     fn controlled(&self) -> Option<&Self> {

@@ -75,12 +75,12 @@ impl RetryPolicy {
         let delay = match (rule.map_or(Pause::OfConsumer, |rule| rule.pause), &self.0) {
             (Pause::None, _) => Duration::ZERO,
             (Pause::Backoff(ref backoff), _) | (Pause::OfConsumer, &Delays::Backoff { ref backoff, .. }) => {
-                backoff.delay(attempt, seed(message.id()))
+                backoff.delay(attempt, seed(&message.jitter_seed()))
             }
             // A message can allow more retries than the list has.
             (Pause::OfConsumer, Delays::List(delays)) => {
                 let listed = delays.get(attempt as usize - 1).or(delays.last()).copied();
-                listed.unwrap_or_else(|| Pause::FALLBACK.delay(attempt, seed(message.id())))
+                listed.unwrap_or_else(|| Pause::FALLBACK.delay(attempt, seed(&message.jitter_seed())))
             }
         };
         Nack::Retry { delay: Some(delay), cause }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::select_all;
+use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 
@@ -102,12 +103,12 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
     let (mut concurrency, mut announcer) =
         (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue), control.routes.clone()));
     let mut ready = control.readiness.clone();
-    let mut circuits: Vec<_> = control.breakers.iter().map(CircuitBreaker::subscribe).collect();
     let mut blockage = innermost(&*control.source).internals().map(|source| source.blockage.subscribe());
     // The source may have found one while it opened.
     blockage.iter_mut().for_each(watch::Receiver::mark_changed);
     let mut blocking_keys = control.blocking_keys.clone();
     loop {
+        let circuits = control.breakers.iter().map(CircuitBreaker::next_change).collect();
         let (is_check_due, now) = control.update(|state, now| (state.watchdog.take_check(now), now));
         let view = control.read(|state| state.view);
         if view.status == Status::Stopping {
@@ -145,7 +146,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             () = changed(&mut ready) => {}
             () = changed(&mut blockage) => announcer.announce_progress(&control.progress(), control.clock.now()),
             () = changed(&mut blocking_keys) => {}
-            () = circuit_changed(&mut circuits) => {}
+            () = circuit_changed(circuits) => {}
             () = reached(&*control.clock, view.deadline) => {}
         }
     }
@@ -174,12 +175,11 @@ async fn changed<T>(watched: &mut Option<watch::Receiver<T>>) {
 }
 
 /// Waits until a circuit changes. Another consumer or a request can do that.
-async fn circuit_changed(circuits: &mut [watch::Receiver<()>]) {
+async fn circuit_changed(circuits: Vec<OwnedNotified>) {
     if circuits.is_empty() {
         return pending().await;
     }
-    // The consumer holds the breakers, so their senders are never dropped.
-    let _ = select_all(circuits.iter_mut().map(|circuit| Box::pin(circuit.changed()))).await;
+    select_all(circuits.into_iter().map(Box::pin)).await;
 }
 
 async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {

@@ -30,6 +30,10 @@ impl Clock for RunClock {
     fn time_limit(&self, duration: Duration) -> Sleep {
         self.0.sleep(duration)
     }
+
+    fn next_jitter_seed(&self) -> Option<u32> {
+        self.0.next_jitter_seed()
+    }
 }
 
 /// Counts as a sleep of a call until it is dropped.

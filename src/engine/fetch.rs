@@ -233,7 +233,7 @@ impl<D: Driver> Shared<D> {
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });
             } else {
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
-                let message = message.without_origin_header().with_attempt(attempt);
+                let message = message.without_origin_header().with_attempt(attempt).seeded_by(&*self.clock);
                 state.buffer.push(message.with_received_at(received_at), claim, now);
             }
         }

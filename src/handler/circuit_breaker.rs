@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::Notify;
+use tokio::sync::futures::OwnedNotified;
 
 use super::HandlerError;
 use crate::backoff::Backoff;
@@ -74,7 +75,8 @@ struct Circuit {
     calls: u64,
     recent: VecDeque<Calls>,
     /// Wakes the consumers that share the circuit when `until` changes.
-    changed: watch::Sender<()>,
+    /// A `watch` channel would wake the consumers in a random order.
+    changed: Arc<Notify>,
 }
 
 /// The calls that ended at about the same time.
@@ -104,7 +106,7 @@ impl CircuitBreaker {
             failures: 0,
             calls: 0,
             recent: VecDeque::new(),
-            changed: watch::Sender::default(),
+            changed: Arc::default(),
         };
         let pauses = Backoff::new(Duration::from_secs(1)).with_jitter(0.0);
         Self { condition, pauses, circuit: Arc::new(Mutex::new(circuit)) }
@@ -127,9 +129,9 @@ impl CircuitBreaker {
         self.lock().until
     }
 
-    /// Returns a receiver that is notified when [`opens_until`](Self::opens_until) changes.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
-        self.lock().changed.subscribe()
+    /// Returns a future that ends at the first change of [`opens_until`](Self::opens_until) after this call.
+    pub(crate) fn next_change(&self) -> OwnedNotified {
+        Arc::clone(&self.lock().changed).notified_owned()
     }
 
     /// Lets a call through, or returns the error for it.
@@ -176,7 +178,7 @@ impl CircuitBreaker {
 impl Circuit {
     fn set(&mut self, state: CircuitState, until: Option<Instant>) {
         (self.state, self.until) = (state, until);
-        self.changed.send_replace(());
+        self.changed.notify_waiters();
     }
 
     /// Opens or closes the circuit, and forgets all earlier calls.

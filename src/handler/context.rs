@@ -77,6 +77,7 @@ impl Context {
     /// Sets the clock. Default: the real time.
     #[must_use]
     pub fn with_clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.message = self.message.seeded_by(&*clock);
         Arc::make_mut(&mut self.origin).clock = clock;
         self
     }

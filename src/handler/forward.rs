@@ -178,7 +178,8 @@ impl<T: Send + 'static, H: Handler<T, Output = Forward>> Handler<T> for Forwardi
                 [context.queue(), context.message().id(), &queue, &position.to_string()].join("\0");
             source.extend(self.scope.iter().flat_map(|scope| ["\0", scope]));
             let id = Uuid::new_v5(&NAMESPACE, source.as_bytes()).to_string();
-            messages.push((queue, context.carry(message.with_derived_id(id, &identity)), delay));
+            let message = message.with_derived_id(id, &identity).with_randomness_of(context.message());
+            messages.push((queue, context.carry(message), delay));
         }
         let one_by_one = messages.iter().any(|(queue, ..)| self.broker.needs_serial_publishing(queue));
         let published = messages.into_iter().map(|(queue, message, delay)| {

@@ -158,7 +158,7 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
             if attempt == *attempts {
                 return Err(HandlerError::retry_exhausted(attempt, error));
             }
-            let delay = context.clock().sleep(backoff.delay(attempt, seed(context.message().id())));
+            let delay = context.clock().sleep(backoff.delay(attempt, seed(&context.message().jitter_seed())));
             if context.cancellation().run_until_cancelled(delay).await.is_none() {
                 return Err(error);
             }

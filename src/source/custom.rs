@@ -91,7 +91,7 @@ impl Custom {
                  let the source count each `Nack::Retry`, and set `Message::with_attempt` in `receive`"
             );
         }
-        Ok(Delivery { message, receipt })
+        Ok(Delivery { message: message.seeded_by(&*self.clock), receipt })
     }
 
     /// Returns true if the inner source is an engine that does not know this receipt, and so cannot renew its lease.

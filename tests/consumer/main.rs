@@ -11,6 +11,7 @@ mod consumer;
 mod crash_test;
 mod decisions;
 mod decoding;
+mod determinism;
 mod errors;
 mod events;
 mod exits;

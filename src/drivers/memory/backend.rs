@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::task::consume_budget;
 
 use super::driver::MemoryDriver;
-use super::store::{Operation, Store, next_number};
+use super::store::{Operation, Store};
 use super::{MemoryBroker, checks, once};
 use crate::broker::{Change, Grant, Key, ListedQueue, Published, QueueStats, Reservation, Survey, Visitor};
 use crate::clock::Clock;
@@ -297,7 +297,8 @@ impl BuiltinBackend for Connection {
 
     async fn subscribe(&self, topic: &str) -> Result<Arc<dyn MessageSource>> {
         (self.facts().check_name)("subscribe", topic)?;
-        self.open_exclusive(format!("{topic}.subscriber-{}", next_number()), Some(topic))
+        let queue = self.memory.0.lock().name_subscriber(topic);
+        self.open_exclusive(queue, Some(topic))
     }
 
     async fn claim(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {

@@ -41,6 +41,8 @@ pub(super) struct Store {
     pub(super) exchanges: BTreeMap<String, Exchange>,
     /// The last slot of each shared limit.
     pub(super) limits: BTreeMap<String, i64>,
+    /// The number of subscriptions so far.
+    subscriptions: u64,
 }
 
 #[derive(Default)]
@@ -127,7 +129,19 @@ pub(super) fn next_number() -> u64 {
 
 impl Store {
     pub(super) fn new(facts: &BrokerFacts) -> Self {
-        Self { facts: *facts, queues: BTreeMap::new(), exchanges: BTreeMap::new(), limits: BTreeMap::new() }
+        Self {
+            facts: *facts,
+            queues: BTreeMap::new(),
+            exchanges: BTreeMap::new(),
+            limits: BTreeMap::new(),
+            subscriptions: 0,
+        }
+    }
+
+    /// Returns the name for the queue of a new subscriber.
+    pub(super) fn name_subscriber(&mut self, topic: &str) -> String {
+        self.subscriptions += 1;
+        format!("{topic}.subscriber-{}", self.subscriptions)
     }
 
     pub(super) fn names(&self) -> Vec<&String> {

@@ -4,16 +4,36 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use super::{CLEARING_LIMIT, Suspicion};
 use crate::clock::{Clock, within};
 
-type Group = watch::Sender<State>;
+#[derive(Default)]
+struct Group {
+    state: Mutex<State>,
+    /// A `watch` channel would wake the members in a random order.
+    changed: Notify,
+}
+
+impl Group {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the result of `change`, and wakes the members if it is true.
+    fn update(&self, change: impl FnOnce(&mut State) -> bool) -> bool {
+        let has_changed = change(&mut self.lock());
+        if has_changed {
+            self.changed.notify_waiters();
+        }
+        has_changed
+    }
+}
 
 /// One group for each runtime, so that tests in one process do not wait for each other.
 static GROUPS: Mutex<Vec<(runtime::Id, Weak<Group>)>> = Mutex::new(Vec::new());
@@ -51,7 +71,7 @@ fn current_group() -> Arc<Group> {
 }
 
 fn end_request(group: &Group, number: u64) {
-    group.send_if_modified(|state| state.request.take_if(|request| request.number == number).is_some());
+    group.update(|state| state.request.take_if(|request| request.number == number).is_some());
 }
 
 /// The membership of one consumer or stream. Dropping it leaves the group.
@@ -70,7 +90,7 @@ pub(crate) struct Exclusion {
 impl Neighbours {
     pub(crate) fn join(clock: Arc<dyn Clock>) -> Self {
         let neighbours = Self { group: current_group(), member: next_number(), clock };
-        neighbours.group.send_if_modified(|state| state.active.insert(neighbours.member));
+        neighbours.group.update(|state| state.active.insert(neighbours.member));
         neighbours
     }
 
@@ -78,7 +98,7 @@ impl Neighbours {
     pub(crate) async fn exclude(&self, suspicion: Suspicion) -> Option<Exclusion> {
         let limit = CLEARING_LIMIT * 2 + suspicion.time_alone();
         let request = Request { number: next_number(), member: self.member, limit };
-        let is_first = self.group.send_if_modified(|state| {
+        let is_first = self.group.update(|state| {
             let is_first = self.request_of_other(state).is_none();
             if is_first {
                 state.request = Some(request);
@@ -93,7 +113,7 @@ impl Neighbours {
 
     /// Returns true if this member must return its messages, and then [`stand_by`](Self::stand_by).
     pub(crate) fn is_excluded(&self) -> bool {
-        self.request_of_other(&self.group.borrow()).is_some()
+        self.request_of_other(&self.group.lock()).is_some()
     }
 
     pub(crate) async fn until_excluded(&self) {
@@ -102,10 +122,10 @@ impl Neighbours {
 
     /// Waits until this member may go on. `cleared` ends when it holds no more messages.
     pub(crate) async fn stand_by(&self, cleared: impl Future<Output = ()>) {
-        let Some(request) = self.request_of_other(&self.group.borrow()) else { return };
+        let Some(request) = self.request_of_other(&self.group.lock()) else { return };
         let report = async {
             cleared.await;
-            self.group.send_if_modified(|state| state.active.remove(&self.member));
+            self.group.update(|state| state.active.remove(&self.member));
             std::future::pending().await
         };
         let ended = self.until(|state| state.request.is_none_or(|current| current.number != request.number));
@@ -114,22 +134,27 @@ impl Neighbours {
             _ = within(&*self.clock, request.limit, ended) => end_request(&self.group, request.number),
             () = report => {}
         }
-        self.group.send_if_modified(|state| state.active.insert(self.member));
+        self.group.update(|state| state.active.insert(self.member));
     }
 
     fn request_of_other(&self, state: &State) -> Option<Request> {
         state.request.filter(|request| request.member != self.member)
     }
 
-    async fn until(&self, is_done: impl FnMut(&State) -> bool) {
-        // This member has the sender, so the wait cannot fail.
-        drop(self.group.subscribe().wait_for(is_done).await);
+    async fn until(&self, is_done: impl Fn(&State) -> bool) {
+        loop {
+            let changed = self.group.changed.notified();
+            if is_done(&self.group.lock()) {
+                return;
+            }
+            changed.await;
+        }
     }
 }
 
 impl Drop for Neighbours {
     fn drop(&mut self) {
-        self.group.send_if_modified(|state| state.active.remove(&self.member));
+        self.group.update(|state| state.active.remove(&self.member));
     }
 }
 

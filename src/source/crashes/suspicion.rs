@@ -112,7 +112,7 @@ pub(crate) fn set_aside_time(message: &Message) -> Duration {
         return Duration::ZERO; // it gets no further call
     }
     let longest = Duration::from_millis(200) * message.attempt().clamp(Message::SUSPICIOUS, 150);
-    let seed = (message.id(), message.attempt(), message.received_at());
+    let seed = (message.jitter_seed(), message.attempt(), message.received_at());
     let share = BuildHasherDefault::<DefaultHasher>::new().hash_one(seed) % 1_000;
     longest * share as u32 / 1_000
 }
