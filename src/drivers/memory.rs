@@ -85,6 +85,10 @@ struct Shared {
 }
 
 impl Shared {
+    fn is_imitation(&self) -> bool {
+        self.facts.system != BrokerFacts::MEMORY.system
+    }
+
     fn lock(&self) -> MutexGuard<'_, Store> {
         self.store.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use windlass::clock::ControlledClock;
 use windlass::dead_letters::DeadLetters;
-use windlass::memory::MemoryBroker;
+use windlass::memory::{MemoryBroker, MemoryQueue};
 use windlass::source::{DeadLetter, Nack, SourceOptions};
-use windlass::{Context, ErrorKind, HandlerError, Message, QueueConsumer, Result};
+use windlass::{ConsumerHandle, Context, ErrorKind, HandlerError, Message, QueueConsumer, Result};
 
 use crate::support::receive;
 
@@ -242,4 +242,47 @@ async fn the_dead_letters_of_bullmq_have_no_queue_of_their_own() {
     let chosen = SourceOptions::default().with_dead_letter_queue("failed");
     assert_error(broker.source_with("orders", &chosen).await, ErrorKind::Unsupported, "dead_letter_queue");
     assert_error(broker.publish("orders.dlq", "").await, ErrorKind::Unsupported, "failed jobs");
+}
+
+/// Starts three consumers, of which the first fails at once.
+fn replicas(queue: &MemoryQueue) -> [ConsumerHandle; 3] {
+    [true, false, false].map(|is_broken| {
+        let handler = move |_: u32, _: Context| async move {
+            if is_broken { Err(HandlerError::failed("broken")) } else { Ok(()) }
+        };
+        QueueConsumer::new(queue.source(), handler).max_concurrent(4).start().unwrap()
+    })
+}
+
+fn calls(replica: &ConsumerHandle) -> u64 {
+    let stats = replica.stats();
+    stats.acked + stats.retried + stats.dead_lettered + stats.requeued
+}
+
+#[tokio::test]
+async fn waiting_consumers_take_turns() {
+    for name in BROKERS {
+        let clock = ControlledClock::new();
+        let queue = MemoryBroker::with_clock(clock.clone()).like(name).unwrap().queue("orders");
+        let replicas = replicas(&queue);
+        for order in 0..9 {
+            clock.advance(Duration::from_millis(100)).await;
+            queue.publish(order.to_string());
+        }
+        clock.until_idle().await;
+        assert_eq!(replicas.each_ref().map(calls), [3, 3, 3], "{name}");
+        assert_eq!(queue.acked(), 6, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn waiting_consumers_share_a_burst_and_skip_a_paused_one() {
+    let clock = ControlledClock::new();
+    let queue = MemoryBroker::with_clock(clock.clone()).like("rabbitmq").unwrap().queue("orders");
+    let replicas = replicas(&queue);
+    clock.until_idle().await;
+    replicas[0].pause().await;
+    (0..2).for_each(|order| queue.publish(order.to_string()));
+    clock.until_idle().await;
+    assert_eq!(replicas.each_ref().map(calls), [0, 1, 1]);
 }

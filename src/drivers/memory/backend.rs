@@ -90,7 +90,7 @@ impl BuiltinBackend for Connection {
         } else if let Some(chosen) = &options.dead_letter_queue {
             self.memory.0.lock().queue(chosen)?;
         }
-        if self.facts().system != Self::FACTS.system {
+        if self.memory.0.is_imitation() {
             checks::join_group(&mut self.memory.0.lock(), view)?;
         }
         let mut driver = MemoryDriver::new(Arc::clone(&self.memory.0), queue.to_owned(), queue);

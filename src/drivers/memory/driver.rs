@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::Shared;
-use super::store::{Cuts, Operation, Store, next_number};
+use super::store::{Cuts, Operation, Place, Store, next_number};
 use crate::broker::Broker;
 use crate::clock::{LONGEST_WAIT, within};
 use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
@@ -35,6 +35,7 @@ pub(crate) struct MemoryDriver {
     lease: Option<Duration>,
     cuts: Arc<Cuts>,
     received_before: Arc<AtomicU64>,
+    last_delivery: AtomicU64,
     keys: LastKeyFacts,
 }
 
@@ -57,8 +58,13 @@ impl MemoryDriver {
             lease,
             cuts,
             received_before,
+            last_delivery: AtomicU64::new(0),
             keys: LastKeyFacts::default(),
         }
+    }
+
+    fn place(&self) -> Place {
+        Place { last_delivery: self.last_delivery.load(Ordering::Relaxed), source: self.source }
     }
 
     /// Publishes the dead letters of a batch to the other broker, if there is one. Returns a result for each action.
@@ -148,9 +154,10 @@ impl BuiltinDriver for MemoryDriver {
             queue.advance(now);
             self.keys.set(queue.key_facts());
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
-            queue.fetch(max, bytes, self.source, self.lease, (now, wall))
+            queue.fetch(max.min(queue.share(self.place())), bytes, self.source, self.lease, (now, wall))
         };
-        if !messages.is_empty() {
+        if let Some((_, delivery)) = messages.last() {
+            self.last_delivery.store(*delivery, Ordering::Relaxed);
             self.shared.changed.notify_waiters();
         }
         Ok(messages)
@@ -204,12 +211,15 @@ impl BuiltinDriver for MemoryDriver {
     }
 
     async fn wait(&self) {
+        let place = self.place();
+        let _waiting = self.shared.is_imitation().then(|| Waiting::begin(self, place));
         loop {
             let changed = self.shared.changed.notified();
             let now = self.shared.clock.now();
             let due = match self.shared.lock().queue(&self.queue) {
                 Ok(queue)
-                    if queue.is_empty() && queue.key_facts().has_waiting == self.keys.get().has_waiting =>
+                    if queue.share(place) == 0
+                        && queue.key_facts().has_waiting == self.keys.get().has_waiting =>
                 {
                     queue.next_due()
                 }
@@ -250,5 +260,34 @@ impl BuiltinDriver for MemoryDriver {
 impl Drop for MemoryDriver {
     fn drop(&mut self) {
         self.disconnect();
+    }
+}
+
+/// Keeps a source in the rotation of its queue until it is dropped.
+struct Waiting<'a> {
+    driver: &'a MemoryDriver,
+    place: Place,
+}
+
+impl<'a> Waiting<'a> {
+    fn begin(driver: &'a MemoryDriver, place: Place) -> Self {
+        if let Ok(queue) = driver.shared.lock().queue(&driver.queue) {
+            queue.rotation.join(place);
+        }
+        Self { driver, place }
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let MemoryDriver { shared, queue, .. } = self.driver;
+        let has_messages = shared.lock().queue(queue).is_ok_and(|queue| {
+            queue.rotation.leave(self.place);
+            !queue.is_empty()
+        });
+        // This source may not use its turn.
+        if has_messages {
+            shared.changed.notify_waiters();
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The queues of a memory broker.
 
 mod live;
+mod rotation;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -8,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+pub(super) use self::rotation::Place;
+use self::rotation::Rotation;
 use self::turns::Turns;
 use super::exchange::Exchange;
 use super::history::{Ending, Log, Note};
@@ -50,6 +53,8 @@ pub(super) struct Queue {
     /// Sorted by position, so that requeued messages keep their place.
     ready: VecDeque<Stored>,
     turns: Turns,
+    /// Empty unless the broker imitates another.
+    pub(super) rotation: Rotation,
     delayed: BTreeMap<(Instant, u64), Delayed>,
     in_flight: BTreeMap<u64, InFlight>,
     /// The deliveries in `in_flight` that have a lease, by its end.
@@ -507,6 +512,11 @@ impl Queue {
 
     pub(super) fn is_held_by_others(&self, source: u64) -> bool {
         self.in_flight.values().any(|entry| entry.source != source)
+    }
+
+    /// Returns the number of messages that a source may fetch now.
+    pub(super) fn share(&self, place: Place) -> usize {
+        self.rotation.share(place, self.ready.len())
     }
 
     pub(super) fn is_empty(&self) -> bool {
