@@ -55,7 +55,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::{Message, Route};
 use crate::precompiled::Precompiled;
 use crate::queue::{Queue, Topic, check_name, missing};
-use crate::source::{MessageSource, SourceOptions};
+use crate::source::{CountReady, MessageSource, SourceOptions, count_ready_with};
 
 /// A connection to a broker. Clones share it.
 ///
@@ -164,7 +164,17 @@ impl Broker {
         queue: &str,
         options: &SourceOptions,
     ) -> Result<Arc<dyn MessageSource>> {
-        self.0.sources.add(self.backend("open")?.source_with(queue, options).await?)
+        let source = self.backend("open")?.source_with(queue, options).await?;
+        count_ready_with(&*source, self.ready_counter(queue, options));
+        self.0.sources.add(source)
+    }
+
+    fn ready_counter(&self, queue: &str, options: &SourceOptions) -> CountReady {
+        let arguments = (self.clone(), queue.to_owned(), options.clone());
+        Box::new(move || {
+            let (broker, queue, options) = arguments.clone();
+            Box::pin(async move { Ok(broker.stats_with(&queue, &options).await?.ready) })
+        })
     }
 
     /// Publishes a message, and returns when the broker has confirmed it.

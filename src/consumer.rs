@@ -22,6 +22,7 @@ mod decision;
 mod drain;
 mod event;
 mod handle;
+mod idle;
 mod in_flight;
 mod journal;
 mod keys;
@@ -95,8 +96,8 @@ use crate::source::{MessageSource, Settlement};
 ///
 /// By default, it handles one message at a time, retries failed messages after 1 s, 2 s and 4 s, and then dead-letters
 /// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::outages), and slows down.
-/// By itself, it ends only after a broker error that is not [transient](crate::Error::is_transient), or a panic from
-/// which its source cannot recover.
+/// Without [`stop_when_idle`](Self::stop_when_idle), it ends by itself only after a broker error that is not
+/// [transient](crate::Error::is_transient), or a panic from which its source cannot recover.
 ///
 /// A message can arrive more than once, for example after a crash. One that
 /// [keeps killing the process](crate::guide::poison_messages) is dead-lettered.
@@ -285,6 +286,16 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self
     }
 
+    /// Stops the consumer after this long without a message, as for a cron job or an import. Default: it keeps waiting.
+    ///
+    /// The time counts only while the consumer holds no message, and waits on a healthy source. The consumer also keeps running
+    /// while the broker reports ready messages. Retries that are due later
+    /// [stay with the broker](crate::guide::shutdown#stop-when-the-queue-is-empty).
+    pub fn stop_when_idle(mut self, duration: Duration) -> Self {
+        self.settings.idle_timeout = Some(duration);
+        self
+    }
+
     /// Receives messages only while `ready` is true. Its value can be the result of a health check.
     ///
     /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next
@@ -405,7 +416,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// `Invalid` in these cases:
     ///
     /// - `max_concurrent` is 0 or over 65,536.
-    /// - `max_per_key`, `timeout`, a part of `rate_limit` or a delay of the retry policy is 0.
+    /// - `max_per_key`, `timeout`, `stop_when_idle`, a part of `rate_limit` or a delay of the retry policy is 0.
     /// - `max_per_key` is set twice, or together with `ordered_by`.
     /// - `shared_limit` is set twice.
     /// - `retry_in_place` is set without keys.

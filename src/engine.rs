@@ -137,6 +137,7 @@ impl<D: Driver> MessageSource for Engine<D> {
             streams: &self.0.streams,
             keys: &self.0.keys,
             is_wrapped: &self.0.wrapper.exists,
+            count_ready: &self.0.count_ready,
         })
     }
 
@@ -187,6 +188,10 @@ impl<D: Driver> EngineState for Shared<D> {
     fn watch_crashes(&self) {
         self.with(|state| state.crashes.is_wanted = true);
         self.driver.watch_crashes();
+    }
+
+    fn holds_retries(&self) -> bool {
+        self.with(|state| state.delayed.held_bytes() > 0)
     }
 
     fn key_facts(&self) -> KeyFacts {

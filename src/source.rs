@@ -38,7 +38,10 @@ pub use crate::renamed::NackReason;
 pub(crate) use background::BackgroundKeeper;
 pub(crate) use custom::adapt;
 pub(crate) use drop_guard::DropGuard;
-pub(crate) use internals::{BeforeClose, Blockage, EngineState, Internals, Streams, innermost, key_facts};
+pub(crate) use internals::{
+    BeforeClose, Blockage, CountReady, EngineState, Internals, Streams, count_ready_with, innermost,
+    key_facts,
+};
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use keys::{KeyFacts, KeySignals, LastKeyFacts};
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};

@@ -53,7 +53,6 @@ async fn ship(order: u32, context: Context) -> Result<(), HandlerError> {
     if context.attempt() == 1 {
         return Err(HandlerError::failed("the warehouse is busy"));
     }
-    context.stop_consumer();
     Ok(())
 }
 
@@ -63,7 +62,10 @@ async fn main() -> Result<()> {
     jobs.put("7".into(), Duration::ZERO);
     jobs.put("seven".into(), Duration::ZERO);
 
-    QueueConsumer::new(Arc::new(JobSource(jobs.clone())), ship).run(windlass::shutdown_signal()).await?;
+    QueueConsumer::new(Arc::new(JobSource(jobs.clone())), ship)
+        .stop_when_idle(Duration::from_secs(5)) // longer than each retry delay
+        .run(windlass::shutdown_signal())
+        .await?;
     for record in jobs.buried().iter().filter_map(DeadLetter::of) {
         println!("dead-lettered: {}", record.cause);
     }

@@ -212,6 +212,12 @@ impl<H, T: 'static> BatchConsumer<H, T> {
         self
     }
 
+    /// Like [`QueueConsumer::stop_when_idle`](super::QueueConsumer::stop_when_idle).
+    pub fn stop_when_idle(mut self, duration: Duration) -> Self {
+        self.settings.idle_timeout = Some(duration);
+        self
+    }
+
     /// Like [`QueueConsumer::readiness`](super::QueueConsumer::readiness).
     pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
         self.settings.readiness = Some(ready);

@@ -75,6 +75,7 @@ pub(super) struct State {
     pub(super) watchdog: Watchdog,
     /// The first error that has ended the consumer.
     pub(super) failure: Option<Error>,
+    pub(super) has_stopped_when_idle: bool,
     pub(super) view: View,
 }
 
@@ -104,6 +105,8 @@ pub(super) struct View {
     pub(super) stands_by: bool,
     /// True if a call waits for a slot of the shared limit, and none is reserved for it.
     pub(super) lacks_permits: bool,
+    /// The start of the current wait without any message. Always `None` without `stop_when_idle`.
+    pub(super) idle_since: Option<Instant>,
 }
 
 /// Returns the limits for the source of a consumer.
@@ -142,6 +145,7 @@ impl Control {
             prime_suspect: None,
             stands_by: false,
             lacks_permits: false,
+            idle_since: None,
         };
         let clock = source.clock();
         let state = State {
@@ -156,6 +160,7 @@ impl Control {
             report: None,
             watchdog: Watchdog::new(clock.now()),
             failure: None,
+            has_stopped_when_idle: false,
             view,
         };
         let engine = innermost(&*source).internals().filter(|_| rules.batch_size > 1);
@@ -225,6 +230,7 @@ impl Control {
         let status = if report.is_some() { Status::Stopped } else { scheduler.status(now) };
         watchdog.observe(status, scheduler.has_work(now), now);
         watchdog.observe_routes(scheduler.is_filled_by_routes(), now);
+        let is_idle = self.rules.idle_timeout.is_some() && scheduler.is_idle();
         let next = View {
             status,
             concurrency: scheduler.concurrency(),
@@ -236,6 +242,7 @@ impl Control {
             prime_suspect: scheduler.prime_suspect(now),
             stands_by: scheduler.stands_by(),
             lacks_permits: scheduler.missing_permits(now) > 0,
+            idle_since: is_idle.then(|| view.idle_since.unwrap_or(now)),
         };
         let has_changed = *view != next;
         if has_changed {

@@ -77,6 +77,11 @@ impl ConsumerHandle {
         self.0.0.read(|state| state.report.clone()).unwrap_or_default()
     }
 
+    /// Waits until the consumer has ended. Returns true if `stop_when_idle` was the reason, and there was no error.
+    pub(super) async fn ends_when_idle(&self) -> bool {
+        self.wait().await.error.is_none() && self.0.0.read(|state| state.has_stopped_when_idle)
+    }
+
     /// Stops receiving messages, and returns waiting and prefetched ones to the queue. Running handlers continue.
     pub async fn pause(&self) {
         self.0.0.set_mode(Mode::Paused);

@@ -9,7 +9,8 @@ use crate::error::Escaped;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Progress {
-    /// The consumer waits for messages.
+    /// The consumer waits for messages, as it also does right after its start. To end when the queue is empty, use
+    /// [`stop_when_idle`](super::QueueConsumer::stop_when_idle).
     Idle,
     /// The consumer handles messages.
     Working,

@@ -320,6 +320,11 @@ impl Scheduler {
         self.backlog.len() + self.started + released
     }
 
+    /// Returns true if the consumer holds no message, and waits for one.
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight() == 0 && self.receiving > 0 && self.is_running()
+    }
+
     pub(super) fn is_stopping(&self) -> bool {
         self.gate.mode() == Mode::Stopping
     }

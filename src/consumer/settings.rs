@@ -59,6 +59,7 @@ pub(super) struct Settings {
     pub(super) batch_wait: Duration,
     pub(super) retry_policy: RetryPolicy,
     pub(super) drain_timeout: Duration,
+    pub(super) idle_timeout: Option<Duration>,
     pub(super) readiness: Option<watch::Receiver<bool>>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
     pub(super) watches_outages: bool,
@@ -94,6 +95,7 @@ impl Settings {
             batch_wait: Duration::ZERO,
             retry_policy: RetryPolicy::default(),
             drain_timeout: Duration::from_secs(10),
+            idle_timeout: None,
             readiness: None,
             circuit_breaker: None,
             watches_outages: true,
@@ -172,6 +174,9 @@ impl Settings {
             mistake.to_owned()
         } else if self.timeout.is_some_and(|limit| limit.is_zero()) {
             "`timeout` is 0, so each call would fail; use at least 1 ms".to_owned()
+        } else if self.idle_timeout.is_some_and(|timeout| timeout.is_zero()) {
+            "`stop_when_idle` is 0, so the consumer could stop before its first message; use a few seconds"
+                .to_owned()
         } else if self.retries_in_place && self.keys() == 0 {
             "`retry_in_place` has no keys to keep in order; add `ordered_by`".to_owned()
         } else if self.shared_limits.len() > 1 {
@@ -214,6 +219,7 @@ impl Settings {
             shares_backlog: per_key > 1 && !capabilities.partitioned && !would_lose_retry,
             has_exact_attempts: capabilities.exact_attempts,
             has_engine: innermost(&*self.source).internals().is_some(),
+            idle_timeout: self.idle_timeout,
             watches_outages: self.watches_outages,
             limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),

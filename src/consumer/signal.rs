@@ -3,7 +3,9 @@
 use std::io;
 use std::pin::Pin;
 
-use futures::future::select_all;
+use futures::StreamExt;
+use futures::future::ready;
+use futures::stream::FuturesUnordered;
 
 use super::consumers::Consumers;
 use super::control::LOG;
@@ -65,7 +67,8 @@ async fn listen<T>(signal: &'static str, received: impl Future<Output = io::Resu
 /// Waits for Ctrl-C or SIGTERM, drains all consumers at once, and returns their reports.
 ///
 /// If one consumer ends earlier, for example after an error that is not transient, the others are drained, too. After
-/// an error, exit the process, so that its supervisor restarts it.
+/// an error, exit the process, so that its supervisor restarts it. A consumer that
+/// [stops when idle](super::QueueConsumer::stop_when_idle) lets the others go on.
 ///
 /// ```no_run
 /// # use windlass::ConsumerHandle;
@@ -86,10 +89,11 @@ fn run_boxed(consumers: Consumers) -> Precompiled<'static, Vec<ShutdownReport>> 
         if consumers.handles().is_empty() {
             return Vec::new();
         }
-        let ended = select_all(consumers.handles().iter().map(|consumer| Box::pin(consumer.wait())));
+        let ends =
+            FuturesUnordered::from_iter(consumers.handles().iter().map(ConsumerHandle::ends_when_idle));
         tokio::select! {
             () = shutdown_signal() => {}
-            _ = ended => {}
+            _ = ends.all(ready) => {}
         }
         consumers.stop().await
     })

@@ -17,6 +17,7 @@ use super::announcer::Announcer;
 use super::call::Caller;
 use super::control::{Control, LOG, prefetch};
 use super::drain::{Tasks, drain};
+use super::idle;
 use super::keys::KeyOf;
 use super::losses;
 use super::neighbours;
@@ -65,6 +66,7 @@ pub(super) fn run(
                 _ = neighbours::run(control) => {}
                 () = supervise(workers, &mut tasks) => {}
                 () = reserver::run(control, shared_limit) => {}
+                () = idle::run(control) => {}
             }
         };
         if let Err(panic) = catch_async("run consumer", running).await {

@@ -14,6 +14,7 @@ mod once;
 mod store;
 
 use std::fmt;
+use std::future::ready;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -42,7 +43,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::queue::dead_letter_queue;
-use crate::source::MessageSource;
+use crate::source::{MessageSource, count_ready_with};
 
 /// Opens `memory:`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -177,10 +178,13 @@ impl MemoryQueue {
 
     /// Opens a source.
     pub fn source(&self) -> Arc<dyn MessageSource> {
-        Arc::new(Engine::new(
+        let source = Arc::new(Engine::new(
             AsDriver(MemoryDriver::new(Arc::clone(&self.shared), self.name.clone(), &self.name)),
             Arc::clone(&self.shared.clock),
-        ))
+        ));
+        let queue = self.clone();
+        count_ready_with(&*source, Box::new(move || Box::pin(ready(Ok(queue.stats().ready)))));
+        source
     }
 
     /// Returns the driver of a new source, for tests that wrap it in a driver with faults.

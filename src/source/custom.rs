@@ -19,7 +19,7 @@ use self::completion::Settlements;
 use self::failures::Failures;
 use self::receives::Receives;
 use super::defaults::{Method, relies_on_defaults};
-use super::{Delivery, DropGuard, MessageSource, Nack, Prefetch, Receipt, innermost};
+use super::{Delivery, DropGuard, Health, MessageSource, Nack, Prefetch, Receipt, innermost};
 use crate::clock::{Clock, within};
 use crate::error::{Error, ErrorKind, Escaped, Result};
 
@@ -137,6 +137,13 @@ fn foreign_receipt() -> Error {
 impl MessageSource for Custom {
     fn inner_source(&self) -> Option<&dyn MessageSource> {
         Some(&*self.source)
+    }
+
+    fn health(&self) -> Health {
+        match self.source.health() {
+            Health::Ready => self.failures.health(),
+            own => own,
+        }
     }
 
     /// A source without `release` has no buffer, so it stays within any limits.

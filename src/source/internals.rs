@@ -2,12 +2,14 @@
 
 use std::mem::take;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::{KeyFacts, KeySignals, MessageSource, Receipt};
+use crate::error::Result;
 use crate::message::Message;
 
 /// The private interface of an engine. Other crates cannot name it.
@@ -23,7 +25,12 @@ pub struct Internals<'a> {
     pub(crate) keys: &'a KeySignals,
     /// Once this is true, each receipt gets a [`DropGuard`](super::DropGuard).
     pub(crate) is_wrapped: &'a AtomicBool,
+    /// Set by the broker that has opened the source, if other sources can share its queue.
+    pub(crate) count_ready: &'a OnceLock<CountReady>,
 }
+
+/// Asks the broker for the number of ready messages in the queue of a source.
+pub(crate) type CountReady = Box<dyn Fn() -> BoxFuture<'static, Result<u64>> + Send + Sync>;
 
 /// The state of an engine. Each method may take its lock.
 pub(crate) trait EngineState: Sync {
@@ -37,6 +44,9 @@ pub(crate) trait EngineState: Sync {
     /// Returns true if later messages must not overtake a requeued one.
     fn has_order(&self) -> bool;
 
+    /// Returns true while retries wait in this process, because the broker has refused them.
+    fn holds_retries(&self) -> bool;
+
     fn key_facts(&self) -> KeyFacts;
 }
 
@@ -48,6 +58,13 @@ pub(crate) fn innermost(source: &dyn MessageSource) -> &dyn MessageSource {
 /// Returns the keys of the queue of a source. A source without an engine has a plain queue.
 pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
     innermost(source).internals().map(|engine| engine.state.key_facts()).unwrap_or_default()
+}
+
+/// Tells the engine of a source how to count its ready messages.
+pub(crate) fn count_ready_with(source: &dyn MessageSource, count: CountReady) {
+    if let Some(engine) = innermost(source).internals() {
+        engine.count_ready.get_or_init(|| count);
+    }
 }
 
 /// The streams of an engine.

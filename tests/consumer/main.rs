@@ -19,6 +19,7 @@ mod exporters;
 mod first_program;
 mod forward;
 mod http;
+mod idle;
 mod inbox;
 mod keys;
 mod kinds;

@@ -26,6 +26,8 @@ pub(crate) struct Rules {
     pub(crate) has_exact_attempts: bool,
     /// True if the source is an engine, or wraps one.
     pub(in crate::consumer) has_engine: bool,
+    /// The time of `stop_when_idle`.
+    pub(in crate::consumer) idle_timeout: Option<Duration>,
     pub(crate) watches_outages: bool,
     /// True if a message is dead-lettered after too many deliveries without a settlement.
     pub(crate) limits_deliveries: bool,

@@ -24,6 +24,7 @@ const RULES: Rules = Rules {
     shares_backlog: false,
     has_exact_attempts: true,
     has_engine: true,
+    idle_timeout: None,
     watches_outages: true,
     limits_deliveries: true,
     routes: 0,

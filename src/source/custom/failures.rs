@@ -9,7 +9,7 @@ use super::LOG;
 use crate::backoff::Backoff;
 use crate::clock::{Clock, after};
 use crate::error::{Chain, Error, Escaped, Result};
-use crate::source::MessageSource;
+use crate::source::{Health, MessageSource};
 
 const PAUSES: Backoff =
     Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
@@ -21,11 +21,11 @@ pub(super) struct Failures {
     last_pause: Mutex<Option<Pause>>,
 }
 
-#[derive(Clone, Copy)]
 struct Pause {
     /// Counts from 1. Workers that fail together cause one pause.
     number: u32,
     end: Instant,
+    error: Error,
 }
 
 impl Failures {
@@ -35,9 +35,9 @@ impl Failures {
 
     /// Receives after the current pause.
     pub(super) async fn pace<'a, T>(&self, receive: impl FnOnce() -> BoxFuture<'a, Result<T>>) -> Result<T> {
-        let pause = self.lock().filter(|pause| self.clock.now() < pause.end);
-        if let Some(pause) = pause {
-            self.clock.sleep_until(pause.end).await;
+        let end = self.lock().as_ref().map(|pause| pause.end).filter(|end| self.clock.now() < *end);
+        if let Some(end) = end {
+            self.clock.sleep_until(end).await;
         }
         let received = receive().await;
         match &received {
@@ -47,14 +47,24 @@ impl Failures {
         received
     }
 
+    /// Returns `NotReady` during a pause, up to the moment of the next call.
+    pub(super) fn health(&self) -> Health {
+        match &*self.lock() {
+            Some(Pause { end, error, .. }) if self.clock.now() <= *end => {
+                Health::NotReady { reason: Chain(error).to_string() }
+            }
+            _ => Health::Ready,
+        }
+    }
+
     fn begin_pause(&self, error: &Error) {
         let now = self.clock.now();
         let mut last = self.lock();
-        if last.is_some_and(|pause| now < pause.end) {
+        if last.as_ref().is_some_and(|pause| now < pause.end) {
             return;
         }
-        let number = last.map_or(1, |pause| pause.number.saturating_add(1));
-        *last = Some(Pause { number, end: after(now, PAUSES.delay(number, 0)) });
+        let number = last.as_ref().map_or(1, |pause| pause.number.saturating_add(1));
+        *last = Some(Pause { number, end: after(now, PAUSES.delay(number, 0)), error: error.clone() });
         drop(last);
         if number.is_power_of_two() {
             tracing::warn!(

@@ -1,0 +1,112 @@
+//! Stops a consumer that has had no message for the time of `stop_when_idle`.
+
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use super::control::{Control, LOG};
+use super::scheduler::Mode;
+use crate::clock::{after, within};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::source::{Health, innermost};
+
+/// The time between two checks of the source's health, and the shortest one between two requests to the broker.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The timeout for counting the ready messages.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns when it has begun the shutdown.
+pub(super) async fn run(control: &Control) {
+    let Some(timeout) = control.rules.idle_timeout else { return pending().await };
+    loop {
+        control.until(|view| view.idle_since.is_some()).await;
+        let Some(since) = control.read(|state| state.view.idle_since) else { continue };
+        tokio::select! {
+            biased;
+            () = control.until(|view| view.idle_since != Some(since)) => continue,
+            () = until_queue_is_empty(control, timeout) => {}
+        }
+        if stop_if_still_idle(control, since) {
+            tracing::info!(target: LOG, queue = &*control.queue, after = ?timeout, "the consumer is idle, and stops");
+            return;
+        }
+    }
+}
+
+fn stop_if_still_idle(control: &Control, since: Instant) -> bool {
+    control.update(|state, _| {
+        state.has_stopped_when_idle = state.view.idle_since == Some(since);
+        if state.has_stopped_when_idle {
+            state.scheduler.set_mode(Mode::Stopping);
+        }
+        state.has_stopped_when_idle
+    })
+}
+
+/// Waits for `timeout`, and again for as long as the broker has ready messages. A standby gets none of them, but must stay.
+async fn until_queue_is_empty(control: &Control, timeout: Duration) {
+    let queue = &*control.queue;
+    until_healthy_for(control, timeout).await;
+    for check in 1_u64.. {
+        match count_ready(control).await {
+            Ok(None | Some(0)) => return,
+            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => {
+                tracing::warn!(
+                    target: LOG, queue, error = %Escaped(Chain(&error)),
+                    "the idle consumer may not count the ready messages, so it stops without that check"
+                );
+                return;
+            }
+            _ if !check.is_power_of_two() => {}
+            Ok(Some(ready)) => tracing::info!(
+                target: LOG, queue, ready, "the consumer is idle, but keeps running, because the queue has ready messages"
+            ),
+            Err(error) => tracing::warn!(
+                target: LOG, queue, error = %Escaped(Chain(&error)),
+                "the consumer is idle, but keeps running, because it could not count the ready messages"
+            ),
+        }
+        until_healthy_for(control, timeout.max(CHECK_INTERVAL)).await;
+    }
+}
+
+/// Waits until the source has worked for `duration` without a break.
+async fn until_healthy_for(control: &Control, duration: Duration) {
+    let clock = &control.clock;
+    let mut errors = control.read(|state| state.stats.receive_errors);
+    let mut healthy_since = None;
+    loop {
+        let now = clock.now();
+        let errors_before = errors;
+        errors = control.read(|state| state.stats.receive_errors);
+        let mut next_check = after(now, CHECK_INTERVAL);
+        if errors == errors_before && is_only_waiting(control) {
+            let end = after(*healthy_since.get_or_insert(now), duration);
+            if end <= now {
+                return;
+            }
+            next_check = next_check.min(end);
+        } else {
+            healthy_since = None;
+        }
+        clock.sleep_until(next_check).await;
+    }
+}
+
+/// Returns true if the source could get messages, and holds no retry that the broker has refused.
+fn is_only_waiting(control: &Control) -> bool {
+    let engine = innermost(&*control.source).internals();
+    control.source.health() == Health::Ready
+        && engine.is_none_or(|engine| !engine.state.holds_retries() && engine.blockage.borrow().is_none())
+}
+
+/// Returns `None` if there is no broker that can count them, as for a program's own source.
+async fn count_ready(control: &Control) -> Result<Option<u64>> {
+    let count = innermost(&*control.source).internals().and_then(|engine| engine.count_ready.get());
+    let Some(count) = count else { return Ok(None) };
+    match within(&*control.clock, COUNT_TIMEOUT, count()).await {
+        Some(Err(error)) if error.kind() == ErrorKind::Unsupported => Ok(None),
+        Some(counted) => counted.map(Some),
+        None => Err(Error::new(ErrorKind::Timeout, "stats")),
+    }
+}

@@ -1,0 +1,176 @@
+//! Consumers that stop when their queue is empty.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use windlass::clock::{Clock, ControlledClock};
+use windlass::codec::Raw;
+use windlass::consumer::{RetryPolicy, Status};
+use windlass::memory::{MemoryBroker, Operation};
+use windlass::source::{Delivery, Nack, Receipt};
+use windlass::{
+    BatchConsumer, BatchContext, ConsumerHandle, Context, Error, ErrorKind, HandlerError, Message,
+    MessageSource, QueueConsumer, Result,
+};
+
+use crate::bench::{bench, secs};
+
+async fn succeed(_: Bytes, _: Context) -> Result<()> {
+    Ok(())
+}
+
+async fn fail(_: Bytes, _: Context) -> Result<(), HandlerError> {
+    Err(HandlerError::failed("down"))
+}
+
+async fn take_a_minute(_: Bytes, context: Context) -> Result<()> {
+    context.clock().sleep(secs(60)).await;
+    Ok(())
+}
+
+/// Advances the clock until the consumer has stopped. Returns `None` after five minutes.
+async fn seconds_until_stop(clock: &ControlledClock, consumer: &ConsumerHandle) -> Option<u64> {
+    for second in 1..=300 {
+        clock.advance(secs(1)).await;
+        if consumer.status() == Status::Stopped {
+            assert!(consumer.wait().await.error.is_none());
+            return Some(second);
+        }
+    }
+    None
+}
+
+#[tokio::test]
+async fn the_time_starts_again_with_each_message() {
+    let bench = bench(0);
+    let consumer = bench.consumer(succeed).stop_when_idle(secs(5)).start().unwrap();
+    bench.clock.advance(secs(4)).await;
+    bench.publish(0, 100);
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(5));
+    assert_eq!(bench.queue.acked(), 100);
+}
+
+#[tokio::test]
+async fn a_long_call_beside_free_workers_does_not_count() {
+    let bench = bench(1);
+    let consumer = bench.consumer(take_a_minute).max_concurrent(4).stop_when_idle(secs(5)).start().unwrap();
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(65));
+}
+
+#[tokio::test]
+async fn the_wait_of_a_batch_does_not_count() {
+    let bench = bench(3);
+    let insert = async |_: Vec<Bytes>, _: BatchContext| Ok::<_, HandlerError>(());
+    let consumer = BatchConsumer::with_codec(bench.queue.source(), Raw, insert).max_batch_wait(secs(20));
+    let consumer = consumer.stop_when_idle(secs(5)).start().unwrap();
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(25));
+    assert_eq!(bench.queue.acked(), 3);
+}
+
+#[tokio::test]
+async fn a_pause_does_not_count() {
+    let bench = bench(0);
+    let consumer = bench.consumer(succeed).stop_when_idle(secs(5)).start().unwrap();
+    bench.clock.advance(secs(4)).await;
+    consumer.pause().await;
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, None);
+    consumer.resume();
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(5));
+}
+
+#[tokio::test]
+async fn an_outage_of_the_broker_does_not_count() {
+    let bench = bench(0);
+    // With the pauses between them, these errors last for 48 s.
+    (0..20)
+        .for_each(|_| bench.queue.fail_next(Operation::Receive, Error::new(ErrorKind::Timeout, "receive")));
+    let consumer = bench.consumer(succeed).max_concurrent(4).stop_when_idle(secs(2)).start().unwrap();
+    let seconds = seconds_until_stop(&bench.clock, &consumer).await;
+    assert!(matches!(seconds, Some(50..=52)), "{seconds:?}");
+}
+
+#[tokio::test]
+async fn a_later_retry_stays_with_the_broker() {
+    let bench = bench(1);
+    let consumer = bench.consumer(fail).retry_policy(RetryPolicy::delays([secs(2), secs(60)]));
+    let consumer = consumer.stop_when_idle(secs(5)).start().unwrap();
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(7));
+    assert_eq!(bench.queue.stats().delayed, Some(1));
+}
+
+#[tokio::test]
+async fn a_retry_that_the_broker_refuses_is_finished_first() {
+    let bench = bench(1);
+    bench.queue.fail_next(Operation::Retry, Error::new(ErrorKind::Refused, "retry"));
+    let consumer = bench.consumer(fail).retry_policy(RetryPolicy::delays([secs(20)]));
+    let consumer = consumer.stop_when_idle(secs(5)).start().unwrap();
+    assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(25));
+    assert_eq!(bench.queue.dead_letters().len(), 1);
+}
+
+#[tokio::test]
+async fn a_standby_stays_while_messages_are_ready_and_takes_over() {
+    let clock = ControlledClock::new();
+    let broker = MemoryBroker::with_clock(clock.clone()).broker();
+    broker.create_keyed_queue("work", 1).await.unwrap();
+    for _ in 0..3 {
+        broker.publish("work", Message::new("").with_key("only")).await.unwrap();
+    }
+    let active = broker.source("work").await.unwrap();
+    let _running = active.receive().await.unwrap();
+    let standby = QueueConsumer::with_codec(broker.source("work").await.unwrap(), Raw, succeed);
+    drop(broker);
+
+    let standby = standby.stop_when_idle(secs(5)).start().unwrap();
+    assert_eq!(seconds_until_stop(&clock, &standby).await, None);
+    active.close().await.unwrap();
+    assert_eq!(seconds_until_stop(&clock, &standby).await, Some(5));
+    assert_eq!(standby.stats().acked, 3);
+}
+
+/// A program's own source, whose server is away.
+struct Unreachable(ControlledClock);
+
+impl MessageSource for Unreachable {
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        Box::pin(async { Err(Error::new(ErrorKind::Disconnected, "receive")) })
+    }
+
+    fn ack(&self, _: Receipt) -> BoxFuture<'static, Result<()>> {
+        unreachable!()
+    }
+
+    fn nack(&self, _: Receipt, _: Nack) -> BoxFuture<'static, Result<()>> {
+        unreachable!()
+    }
+
+    fn clock(&self) -> Arc<dyn Clock> {
+        Arc::new(self.0.clone())
+    }
+}
+
+#[tokio::test]
+async fn the_backoff_of_a_failing_source_does_not_count() {
+    let clock = ControlledClock::new();
+    let consumer = QueueConsumer::with_codec(Arc::new(Unreachable(clock.clone())), Raw, succeed);
+    let consumer = consumer.stop_when_idle(secs(1)).start().unwrap();
+    assert_eq!(seconds_until_stop(&clock, &consumer).await, None);
+}
+
+#[tokio::test]
+async fn an_idle_consumer_lets_the_others_of_a_run_finish() {
+    let bench = bench(3);
+    let empty = MemoryBroker::with_clock(bench.clock.clone()).queue("empty");
+    let consumers = [&empty, &bench.queue].map(|queue| {
+        QueueConsumer::with_codec(queue.source(), Raw, take_a_minute).stop_when_idle(secs(5)).start().unwrap()
+    });
+    let (reports, ()) = tokio::join!(windlass::run(consumers), bench.clock.advance(secs(185)));
+    assert_eq!(Vec::from_iter(reports.iter().map(|report| report.stats.acked)), [0, 3]);
+}
+
+#[tokio::test]
+async fn a_time_of_zero_is_refused() {
+    let error = bench(0).consumer(succeed).stop_when_idle(secs(0)).start().unwrap_err();
+    assert!(error.to_string().contains("`stop_when_idle` is 0"), "{error}");
+}
