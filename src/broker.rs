@@ -52,6 +52,7 @@ use crate::clock::Clock;
 use crate::codec::Codec;
 use crate::connection::Compression;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::trace::are_spans_enabled;
 use crate::message::{Message, Route};
 use crate::precompiled::Precompiled;
 use crate::queue::{Queue, Topic, check_name, missing};
@@ -470,7 +471,14 @@ impl Broker {
 
     /// Returns the span for publishing a message, and the message as a first attempt in that span.
     fn start_span(&self, destination: &str, message: Message) -> (Span, Message) {
-        let span = tracing::info_span!(
+        let span = if are_spans_enabled() { self.send_span(destination, &message) } else { Span::none() };
+        let message = message.with_id_origin().with_attempt(1).with_unsettled_deliveries(0);
+        let message = span.in_scope(|| message.traced());
+        (span, message)
+    }
+
+    fn send_span(&self, destination: &str, message: &Message) -> Span {
+        tracing::info_span!(
             "send",
             otel.name = %Escaped(["send ", destination].concat()),
             otel.kind = "producer",
@@ -483,10 +491,7 @@ impl Broker {
             messaging.message.conversation_id = message.correlation_id(),
             messaging.message.body.size = message.body().len(),
             error.type = Empty,
-        );
-        let message = message.with_id_origin().with_attempt(1).with_unsettled_deliveries(0);
-        let message = span.in_scope(|| message.traced());
-        (span, message)
+        )
     }
 }
 

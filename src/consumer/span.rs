@@ -10,7 +10,7 @@ use super::in_flight::Decision;
 use crate::error::Escaped;
 use crate::handler::{HandlerError, Outcome};
 use crate::message::Message;
-use crate::message::trace::set_sender;
+use crate::message::trace::{are_spans_enabled, set_sender};
 
 /// The target of spans and logs about calls.
 pub(super) const LOG: &str = "windlass::consumer::worker";
@@ -33,6 +33,9 @@ macro_rules! process_span {
 }
 
 pub(super) fn of_message(control: &Control, message: &Message) -> Span {
+    if !are_spans_enabled() {
+        return Span::none();
+    }
     let span = process_span!(
         control,
         messaging.message.id = message.id(),
@@ -51,6 +54,9 @@ pub(super) fn of_message(control: &Control, message: &Message) -> Span {
 pub(super) fn of_call<'a>(control: &Control, messages: impl Iterator<Item = &'a Span> + Clone) -> Span {
     if let (Some(only), None) = (messages.clone().next(), messages.clone().nth(1)) {
         return only.clone();
+    }
+    if !are_spans_enabled() {
+        return Span::none();
     }
     let span = process_span!(control, messaging.batch.message_count = messages.clone().count());
     for message in messages {

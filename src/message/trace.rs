@@ -209,3 +209,11 @@ impl Message {
         }
     }
 }
+
+/// Returns false if no subscriber can want the span of a message.
+///
+/// Without a subscriber, `tracing` would turn each span and each of its updates into a line for the `log` crate.
+#[inline]
+pub(crate) fn are_spans_enabled() -> bool {
+    tracing::Level::INFO <= tracing::level_filters::LevelFilter::current()
+}

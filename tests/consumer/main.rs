@@ -24,6 +24,7 @@ mod inbox;
 mod keys;
 mod kinds;
 mod limits;
+mod logger;
 mod logs;
 mod losses;
 mod outages;
