@@ -61,6 +61,7 @@ async fn publish(broker: &Broker) -> windlass::Result<()> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = windlass::open("memory:").await?;
     broker.create_queues(QUEUES).await?;
     let mut consumers = Vec::new();

@@ -13,6 +13,7 @@ async fn charge(cents: u64, _: Context) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let memory = MemoryBroker::new();
     let payments = memory.queue("payments");
     payments.publish(Message::new("250").with_id("a"));

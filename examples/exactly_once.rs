@@ -27,6 +27,7 @@ async fn book(database: Arc<Mutex<Client>>, amount: i64, context: Context) -> an
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::var("BROKER_URL")?;
     let (database, connection) = tokio_postgres::connect(&url, NoTls).await?;
     tokio::spawn(connection);

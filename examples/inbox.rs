@@ -37,6 +37,7 @@ async fn ship(client: Arc<Mutex<Client>>, item: String, context: Context) -> any
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::var("DATABASE_URL")?;
     let database = windlass::open(&url).await?;
     database.create_keyed_queue(OUTBOX.name(), 1).await?;

@@ -55,6 +55,7 @@ async fn charge_all() -> windlass::Result<History> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     print!("{}", charge_all().await?);
     Ok(())
 }

@@ -62,6 +62,7 @@ pub(crate) async fn start(broker: &Broker, orders: Orders) -> windlass::Result<C
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = windlass::open("memory:").await?;
     let consumer = start(&broker, Orders::default()).await?;
     broker.send(&CREATED, &Created { order: 7, item: "lamp".into() }).await?;

@@ -23,6 +23,7 @@ async fn ship(item: String, context: Context) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let memory = MemoryBroker::new();
     let (orders, parcels) = (memory.queue(ORDERS.name()), memory.queue(PARCELS.name()));
     let pack = Forward::with(memory.broker(), pack);

@@ -35,6 +35,7 @@ pub(crate) async fn serve(broker: &Broker) -> windlass::Result<[ConsumerHandle; 
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = windlass::open("memory:").await?;
     broker.create_queues([ORDERS, RETURNS]).await?;
     let consumers = serve(&broker).await?;

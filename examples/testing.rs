@@ -23,6 +23,7 @@ async fn serve(broker: &Broker) -> windlass::Result<ConsumerHandle> {
 
 #[tokio::main]
 async fn main() -> windlass::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::var("BROKER_URL").unwrap_or_else(|_| "memory:".to_owned());
     let broker = windlass::open(&url).await?;
     let reports = windlass::run([serve(&broker).await?]).await;

@@ -8,28 +8,33 @@
 //! ```no_run
 //! # #[cfg(feature = "json")]
 //! # mod example {
-//! use windlass::{Context, HandlerError, QueueConsumer};
+//! use windlass::{Context, HandlerError, Message, QueueConsumer};
 //!
-//! #[derive(serde::Deserialize)]
+//! // Payloads are JSON. A message that does not match this type is dead-lettered.
+//! #[derive(serde::Serialize, serde::Deserialize)]
 //! struct Order {
+//!     id: u64,
 //!     item: String,
-//!     count: u32,
 //! }
 //!
 //! async fn ship(order: Order, context: Context) -> Result<(), HandlerError> {
-//!     if order.count == 0 {
+//!     if order.item.is_empty() {
 //!         return Err(HandlerError::terminal("nothing to ship")); // dead-lettered at once
 //!     }
-//!     println!("{} x {} (attempt {})", order.count, order.item, context.attempt());
+//!     // After any other error, the message is retried in 1 s, 2 s and 4 s, and then dead-lettered.
+//!     tokio::fs::write(format!("label-{}.txt", order.id), &order.item).await?;
+//!     println!("shipped a {} (attempt {})", order.item, context.attempt());
 //!     Ok(()) // deleted from the queue
 //! }
 //!
 //! #[tokio::main]
-//! async fn main() -> windlass::Result<()> {
+//! async fn main() -> anyhow::Result<()> {
+//!     tracing_subscriber::fmt().init(); // logs retries, dead letters and outages
+//!
 //!     // Or amqp://, kafka://, nats://, postgres://, redis://, bullmq:// or sqs://
 //!     let broker = windlass::open("sqlite://queue.db").await?;
-//!     broker.create_queue("orders").await?;
-//!     broker.publish("orders", r#"{"item": "lamp", "count": 2}"#).await?;
+//!     broker.create_queue("orders").await?; // and "orders.dlq", for its dead letters
+//!     broker.publish("orders", Message::json(&Order { id: 7, item: "lamp".into() })?).await?;
 //!
 //!     let source = broker.source("orders").await?;
 //!     // Runs until Ctrl-C or SIGTERM.

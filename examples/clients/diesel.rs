@@ -108,6 +108,7 @@ mod sqlite {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::var("DATABASE_URL")?;
     let database = clients::create_outbox(&url).await?;
     let count = match url.strip_prefix("sqlite://") {

@@ -43,6 +43,7 @@ async fn ship_on_sqlite(pool: SqlitePool, item: String, context: Context) -> any
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::var("DATABASE_URL")?;
     let database = clients::create_outbox(&url).await?;
     let count: i64 = if url.starts_with("sqlite:") {

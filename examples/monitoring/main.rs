@@ -38,6 +38,7 @@ async fn publish(broker: &Broker) -> windlass::Result<()> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     // Without buckets, this exporter writes summaries, which cannot be added up over several instances.
     let exporter = PrometheusBuilder::new()
         .set_buckets(&SECONDS_BUCKETS)?

@@ -58,6 +58,7 @@ async fn ship(order: u32, context: Context) -> Result<(), HandlerError> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let jobs = Jobs::default();
     jobs.put("7".into(), Duration::ZERO);
     jobs.put("seven".into(), Duration::ZERO);

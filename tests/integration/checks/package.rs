@@ -58,7 +58,9 @@ impl Workshop {
         let mut shop = tokio::process::Command::new(target().join("debug/shop"));
         let mut shop = shop.current_dir(&self.0).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(shop.stdout.take().unwrap()).lines();
-        assert_eq!(bounded("the order", lines.next_line()).await.unwrap().unwrap(), "2 x lamp (attempt 1)");
+        for expected in ["the consumer has started", "shipped a lamp (attempt 1)"] {
+            while !bounded(expected, lines.next_line()).await.unwrap().unwrap().contains(expected) {}
+        }
         crate::support::processes::terminate(shop.id().unwrap());
         assert!(bounded("the end", shop.wait()).await.unwrap().success());
         assert!(self.0.join("queue.db").exists() && !self.0.join("queue.db-wal").exists());
