@@ -131,6 +131,7 @@ pub struct QueueConsumer<H, T> {
     handler: PhantomData<fn() -> H>,
 }
 
+/// # Creating a consumer
 impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// Creates a consumer of JSON payloads.
     #[cfg(feature = "json")]
@@ -163,7 +164,69 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
         let settings = Settings { routes, breakers, output: type_name::<H::Output>(), ..settings };
         Self { decoder, settings, handler: PhantomData }
     }
+}
 
+// Most blocks have no bounds, so that a wrong handler causes one error, and not one for each method.
+
+/// # The basics
+impl<H, T: 'static> QueueConsumer<H, T> {
+    /// Sets how many messages are handled at once. Default: 1.
+    pub fn max_concurrent(mut self, max: usize) -> Self {
+        self.settings.max_concurrent = max;
+        self
+    }
+
+    /// Sets the delays of retries. Default: 1 s, 2 s and 4 s, then the message is dead-lettered.
+    pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
+        self.settings.retry_policy = policy;
+        self
+    }
+
+    /// Sets the timeout for each call of the handler. Default: none.
+    ///
+    /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
+    /// [`HandlerError::Timeout`]. Its future is dropped at once, so only other tasks see that its
+    /// [token](crate::Context::cancellation) is cancelled.
+    ///
+    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
+    /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
+    /// instead.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.settings.timeout = Some(limit);
+        self
+    }
+
+    /// Runs the consumer until `shutdown` ends, and then drains it.
+    ///
+    /// Pass [`shutdown_signal()`], or `token.clone().cancelled_owned()` for a `CancellationToken`. Unlike
+    /// `token.cancelled()`, that borrows nothing, so you can pass this call to `tokio::spawn`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`start`](Self::start), the error that ended the consumer, and the error of closing the source.
+    pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<ShutdownReport> {
+        self.start()?.run(shutdown).await
+    }
+
+    /// Starts the consumer on the current tokio runtime. Panics if there is none.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` in these cases:
+    ///
+    /// - `max_concurrent` is 0 or over 65,536.
+    /// - `max_per_key`, `timeout`, `stop_when_idle`, a part of `rate_limit` or a delay of the retry policy is 0.
+    /// - `max_per_key` is set twice, or together with `ordered_by`.
+    /// - `shared_limit` is set twice.
+    /// - `retry_in_place` is set without keys.
+    /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
+    pub fn start(self) -> Result<ConsumerHandle> {
+        self.settings.start()
+    }
+}
+
+/// # Your own settlements
+impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     /// Replaces [`default_on_result`], which maps the result of the handler to a settlement. A panic in `decide`
     /// retries the message. An ack, a dead letter or a delay that `decide` chooses holds even during an
     /// [outage](crate::guide::outages).
@@ -195,14 +258,30 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
     }
 }
 
-// Without bounds, so that a wrong handler causes one error, and not one for each method.
+/// # Stopping
 impl<H, T: 'static> QueueConsumer<H, T> {
-    /// Sets how many messages are handled at once. Default: 1.
-    pub fn max_concurrent(mut self, max: usize) -> Self {
-        self.settings.max_concurrent = max;
+    /// Stops the consumer after this long without a message, as for a cron job or an import. Default: it keeps waiting.
+    ///
+    /// The time counts only while the consumer holds no message, and waits on a healthy source. The consumer also keeps running
+    /// while the broker reports ready messages. Retries that are due later
+    /// [stay with the broker](crate::guide::shutdown#stop-when-the-queue-is-empty).
+    pub fn stop_when_idle(mut self, duration: Duration) -> Self {
+        self.settings.idle_timeout = Some(duration);
         self
     }
 
+    /// Sets how long a shutdown waits for handlers. Default: 10 s.
+    ///
+    /// Handlers that run longer are [cancelled](crate::Context::cancellation) and then dropped, and their messages are
+    /// requeued. These [further steps](crate::guide::shutdown) take at most 10 s more.
+    pub fn drain_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.drain_timeout = timeout;
+        self
+    }
+}
+
+/// # Limits
+impl<H, T: 'static> QueueConsumer<H, T> {
     /// Starts at most `calls` calls of the handler in each `period`, evenly spaced. Default: no limit.
     ///
     /// Retries count, too. The limit holds per consumer, unlike a [`shared_limit`](Self::shared_limit).
@@ -245,75 +324,34 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self
     }
 
-    /// Sets the timeout for each call of the handler. Default: none.
+    /// Limits the number of messages that the consumer holds beyond one for each worker. Default: 2,000.
     ///
-    /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
-    /// [`HandlerError::Timeout`]. Its future is dropped at once, so only other tasks see that its
-    /// [token](crate::Context::cancellation) is cancelled.
+    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key.
+    pub fn max_prefetch(mut self, messages: usize) -> Self {
+        self.settings.max_prefetch = messages;
+        self
+    }
+
+    /// Stops [prefetching](crate::guide::prefetch#prefetch) while the consumer holds messages of this total size.
+    /// Default: 64 MiB.
     ///
-    /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
-    /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
-    /// instead.
-    pub fn timeout(mut self, limit: Duration) -> Self {
-        self.settings.timeout = Some(limit);
+    /// Larger messages are still handled.
+    pub fn max_prefetch_bytes(mut self, bytes: usize) -> Self {
+        self.settings.max_prefetch_bytes = bytes;
         self
     }
+}
 
-    /// Sets the name of the handler in [events](ConsumerEvent::call). Default: [`Handler::handler_name`].
-    pub fn named(mut self, name: impl Into<String>) -> Self {
-        self.settings.handler_name = name.into().into();
-        self
-    }
-
-    /// Sets the delays of retries. Default: 1 s, 2 s and 4 s, then the message is dead-lettered.
-    pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
-        self.settings.retry_policy = policy;
-        self
-    }
-
-    /// Adds a function that is called after each settlement. It must not block.
-    pub fn on_event(mut self, observe: impl Fn(&ConsumerEvent) + Send + Sync + 'static) -> Self {
-        self.settings.on_event.push(Box::new(observe));
-        self
-    }
-
-    /// Sets how long a shutdown waits for handlers. Default: 10 s.
+/// # Ordering
+impl<H, T: 'static> QueueConsumer<H, T> {
+    /// Keeps the order of each [key](Message::with_key), also through retries, where the broker leaves that to the consumer.
     ///
-    /// Handlers that run longer are [cancelled](crate::Context::cancellation) and then dropped, and their messages are
-    /// requeued. These [further steps](crate::guide::shutdown) take at most 10 s more.
-    pub fn drain_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.drain_timeout = timeout;
-        self
-    }
-
-    /// Stops the consumer after this long without a message, as for a cron job or an import. Default: it keeps waiting.
-    ///
-    /// The time counts only while the consumer holds no message, and waits on a healthy source. The consumer also keeps running
-    /// while the broker reports ready messages. Retries that are due later
-    /// [stay with the broker](crate::guide::shutdown#stop-when-the-queue-is-empty).
-    pub fn stop_when_idle(mut self, duration: Duration) -> Self {
-        self.settings.idle_timeout = Some(duration);
-        self
-    }
-
-    /// Receives messages only while `ready` is true. Its value can be the result of a health check.
-    ///
-    /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next
-    /// one), if an [outage](crate::guide::outages) could postpone it. When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
-    /// most 30 s, in case a handler hangs. Dropping the sender has the effect of `true`.
-    pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
-        self.settings.readiness = Some(ready);
-        self
-    }
-
-    /// Replaces the default rule for [outages](crate::guide::outages) with a circuit breaker, which stops all
-    /// calls while it is open. Bad messages can open it, too, and then hold up the others.
-    ///
-    /// With `None`, the consumer has neither, and an outage of a database can dead-letter a whole queue.
-    pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
-        self.settings.circuit_breaker = breaker.into();
-        self.settings.watches_outages = false;
-        self
+    /// Kafka needs this line, and so does a single active consumer on RabbitMQ. There, it is [`ordered_by`](Self::ordered_by)
+    /// with [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::keyed_queues) with a limit of
+    /// 1, it leaves the order and the retries to the broker, so one program runs on all of them.
+    pub fn ordered_by_key(mut self) -> Self {
+        self.settings.ordered_by = Some(KeyOf::own_key(Arc::clone(&self.settings.source)));
+        self.retry_in_place()
     }
 
     /// Handles messages with the same key one by one, in the order of the queue. Messages without a key do not wait.
@@ -338,23 +376,6 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
         self.settings.ordered_by = Some(KeyOf::new(key));
-        self
-    }
-
-    /// Keeps the order of each [key](Message::with_key), also through retries, where the broker leaves that to the consumer.
-    ///
-    /// Kafka needs this line, and so does a single active consumer on RabbitMQ. There, it is [`ordered_by`](Self::ordered_by)
-    /// with [`retry_in_place`](Self::retry_in_place). On the other [keyed queues](crate::guide::keyed_queues) with a limit of
-    /// 1, it leaves the order and the retries to the broker, so one program runs on all of them.
-    pub fn ordered_by_key(mut self) -> Self {
-        self.settings.ordered_by = Some(KeyOf::own_key(Arc::clone(&self.settings.source)));
-        self.retry_in_place()
-    }
-
-    /// Dead-letters no message for its number of unsettled deliveries. A message that may kill the process still runs alone.
-    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
-    pub(crate) fn without_delivery_limit(mut self) -> Self {
-        self.settings.limits_deliveries = false;
         self
     }
 
@@ -391,50 +412,50 @@ impl<H, T: 'static> QueueConsumer<H, T> {
         self.settings.retries_in_place = true;
         self
     }
+}
 
-    /// Limits the number of messages that the consumer holds beyond one for each worker. Default: 2,000.
+/// # Outages
+impl<H, T: 'static> QueueConsumer<H, T> {
+    /// Receives messages only while `ready` is true. Its value can be the result of a health check.
     ///
-    /// These messages are [prefetched](crate::guide::prefetch#prefetch), or wait for their key.
-    pub fn max_prefetch(mut self, messages: usize) -> Self {
-        self.settings.max_prefetch = messages;
+    /// While it is false, a retryable failure requeues its message as the same attempt (on SQS and NATS, as the next
+    /// one), if an [outage](crate::guide::outages) could postpone it. When it becomes true again, messages start one at a time until one succeeds. The next one waits for at
+    /// most 30 s, in case a handler hangs. Dropping the sender has the effect of `true`.
+    pub fn readiness(mut self, ready: watch::Receiver<bool>) -> Self {
+        self.settings.readiness = Some(ready);
         self
     }
 
-    /// Stops [prefetching](crate::guide::prefetch#prefetch) while the consumer holds messages of this total size.
-    /// Default: 64 MiB.
+    /// Replaces the default rule for [outages](crate::guide::outages) with a circuit breaker, which stops all
+    /// calls while it is open. Bad messages can open it, too, and then hold up the others.
     ///
-    /// Larger messages are still handled.
-    pub fn max_prefetch_bytes(mut self, bytes: usize) -> Self {
-        self.settings.max_prefetch_bytes = bytes;
+    /// With `None`, the consumer has neither, and an outage of a database can dead-letter a whole queue.
+    pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
+        self.settings.circuit_breaker = breaker.into();
+        self.settings.watches_outages = false;
         self
     }
 
-    /// Starts the consumer on the current tokio runtime. Panics if there is none.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` in these cases:
-    ///
-    /// - `max_concurrent` is 0 or over 65,536.
-    /// - `max_per_key`, `timeout`, `stop_when_idle`, a part of `rate_limit` or a delay of the retry policy is 0.
-    /// - `max_per_key` is set twice, or together with `ordered_by`.
-    /// - `shared_limit` is set twice.
-    /// - `retry_in_place` is set without keys.
-    /// - The handler is a router without routes, with two for one kind, or with a pattern as a kind.
-    pub fn start(self) -> Result<ConsumerHandle> {
-        self.settings.start()
+    /// Dead-letters no message for its number of unsettled deliveries. A message that may kill the process still runs alone.
+    #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+    pub(crate) fn without_delivery_limit(mut self) -> Self {
+        self.settings.limits_deliveries = false;
+        self
+    }
+}
+
+/// # Events
+impl<H, T: 'static> QueueConsumer<H, T> {
+    /// Adds a function that is called after each settlement. It must not block.
+    pub fn on_event(mut self, observe: impl Fn(&ConsumerEvent) + Send + Sync + 'static) -> Self {
+        self.settings.on_event.push(Box::new(observe));
+        self
     }
 
-    /// Runs the consumer until `shutdown` ends, and then drains it.
-    ///
-    /// Pass [`shutdown_signal()`], or `token.clone().cancelled_owned()` for a `CancellationToken`. Unlike
-    /// `token.cancelled()`, that borrows nothing, so you can pass this call to `tokio::spawn`.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`start`](Self::start), the error that ended the consumer, and the error of closing the source.
-    pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<ShutdownReport> {
-        self.start()?.run(shutdown).await
+    /// Sets the name of the handler in [events](ConsumerEvent::call). Default: [`Handler::handler_name`].
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.settings.handler_name = name.into().into();
+        self
     }
 }
 

@@ -74,14 +74,54 @@ use crate::message::Message;
 /// # }
 /// ```
 pub trait MessageSource: Send + Sync + 'static {
-    /// Returns the source that this one wraps. Default: `None`.
+    /// Waits for the next message. Any number of tasks can wait at once.
     ///
-    /// The other defaults then delegate to it, so leases are renewed and a shutdown closes it. Only
-    /// [`receive_batch`](Self::receive_batch) and [`ack_batch`](Self::ack_batch) still call the wrapper's own `receive` and `ack`.
-    /// A wrapper must pass the receipts of that source on, and can [add a token](Receipt::with_token) to them. So a source
-    /// around several others keeps this default, and forwards the other methods itself.
-    fn inner_source(&self) -> Option<&dyn MessageSource> {
-        None
+    /// Cancel safe on the sources of windlass. Your own need not be, because consumers and streams
+    /// [finish a call](crate::guide::writing_a_source#pauses-and-shutdowns) that they have begun.
+    ///
+    /// # Errors
+    ///
+    /// `Closed` after [`close`](Self::close). After a [transient](crate::Error::is_transient) error, call this again:
+    /// the source recovers by itself. Any other error ends a [`QueueConsumer`](crate::QueueConsumer).
+    ///
+    /// A missing permission is a transient `Refused` here, because it can be granted while the source is open.
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>>;
+
+    /// Deletes the message from the queue.
+    ///
+    /// On the sources of windlass, this call starts the settlement. The returned future only reports the result, and may be
+    /// dropped. Your own source can also do the work in the future, because consumers and streams run it to its end.
+    ///
+    /// RabbitMQ does not confirm acks, and Kafka gets them with the next commit. There, an acked message can still be
+    /// delivered again if the connection is lost.
+    ///
+    /// # Errors
+    ///
+    /// `Stale` if the delivery is no longer in flight here, because its connection or lease has ended, or the source
+    /// was closed. After every error, expect the message again. If the broker is away, the source still repeats the ack
+    /// while its lease holds.
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>>;
+
+    /// Retries, dead-letters or requeues the message. Starts at once, like [`ack`](Self::ack).
+    ///
+    /// No retry policy applies here: see [`Nack::Retry`]. If a missing permission forbids a retry, this call succeeds,
+    /// and the message [waits in the process](crate::guide::existing_queues#restricted-permissions).
+    ///
+    /// # Errors
+    ///
+    /// Like [`ack`](Self::ack). But if the dead-letter queue refuses a message, the source keeps trying to move it
+    /// every 30 s, and does not deliver it again.
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>>;
+
+    /// Completes all settlements, returns all other messages to the queue, and stops receiving.
+    ///
+    /// Takes at most 8 s. Can be called again, also from several tasks. Cancel safe. Default: does nothing.
+    ///
+    /// # Errors
+    ///
+    /// The first error on the way. The source is closed anyway.
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
+        Method::Close.delegate(self).map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::close)
     }
 
     /// Returns the name of the queue, for logs, metrics and the keys of an inbox. Default: `unnamed`.
@@ -111,27 +151,15 @@ pub trait MessageSource: Send + Sync + 'static {
         self.inner_source().map_or_else(|| Arc::new(SystemClock) as _, MessageSource::clock)
     }
 
-    /// Sets the limits for fetching messages in advance. Returns false if the source ignores them, as the default does.
+    /// Returns the source that this one wraps. Default: `None`.
     ///
-    /// A [`QueueConsumer`](crate::QueueConsumer) sets [its own](crate::guide::prefetch) when it starts. After false, it
-    /// does not read past busy keys, because the source might requeue its buffer out of order. A source without a buffer
-    /// can just return true.
-    fn set_prefetch(&self, limits: Prefetch) -> bool {
-        self.inner_source().is_some_and(|inner| inner.set_prefetch(limits))
+    /// The other defaults then delegate to it, so leases are renewed and a shutdown closes it. Only
+    /// [`receive_batch`](Self::receive_batch) and [`ack_batch`](Self::ack_batch) still call the wrapper's own `receive` and `ack`.
+    /// A wrapper must pass the receipts of that source on, and can [add a token](Receipt::with_token) to them. So a source
+    /// around several others keeps this default, and forwards the other methods itself.
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        None
     }
-
-    /// Waits for the next message. Any number of tasks can wait at once.
-    ///
-    /// Cancel safe on the sources of windlass. Your own need not be, because consumers and streams
-    /// [finish a call](crate::guide::writing_a_source#pauses-and-shutdowns) that they have begun.
-    ///
-    /// # Errors
-    ///
-    /// `Closed` after [`close`](Self::close). After a [transient](crate::Error::is_transient) error, call this again:
-    /// the source recovers by itself. Any other error ends a [`QueueConsumer`](crate::QueueConsumer).
-    ///
-    /// A missing permission is a transient `Refused` here, because it can be granted while the source is open.
-    fn receive(&self) -> BoxFuture<'_, Result<Delivery>>;
 
     /// Waits for the next message, and returns it with those that are already there: at most `max`, and at least one.
     /// Cancel safe if `receive` is.
@@ -147,47 +175,12 @@ pub trait MessageSource: Send + Sync + 'static {
         Box::pin(async { Ok(vec![self.receive().await?]) })
     }
 
-    /// Returns the private interface of an engine.
-    ///
-    /// A wrapper that awaits something after it has received a message would lose that message to a consumer that polls
-    /// once. So wrappers keep the default.
-    #[doc(hidden)]
-    fn internals(&self) -> Option<Internals<'_>> {
-        None
-    }
-
-    /// Deletes the message from the queue.
-    ///
-    /// On the sources of windlass, this call starts the settlement. The returned future only reports the result, and may be
-    /// dropped. Your own source can also do the work in the future, because consumers and streams run it to its end.
-    ///
-    /// RabbitMQ does not confirm acks, and Kafka gets them with the next commit. There, an acked message can still be
-    /// delivered again if the connection is lost.
-    ///
-    /// # Errors
-    ///
-    /// `Stale` if the delivery is no longer in flight here, because its connection or lease has ended, or the source
-    /// was closed. After every error, expect the message again. If the broker is away, the source still repeats the ack
-    /// while its lease holds.
-    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>>;
-
     /// Acks several messages, and returns one result for each, in order. Starts at once, like [`ack`](Self::ack).
     ///
     /// This costs less than single acks. Default: calls `ack` for each message.
     fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
         Box::pin(join_all(receipts.into_iter().map(|receipt| catch_started("ack", || self.ack(receipt)))))
     }
-
-    /// Retries, dead-letters or requeues the message. Starts at once, like [`ack`](Self::ack).
-    ///
-    /// No retry policy applies here: see [`Nack::Retry`]. If a missing permission forbids a retry, this call succeeds,
-    /// and the message [waits in the process](crate::guide::existing_queues#restricted-permissions).
-    ///
-    /// # Errors
-    ///
-    /// Like [`ack`](Self::ack). But if the dead-letter queue refuses a message, the source keeps trying to move it
-    /// every 30 s, and does not deliver it again.
-    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>>;
 
     /// Renews the lease of a delivery. Starts at once, like [`ack`](Self::ack).
     ///
@@ -204,6 +197,15 @@ pub trait MessageSource: Send + Sync + 'static {
             None if self.capabilities().lease.is_some() => Box::pin(ready(Err(lease_without_extend()))),
             None => Box::pin(ready(Ok(()))),
         }
+    }
+
+    /// Sets the limits for fetching messages in advance. Returns false if the source ignores them, as the default does.
+    ///
+    /// A [`QueueConsumer`](crate::QueueConsumer) sets [its own](crate::guide::prefetch) when it starts. After false, it
+    /// does not read past busy keys, because the source might requeue its buffer out of order. A source without a buffer
+    /// can just return true.
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
+        self.inner_source().is_some_and(|inner| inner.set_prefetch(limits))
     }
 
     /// Marks a received message as waiting, or as in use again. Only messages in use delay the move of a
@@ -247,15 +249,13 @@ pub trait MessageSource: Send + Sync + 'static {
         })
     }
 
-    /// Completes all settlements, returns all other messages to the queue, and stops receiving.
+    /// Returns the private interface of an engine.
     ///
-    /// Takes at most 8 s. Can be called again, also from several tasks. Cancel safe. Default: does nothing.
-    ///
-    /// # Errors
-    ///
-    /// The first error on the way. The source is closed anyway.
-    fn close(&self) -> BoxFuture<'_, Result<()>> {
-        Method::Close.delegate(self).map_or_else(|| Box::pin(ready(Ok(()))) as _, MessageSource::close)
+    /// A wrapper that awaits something after it has received a message would lose that message to a consumer that polls
+    /// once. So wrappers keep the default.
+    #[doc(hidden)]
+    fn internals(&self) -> Option<Internals<'_>> {
+        None
     }
 }
 

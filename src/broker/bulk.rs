@@ -14,6 +14,7 @@ use crate::message::Message;
 /// The size of the unconfirmed messages at which no further one starts.
 const MAX_BYTES: usize = 16 << 20;
 
+/// # Bulk publishing
 impl Broker {
     /// Publishes many messages to a queue. Returns a stream with the result of each message, in their order.
     ///

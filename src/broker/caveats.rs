@@ -30,6 +30,7 @@ pub(super) struct Caveats {
     logged: Mutex<HashSet<String>>,
 }
 
+/// # Caveats for tools
 impl Broker {
     pub(crate) fn with_caveats(self, find: FindCaveats) -> Self {
         self.0.caveats.find.get_or_init(|| find);

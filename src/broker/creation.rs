@@ -1,4 +1,4 @@
-//! Creates queues, with the help of a deployment if the connection has one.
+//! Creates several queues, with the help of a deployment if the connection has one, and deletes queues.
 
 use futures::future::BoxFuture;
 
@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::precompiled::Precompiled;
 use crate::queue::check_name;
 
-const CREATE: &str = "create queue";
+pub(super) const CREATE: &str = "create queue";
 
 /// Creates queues by other means than the connection, which then finds them.
 pub(crate) type Deploy = Box<dyn Fn(&[String]) -> BoxFuture<'static, Result<()>> + Send + Sync>;
@@ -49,23 +49,8 @@ macro_rules! tuples {
 
 tuples!(A B C D E F G H I J K L);
 
+/// # Creating and deleting queues
 impl Broker {
-    /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist, also without the
-    /// permission to create them. An SQS queue with a redrive policy gets no second dead-letter queue.
-    ///
-    /// [`create_queues`](Self::create_queues) creates several, and describes the use of `admin` on RabbitMQ.
-    ///
-    /// # Errors
-    ///
-    /// `Unsupported` if the queue exists and cannot retry messages, such as a stream of RabbitMQ.
-    pub async fn create_queue(&self, queue: &str) -> Result<()> {
-        if self.0.deploy.get().is_some() {
-            return self.create_queues_boxed(vec![queue.to_owned()]).await;
-        }
-        check_name(CREATE, queue)?;
-        self.backend(CREATE)?.create_queue(queue).await
-    }
-
     /// Creates several queues like [`create_queue`](Self::create_queue), after checking all their names.
     ///
     /// Takes names or typed [`Queue`](crate::Queue)s. For queues with different payloads, pass a tuple.
@@ -101,7 +86,7 @@ impl Broker {
     }
 
     #[inline(never)]
-    fn create_queues_boxed(&self, queues: Vec<String>) -> Precompiled<'_, Result<()>> {
+    pub(super) fn create_queues_boxed(&self, queues: Vec<String>) -> Precompiled<'_, Result<()>> {
         Box::pin(async move {
             let backend = self.backend(CREATE)?;
             for queue in &queues {
@@ -117,6 +102,18 @@ impl Broker {
             }
             Ok(())
         })
+    }
+
+    /// Deletes a queue with its messages. Its dead-letter queue stays. Succeeds if the queue does not exist.
+    ///
+    /// On RabbitMQ over `amqp://`, delayed messages stay, too, and arrive if the queue is created again. **On Kafka,
+    /// this deletes the topic for all groups.** On NATS, the streams of other programs are refused.
+    ///
+    /// # Errors
+    ///
+    /// The error of the broker.
+    pub async fn delete_queue(&self, queue: &str) -> Result<()> {
+        self.backend("delete queue")?.delete_queue(queue).await
     }
 
     /// Makes a new connection create its queues with `deploy`.

@@ -10,6 +10,7 @@ use crate::source::Health;
 
 const LIMIT: Duration = Duration::from_secs(3);
 
+/// # Health checks
 impl Broker {
     /// Asks the broker if it is up, for the readiness probe of a service that only publishes. Waits at most 3 s.
     ///

@@ -25,6 +25,7 @@ impl KeyCounts {
     pub(crate) const BUSIEST: u8 = 5;
 }
 
+/// # Keyed queues
 impl Broker {
     /// Creates a [keyed queue](crate::guide::keyed_queues) and its dead-letter queue. Succeeds if they exist.
     ///

@@ -57,6 +57,7 @@ impl ListedQueue {
     }
 }
 
+/// # Listing queues
 impl Broker {
     /// Returns the queues and the dead-letter queues, sorted by name. [`Overview`](crate::overview::Overview) also counts
     /// their messages.

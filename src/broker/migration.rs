@@ -22,6 +22,7 @@ pub struct Migration {
     pub remaining_steps: Vec<String>,
 }
 
+/// # Schema migrations
 impl Broker {
     /// Updates the schema of the broker to this version of windlass, or creates it. Returns `None` if the broker needs no
     /// schema: only PostgreSQL and SQLite have one.

@@ -80,6 +80,7 @@ pub enum Published {
     Unknown,
 }
 
+/// # Deduplication
 impl Broker {
     /// Publishes a message, unless the queue has seen its key within the window of that key.
     ///

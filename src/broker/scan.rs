@@ -82,6 +82,7 @@ impl fmt::Debug for Visitor<'_> {
     }
 }
 
+/// # Browsing messages
 impl Broker {
     /// Returns up to `limit` messages that wait in a queue, oldest first, and leaves them there.
     ///

@@ -39,6 +39,7 @@ struct Limit {
     asking: tokio::sync::Mutex<()>,
 }
 
+/// # Shared rate limits
 impl Broker {
     /// Opens a [rate limit](crate::guide::limits#share-a-rate-limit) of `calls` in each `period`, which this broker stores.
     ///

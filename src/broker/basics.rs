@@ -1,0 +1,157 @@
+//! The calls that most services need: create a queue, publish to it, open a source, and close.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::creation::CREATE;
+use super::{Broker, QueueStats, name_queue};
+use crate::codec::Codec;
+use crate::error::Result;
+use crate::message::Message;
+use crate::precompiled::Precompiled;
+use crate::queue::{Queue, check_name};
+use crate::source::{MessageSource, SourceOptions};
+
+/// # The basics
+impl Broker {
+    /// Creates a durable queue and its dead-letter queue, `<queue>.dlq`. Succeeds if they exist, also without the
+    /// permission to create them. An SQS queue with a redrive policy gets no second dead-letter queue.
+    ///
+    /// [`create_queues`](Self::create_queues) creates several, and describes the use of `admin` on RabbitMQ.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the queue exists and cannot retry messages, such as a stream of RabbitMQ.
+    pub async fn create_queue(&self, queue: &str) -> Result<()> {
+        if self.0.deploy.get().is_some() {
+            return self.create_queues_boxed(vec![queue.to_owned()]).await;
+        }
+        check_name(CREATE, queue)?;
+        self.backend(CREATE)?.create_queue(queue).await
+    }
+
+    /// Publishes a message, and returns when the broker has confirmed it.
+    ///
+    /// Concurrent calls are sent together, and each has its own result. For many messages, use
+    /// [`publish_all`](Self::publish_all).
+    ///
+    /// # Errors
+    ///
+    /// `Unconfirmed` if the outcome is unknown. After any other error, such as `Unroutable` if the queue does not
+    /// exist, the message was not published.
+    ///
+    /// After `Unconfirmed` or a [transient](crate::Error::is_transient) error, publish the message again. Keep its
+    /// [id](Message::with_id), so that the consumer can recognize a duplicate. With
+    /// [`publish_once`](Self::publish_once), the broker drops the duplicate.
+    pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<()> {
+        check_name("publish", queue)?;
+        let backend = self.backend("publish")?;
+        self.traced(queue, self.compress(message.into())?, |message| backend.publish(queue, message))
+            .await
+            .map_err(name_queue(queue))
+    }
+
+    /// Publishes a message that is delivered after a delay. Returns when the broker has confirmed it.
+    ///
+    /// RabbitMQ rounds the delay up by at most an eighth. SQS accepts at most 15 minutes.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`publish`](Self::publish), and `Unsupported` over AMQP 1.0, on Kafka and for FIFO queues of SQS.
+    /// NATS needs version 2.12, and a queue from `create_queue`.
+    pub async fn publish_after(
+        &self,
+        queue: &str,
+        message: impl Into<Message>,
+        delay: Duration,
+    ) -> Result<()> {
+        check_name("publish", queue)?;
+        let backend = self.backend("publish")?;
+        self.traced(queue, self.compress(message.into())?, |message| {
+            backend.publish_after(queue, message, delay)
+        })
+        .await
+        .map_err(name_queue(queue))
+    }
+
+    /// Publishes a payload to a typed queue. For headers, use [`Queue::message`].
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the payload cannot be encoded, and those of [`publish`](Self::publish).
+    pub async fn send<T: 'static, C: Codec<T>>(&self, queue: &Queue<T, C>, payload: &T) -> Result<()> {
+        self.publish(queue.name(), queue.message(payload)?).await
+    }
+
+    /// Publishes a payload to a typed queue, to be delivered after a delay.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`send`](Self::send) and [`publish_after`](Self::publish_after).
+    pub async fn send_after<T: 'static, C: Codec<T>>(
+        &self,
+        queue: &Queue<T, C>,
+        payload: &T,
+        delay: Duration,
+    ) -> Result<()> {
+        self.publish_after(queue.name(), queue.message(payload)?, delay).await
+    }
+
+    /// Opens a source, from which a [`QueueConsumer`](crate::QueueConsumer) receives the messages of a queue.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` if it is of a kind that cannot work, such as a stream of
+    /// RabbitMQ. `Refused` if the checks at the start find that a necessary permission is missing.
+    /// `AlreadyClaimed` if another source has [claimed](Self::claim) the queue.
+    pub async fn source(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
+        self.source_with(queue, &SourceOptions::default()).await
+    }
+
+    /// Opens a source with options: its dead-letter queue, its group, or the place of the body.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`source`](Self::source). `NotFound` if the chosen dead-letter queue does not exist. `Unsupported`
+    /// for an option that the broker does not have.
+    pub async fn source_with(&self, queue: &str, options: &SourceOptions) -> Result<Arc<dyn MessageSource>> {
+        options.check(queue)?;
+        self.open_source(queue, options).await
+    }
+
+    /// Returns the number of messages in a queue.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist.
+    pub async fn stats(&self, queue: &str) -> Result<QueueStats> {
+        self.stats_with(queue, &SourceOptions::default()).await
+    }
+
+    /// Returns the number of messages for a source with these options, such as those that its group has not read.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`stats`](Self::stats), and `Unsupported` for an option that the broker does not have.
+    pub async fn stats_with(&self, queue: &str, options: &SourceOptions) -> Result<QueueStats> {
+        self.backend("stats")?.stats_with(queue, options).await
+    }
+
+    /// Closes all sources of this connection, and the connection.
+    ///
+    /// # Errors
+    ///
+    /// The first error on the way. The connection is closed anyway.
+    pub async fn close(&self) -> Result<()> {
+        self.close_boxed().await
+    }
+
+    #[inline(never)]
+    fn close_boxed(&self) -> Precompiled<'_, Result<()>> {
+        Box::pin(async move {
+            let closed = self.0.sources.close().await;
+            self.0.backend.close().await;
+            closed
+        })
+    }
+}

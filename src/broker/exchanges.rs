@@ -1,0 +1,70 @@
+//! Publishes to exchanges, and binds queues to them.
+
+use super::Broker;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Message, Route};
+use crate::queue::check_name;
+
+/// # Exchanges
+impl Broker {
+    /// Publishes a message to an exchange, which passes it to each queue that is [bound](Self::bind) for this key.
+    ///
+    /// Only on RabbitMQ, on NATS and in memory.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> windlass::Result<()> {
+    /// # let broker = windlass::open("memory:").await?;
+    /// broker.create_queue("billing").await?;
+    /// broker.bind("billing", "events", "order.*").await?;
+    /// broker.publish_to("events", "order.paid", "{}").await?;
+    ///
+    /// let delivery = broker.source("billing").await?.receive().await?;
+    /// assert_eq!(delivery.message.route().unwrap().key, "order.paid");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// On NATS, the exchange is a stream, and the key is one of its subjects.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`publish`](Self::publish). `Unroutable` if no queue is bound for the key. `NotFound` if the
+    /// exchange does not exist. `Unconfirmed` if a bound queue is full, because others may have the message.
+    /// `Unsupported` on other brokers.
+    pub async fn publish_to(&self, exchange: &str, key: &str, message: impl Into<Message>) -> Result<()> {
+        check_name("publish", exchange)?;
+        let (backend, message) =
+            (self.backend("publish")?, self.compress(message.into())?.with_route(Route::new(exchange, key)));
+        let published = self.traced(exchange, message, |message| backend.publish_to(exchange, key, message));
+        published.await.map_err(|error| match error.kind() {
+            ErrorKind::Unroutable => Error::new(ErrorKind::Unroutable, "publish").with_message(format!(
+                "exchange {exchange:?} has no queue for the key {key:?}; add one with `bind`"
+            )),
+            _ => error,
+        })
+    }
+
+    /// Binds a queue to an exchange, for the keys that match a pattern. Succeeds if the binding exists.
+    ///
+    /// Creates a missing exchange as a durable topic exchange. There, a key consists of words with dots between them.
+    /// In a pattern, `*` stands for one word, and `#` for any number. An existing exchange keeps its type.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` except on RabbitMQ and in memory.
+    pub async fn bind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        check_name("bind", exchange)?;
+        self.backend("bind")?.bind(queue, exchange, pattern).await
+    }
+
+    /// Removes a binding. Succeeds if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` on brokers without [`bind`](Self::bind).
+    pub async fn unbind(&self, queue: &str, exchange: &str, pattern: &str) -> Result<()> {
+        check_name("unbind", exchange)?;
+        self.backend("unbind")?.unbind(queue, exchange, pattern).await
+    }
+}
