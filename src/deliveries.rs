@@ -24,7 +24,7 @@ use self::receiver::Receiver;
 use crate::codec::Codec;
 use crate::error::Result;
 use crate::handler::Decoder;
-use crate::source::{MessageSource, adapt};
+use crate::source::MessageSource;
 
 /// The target of the logs of streams.
 const LOG: &str = "windlass::deliveries";
@@ -125,7 +125,7 @@ fn decoded<T: Send + 'static>(source: Arc<dyn MessageSource>, decoder: Decoder<T
         let state = item.is_ok().then_some((receiver, decoder));
         Some((item, state))
     };
-    stream::unfold(Some((Receiver::new(adapt(source)), decoder)), next).fuse().boxed()
+    stream::unfold(Some((Receiver::new(source), decoder)), next).fuse().boxed()
 }
 
 /// The messages of a source as a stream.

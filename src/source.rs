@@ -36,7 +36,7 @@ pub use settlement::{Cause, Nack, Settlement};
 pub use crate::renamed::NackReason;
 
 pub(crate) use background::BackgroundKeeper;
-pub(crate) use custom::adapt;
+pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
 pub(crate) use drop_guard::DropGuard;
 pub(crate) use internals::{
     BeforeClose, Blockage, CountReady, EngineState, Internals, Streams, count_ready_with, innermost,

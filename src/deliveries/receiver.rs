@@ -20,7 +20,7 @@ use crate::handler::unknown_kinds::Sighting;
 use crate::handler::{Decoder, HandlerError};
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{self, Suspicion};
-use crate::source::{Delivery, MessageSource, Settlement};
+use crate::source::{Delivery, MessageSource, ReceiveGuard, Settlement, adapt_for_stream};
 
 /// The pause after an error.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -35,14 +35,16 @@ pub(super) struct Receiver {
     isolation: Isolation,
     /// The state of the service behind the codec.
     outage: Outage,
+    _receiving: Option<ReceiveGuard>,
 }
 
 impl Receiver {
     pub(super) fn new(source: Arc<dyn MessageSource>) -> Self {
+        let (source, receiving) = adapt_for_stream(source);
         let tracker = Tracker::new(source);
         let outage = Outage::Unsuspected { failures: 0 };
         let isolation = Isolation::new(Arc::clone(&tracker));
-        Self { tracker, rejecting: FuturesUnordered::new(), isolation, outage }
+        Self { tracker, rejecting: FuturesUnordered::new(), isolation, outage, _receiving: receiving }
     }
 
     /// Returns the next message that can be decoded, or an error that is not transient.

@@ -34,22 +34,27 @@ pub(crate) fn adapt(source: Arc<dyn MessageSource>) -> Arc<dyn MessageSource> {
     if source.internals().is_some() {
         return source;
     }
-    let engine = innermost(&*source).internals();
-    if let Some(engine) = &engine {
-        engine.is_wrapped.store(true, Relaxed);
+    Custom::new(source)
+}
+
+/// Like [`adapt`], for a stream. Its deliveries keep the source, and only the stream itself keeps the guard.
+pub(crate) fn adapt_for_stream(
+    source: Arc<dyn MessageSource>,
+) -> (Arc<dyn MessageSource>, Option<ReceiveGuard>) {
+    if source.internals().is_some() {
+        return (source, None);
     }
-    Arc::new(Custom {
-        lacks_release: relies_on_defaults(&*source) && Method::Release.is_default(|| source.release()),
-        clock: source.clock(),
-        receives: engine.is_none().then(|| Receives::new(Arc::clone(&source))),
-        settlements: Settlements::new(&*source),
-        failures: Failures::new(&*source),
-        attempts: Mutex::default(),
-        wraps_engine: AtomicBool::new(false),
-        wrapper_warning: Once::new(),
-        partition_warning: Once::new(),
-        source,
-    })
+    let custom = Custom::new(source);
+    (Arc::clone(&custom) as _, Some(ReceiveGuard(custom)))
+}
+
+/// Ends the calls of `receive` when it is dropped.
+pub(crate) struct ReceiveGuard(Arc<Custom>);
+
+impl Drop for ReceiveGuard {
+    fn drop(&mut self) {
+        self.0.end_receives();
+    }
 }
 
 struct Custom {
@@ -68,6 +73,25 @@ struct Custom {
 }
 
 impl Custom {
+    fn new(source: Arc<dyn MessageSource>) -> Arc<Self> {
+        let engine = innermost(&*source).internals();
+        if let Some(engine) = &engine {
+            engine.is_wrapped.store(true, Relaxed);
+        }
+        Arc::new(Self {
+            lacks_release: relies_on_defaults(&*source) && Method::Release.is_default(|| source.release()),
+            clock: source.clock(),
+            receives: engine.is_none().then(|| Receives::new(Arc::clone(&source))),
+            settlements: Settlements::new(&*source),
+            failures: Failures::new(&*source),
+            attempts: Mutex::default(),
+            wraps_engine: AtomicBool::new(false),
+            wrapper_warning: Once::new(),
+            partition_warning: Once::new(),
+            source,
+        })
+    }
+
     fn accept(&self, Delivery { mut message, receipt }: Delivery) -> Result<Delivery> {
         if !DropGuard::disarm(&receipt) && self.is_foreign(&receipt) {
             drop(self.nack(receipt, Nack::requeue_now("invalid_source")));
@@ -230,7 +254,6 @@ impl MessageSource for Custom {
     }
 }
 
-/// A stream ends without a call of `close`.
 impl Drop for Custom {
     fn drop(&mut self) {
         self.end_receives();

@@ -47,8 +47,8 @@ struct State {
     waiting: usize,
     /// The messages from detached calls, oldest first.
     arrived: VecDeque<(Message, DeliveryId)>,
-    /// The errors from detached calls, oldest first.
-    errors: VecDeque<Error>,
+    /// The worst error from detached calls. Those that fail together count once, so that they cause one backoff.
+    error: Option<Error>,
     /// Drops the detached calls.
     abort: CancellationToken,
 }
@@ -106,7 +106,7 @@ impl Receives {
         {
             batch.extend(self.take_receipt(id).map(|receipt| Delivery { message, receipt }));
         }
-        if batch.is_empty() { state.errors.pop_front().map(Err) } else { Some(Ok(batch)) }
+        if batch.is_empty() { state.error.take().map(Err) } else { Some(Ok(batch)) }
     }
 
     /// Returns `None` if the broker has taken the message back.
@@ -138,7 +138,9 @@ impl Receives {
                     state.arrived.push_back((message, self.keeper.add(receipt)));
                 }
             }
-            Err(error) => state.errors.push_back(error),
+            Err(error) => {
+                state.error = state.error.take().filter(|earlier| !earlier.is_transient()).or(Some(error))
+            }
         }
     }
 
@@ -152,7 +154,7 @@ impl Receives {
         self.abort_detached().await;
 
         let mut state = self.lock();
-        for error in state.errors.drain(..).filter(|error| error.kind() != ErrorKind::Closed) {
+        if let Some(error) = state.error.take().filter(|error| error.kind() != ErrorKind::Closed) {
             let queue = self.source.queue_name();
             tracing::warn!(target: LOG, queue, error = %Escaped(Chain(&error)), "the source could not receive");
         }

@@ -11,11 +11,11 @@ use tokio_util::task::TaskTracker;
 use windlass::clock::{Clock, ControlledClock};
 use windlass::conformance::Harness;
 use windlass::handler::WithState;
-use windlass::memory::{MemoryBroker, MemoryQueue};
+use windlass::memory::{MemoryBroker, MemoryQueue, Operation};
 use windlass::source::{Capabilities, Delivery, Nack, Prefetch, Receipt};
 use windlass::{
-    BatchConsumer, BatchContext, ConsumerHandle, Context, HandlerError, Message, MessageSource,
-    MessageSourceExt, QueueConsumer, Result,
+    BatchConsumer, BatchContext, ConsumerHandle, Context, Error, ErrorKind, HandlerError, Message,
+    MessageSource, MessageSourceExt, QueueConsumer, Result,
 };
 
 const LATENCY: Duration = Duration::from_millis(23);
@@ -186,13 +186,28 @@ async fn a_consumer_keeps_receiving_while_it_offers_jobs_to_others() {
 }
 
 #[tokio::test]
-async fn a_dropped_stream_requeues_the_job_that_is_on_its_way() {
-    let (clock, queue) = backlog(1);
-    let source = Remote::new(&queue);
-    assert!(source.clone().deliveries().next().now_or_never().is_none());
-    assert_eq!(queue.in_flight().len(), 1);
+async fn a_dropped_stream_requeues_the_job_on_its_way_although_the_loop_holds_another() {
+    let (clock, queue) = backlog(2);
+    let mut deliveries = Remote::new(&queue).deliveries();
+    let (_held, ()) = tokio::join!(deliveries.next(), clock.advance(LATENCY));
+    assert!(deliveries.next().now_or_never().is_none());
+    drop(deliveries);
+    assert_eq!(queue.in_flight().len(), 2);
     clock.advance(LATENCY).await;
-    assert_eq!(queue.in_flight().len(), 0);
+    assert_eq!(queue.in_flight().len(), 1);
+}
+
+#[tokio::test]
+async fn calls_that_fail_together_while_nobody_waits_cause_one_backoff() {
+    let (clock, queue) = backlog(0);
+    let consumer = consume(Remote::new(&queue));
+    clock.until_idle().await;
+    consumer.set_max_concurrent(1).unwrap();
+    clock.until_idle().await;
+    queue.fail_next(Operation::Receive, Error::new(ErrorKind::Timeout, "receive"));
+    queue.publish("7");
+    clock.advance(SECOND).await;
+    assert_eq!(queue.acked(), 1);
 }
 
 struct Server(MemoryQueue);
