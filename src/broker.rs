@@ -147,15 +147,23 @@ impl Broker {
         options: &SourceOptions,
     ) -> Result<Arc<dyn MessageSource>> {
         let source = self.backend("open")?.source_with(queue, options).await?;
-        count_ready_with(&*source, self.ready_counter(queue, options));
+        count_ready_with(&*source, self.ready_counter(queue, options, source.capabilities().partitioned));
         self.0.sources.add(source)
     }
 
-    fn ready_counter(&self, queue: &str, options: &SourceOptions) -> CountReady {
+    fn ready_counter(&self, queue: &str, options: &SourceOptions, is_partitioned: bool) -> CountReady {
         let arguments = (self.clone(), queue.to_owned(), options.clone());
         Box::new(move || {
             let (broker, queue, options) = arguments.clone();
-            Box::pin(async move { Ok(broker.stats_with(&queue, &options).await?.ready) })
+            Box::pin(async move {
+                // Kafka's `stats` count a retry as delayed even when it is due.
+                let stats = if is_partitioned {
+                    broker.survey(&queue, &options).await?.stats
+                } else {
+                    broker.stats_with(&queue, &options).await?
+                };
+                Ok(stats.ready)
+            })
         })
     }
 

@@ -50,7 +50,7 @@ async fn until_queue_is_empty(control: &Control, timeout: Duration) {
     for check in 1_u64.. {
         match count_ready(control).await {
             Ok(None | Some(0)) => return,
-            Err(error) if error.kind() == ErrorKind::Refused && !error.is_transient() => {
+            Err(error) if is_denied(&error) => {
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(Chain(&error)),
                     "the idle consumer may not count the ready messages, so it stops without that check"
@@ -109,4 +109,9 @@ async fn count_ready(control: &Control) -> Result<Option<u64>> {
         Some(counted) => counted.map(Some),
         None => Err(Error::new(ErrorKind::Timeout, "stats")),
     }
+}
+
+/// Some drivers report a missing permission as transient, because it can be granted. A job must not wait for that.
+fn is_denied(error: &Error) -> bool {
+    error.is_for_missing_permission() || error.kind() == ErrorKind::Refused && !error.is_transient()
 }

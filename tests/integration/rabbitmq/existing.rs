@@ -2,15 +2,17 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use serde_json::json;
+use windlass::codec::Raw;
 use windlass::source::{Nack, Prefetch};
-use windlass::{ErrorKind, MessageSource};
+use windlass::{Context, ErrorKind, HandlerError, MessageSource, QueueConsumer};
 
 use crate::foreign::{ALL, Foreign, Handled, NO_CONFIGURE, READ_ONLY};
 use crate::support::rabbit::{Node, Series};
-use crate::support::{Logs, log_to, receive, until};
+use crate::support::{Logs, bounded, log_to, receive, until};
 
 /// A user who can read the arguments of a queue, and one who cannot.
 const USERS: [(&str, [&str; 3]); 2] = [("owner", ALL), ("guest", NO_CONFIGURE)];
@@ -145,6 +147,27 @@ async fn a_single_active_consumer_stays_active_and_in_order() {
         assert_eq!(standby.ids(), Vec::from_iter(800..1_200), "{}", queue.name);
         consumer.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_standby_that_stops_when_idle_waits_for_its_turn() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let arguments = json!({"x-queue-type": "quorum", "x-single-active-consumer": true});
+    let queue = Foreign::new("single-idle", arguments).await;
+    queue.fill(0..1_000, 10).await;
+    let active = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let _held = receive(&active).await;
+
+    let standby = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let succeed = async |_: bytes::Bytes, _: Context| Ok::<_, HandlerError>(());
+    let standby = QueueConsumer::with_codec(standby, Raw, succeed)
+        .stop_when_idle(Duration::from_secs(3))
+        .start()
+        .unwrap();
+    until("the standby finds ready messages", async || logs.count("the queue has ready messages") > 0).await;
+    active.close().await.unwrap();
+    assert_eq!(bounded("the standby stops", standby.wait()).await.stats.acked, 1_000);
 }
 
 #[tokio::test]

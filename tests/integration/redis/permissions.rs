@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use windlass::dead_letters::DeadLetters;
 use windlass::source::Nack;
-use windlass::{Broker, ErrorKind};
+use windlass::{Broker, Context, ErrorKind, HandlerError, QueueConsumer};
 
-use crate::support::{Logs, Server, log_to, receive, until_some};
+use crate::support::{Logs, Server, bounded, log_to, receive, until_some};
 use crate::{ack_next, after, counts, end_leases, fail_in_each_way, group, plain, run, with_queue};
 
 /// Returns the rules in a row of the manual's table.
@@ -151,4 +151,16 @@ async fn a_consumer_that_may_not_create_its_lost_group_resumes_after_create_queu
     admin.create_queue("orders").await.unwrap();
     let delivery = until_some("the entry arrives", async || source.receive().await.ok()).await;
     assert_eq!(delivery.message.body(), "lamp");
+}
+
+#[tokio::test]
+async fn an_idle_consumer_that_may_not_count_warns_and_stops() {
+    let (server, _) = with_queue().await;
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let source = user(&server, "consumer", &rules("consume")).await.source("orders").await.unwrap();
+    let consumer = QueueConsumer::new(source, async |_: u32, _: Context| Ok::<_, HandlerError>(()));
+    let consumer = consumer.stop_when_idle(Duration::from_millis(50)).start().unwrap();
+    assert!(bounded("the consumer stops", consumer.wait()).await.error.is_none());
+    assert_eq!(logs.count("may not count the ready messages"), 1, "{}", logs.text());
 }
