@@ -58,7 +58,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::trace::are_spans_enabled;
 use crate::queue::missing;
-use crate::source::{CountReady, MessageSource, SourceOptions, count_ready_with};
+use crate::source::{MessageSource, ReadStats, SourceOptions, read_stats_with};
 
 /// A connection to a broker. Clones share it.
 ///
@@ -147,22 +147,21 @@ impl Broker {
         options: &SourceOptions,
     ) -> Result<Arc<dyn MessageSource>> {
         let source = self.backend("open")?.source_with(queue, options).await?;
-        count_ready_with(&*source, self.ready_counter(queue, options, source.capabilities().partitioned));
+        read_stats_with(&*source, self.stats_reader(queue, options, source.capabilities().partitioned));
         self.0.sources.add(source)
     }
 
-    fn ready_counter(&self, queue: &str, options: &SourceOptions, is_partitioned: bool) -> CountReady {
+    fn stats_reader(&self, queue: &str, options: &SourceOptions, is_partitioned: bool) -> ReadStats {
         let arguments = (self.clone(), queue.to_owned(), options.clone());
         Box::new(move || {
             let (broker, queue, options) = arguments.clone();
             Box::pin(async move {
                 // Kafka's `stats` count a retry as delayed even when it is due.
-                let stats = if is_partitioned {
-                    broker.survey(&queue, &options).await?.stats
+                if is_partitioned {
+                    Ok(broker.survey(&queue, &options).await?.stats)
                 } else {
-                    broker.stats_with(&queue, &options).await?
-                };
-                Ok(stats.ready)
+                    broker.stats_with(&queue, &options).await
+                }
             })
         })
     }

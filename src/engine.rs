@@ -137,7 +137,7 @@ impl<D: Driver> MessageSource for Engine<D> {
             streams: &self.0.streams,
             keys: &self.0.keys,
             is_wrapped: &self.0.wrapper.exists,
-            count_ready: &self.0.count_ready,
+            read_stats: &self.0.read_stats,
         })
     }
 

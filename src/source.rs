@@ -39,8 +39,7 @@ pub(crate) use background::BackgroundKeeper;
 pub(crate) use custom::{ReceiveGuard, adapt, adapt_for_stream};
 pub(crate) use drop_guard::DropGuard;
 pub(crate) use internals::{
-    BeforeClose, Blockage, CountReady, EngineState, Internals, Streams, count_ready_with, innermost,
-    key_facts,
+    BeforeClose, Blockage, EngineState, Internals, ReadStats, Streams, innermost, key_facts, read_stats_with,
 };
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use keys::{KeyFacts, KeySignals, LastKeyFacts};

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::control::{Control, LOG};
 use super::scheduler::Mode;
+use crate::broker::QueueStats;
 use crate::clock::{after, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::source::{Health, innermost};
@@ -21,13 +22,17 @@ pub(super) async fn run(control: &Control) {
     loop {
         control.until(|view| view.idle_since.is_some()).await;
         let Some(since) = control.read(|state| state.view.idle_since) else { continue };
-        tokio::select! {
+        let left = tokio::select! {
             biased;
             () = control.until(|view| view.idle_since != Some(since)) => continue,
-            () = until_queue_is_empty(control, timeout) => {}
-        }
+            left = until_queue_is_empty(control, timeout) => left,
+        };
         if stop_if_still_idle(control, since) {
-            tracing::info!(target: LOG, queue = &*control.queue, after = ?timeout, "the consumer is idle, and stops");
+            tracing::info!(
+                target: LOG, queue = &*control.queue, after = ?timeout,
+                delayed = left.and_then(|left| left.delayed), in_flight = left.and_then(|left| left.in_flight),
+                "the consumer is idle, and stops; messages that are delayed, or in flight elsewhere, stay with the broker"
+            );
             return;
         }
     }
@@ -44,22 +49,28 @@ fn stop_if_still_idle(control: &Control, since: Instant) -> bool {
 }
 
 /// Waits for `timeout`, and again for as long as the broker has ready messages. A standby gets none of them, but must stay.
-async fn until_queue_is_empty(control: &Control, timeout: Duration) {
+///
+/// Returns what is left in the queue, if that is known.
+async fn until_queue_is_empty(control: &Control, timeout: Duration) -> Option<QueueStats> {
     let queue = &*control.queue;
     until_healthy_for(control, timeout).await;
-    for check in 1_u64.. {
-        match count_ready(control).await {
-            Ok(None | Some(0)) => return,
+    let mut checks = 0_u64;
+    loop {
+        checks += 1;
+        match read_stats(control).await {
+            Ok(left @ (None | Some(QueueStats { ready: 0, .. }))) => return left,
             Err(error) if is_denied(&error) => {
                 tracing::warn!(
                     target: LOG, queue, error = %Escaped(Chain(&error)),
                     "the idle consumer may not count the ready messages, so it stops without that check"
                 );
-                return;
+                return None;
             }
-            _ if !check.is_power_of_two() => {}
-            Ok(Some(ready)) => tracing::info!(
-                target: LOG, queue, ready, "the consumer is idle, but keeps running, because the queue has ready messages"
+            _ if !checks.is_power_of_two() => {}
+            Ok(Some(QueueStats { ready, delayed, in_flight })) => tracing::info!(
+                target: LOG, queue, ready, delayed, in_flight,
+                "the consumer is idle, but keeps running, because the queue has ready messages; they may wait for their key, \
+                 or for another consumer"
             ),
             Err(error) => tracing::warn!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
@@ -100,11 +111,11 @@ fn is_only_waiting(control: &Control) -> bool {
         && engine.is_none_or(|engine| !engine.state.holds_retries() && engine.blockage.borrow().is_none())
 }
 
-/// Returns `None` if there is no broker that can count them, as for a program's own source.
-async fn count_ready(control: &Control) -> Result<Option<u64>> {
-    let count = innermost(&*control.source).internals().and_then(|engine| engine.count_ready.get());
-    let Some(count) = count else { return Ok(None) };
-    match within(&*control.clock, COUNT_TIMEOUT, count()).await {
+/// Returns `None` if there is no broker that can count the messages, as for a program's own source.
+async fn read_stats(control: &Control) -> Result<Option<QueueStats>> {
+    let read = innermost(&*control.source).internals().and_then(|engine| engine.read_stats.get());
+    let Some(read) = read else { return Ok(None) };
+    match within(&*control.clock, COUNT_TIMEOUT, read()).await {
         Some(Err(error)) if error.kind() == ErrorKind::Unsupported => Ok(None),
         Some(counted) => counted.map(Some),
         None => Err(Error::new(ErrorKind::Timeout, "stats")),

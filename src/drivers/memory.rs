@@ -43,7 +43,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::queue::dead_letter_queue;
-use crate::source::{MessageSource, count_ready_with};
+use crate::source::{MessageSource, read_stats_with};
 
 /// Opens `memory:`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -183,7 +183,7 @@ impl MemoryQueue {
             Arc::clone(&self.shared.clock),
         ));
         let queue = self.clone();
-        count_ready_with(&*source, Box::new(move || Box::pin(ready(Ok(queue.stats().ready)))));
+        read_stats_with(&*source, Box::new(move || Box::pin(ready(Ok(queue.stats())))));
         source
     }
 

@@ -26,7 +26,7 @@ use super::wrapper::Wrapper;
 use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::queue::is_dead_letter_queue;
-use crate::source::{Blockage, Capabilities, CountReady, KeySignals, Streams};
+use crate::source::{Blockage, Capabilities, KeySignals, ReadStats, Streams};
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -57,7 +57,7 @@ pub(super) struct Shared<D: Driver> {
     pub(super) streams: Streams,
     pub(super) keys: KeySignals,
     pub(super) wrapper: Wrapper,
-    pub(super) count_ready: OnceLock<CountReady>,
+    pub(super) read_stats: OnceLock<ReadStats>,
     this: Weak<Self>,
 }
 
@@ -128,7 +128,7 @@ impl<D: Driver> Shared<D> {
             streams: Streams::default(),
             keys: KeySignals::default(),
             wrapper: Wrapper::default(),
-            count_ready: OnceLock::new(),
+            read_stats: OnceLock::new(),
             this: Weak::clone(this),
         })
     }

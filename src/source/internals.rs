@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::{KeyFacts, KeySignals, MessageSource, Receipt};
+use crate::broker::QueueStats;
 use crate::error::Result;
 use crate::message::Message;
 
@@ -26,11 +27,11 @@ pub struct Internals<'a> {
     /// Once this is true, each receipt gets a [`DropGuard`](super::DropGuard).
     pub(crate) is_wrapped: &'a AtomicBool,
     /// Set by the broker that has opened the source, if other sources can share its queue.
-    pub(crate) count_ready: &'a OnceLock<CountReady>,
+    pub(crate) read_stats: &'a OnceLock<ReadStats>,
 }
 
-/// Asks the broker for the number of ready messages in the queue of a source.
-pub(crate) type CountReady = Box<dyn Fn() -> BoxFuture<'static, Result<u64>> + Send + Sync>;
+/// Asks the broker for the number of messages in the queue of a source.
+pub(crate) type ReadStats = Box<dyn Fn() -> BoxFuture<'static, Result<QueueStats>> + Send + Sync>;
 
 /// The state of an engine. Each method may take its lock.
 pub(crate) trait EngineState: Sync {
@@ -60,10 +61,10 @@ pub(crate) fn key_facts(source: &dyn MessageSource) -> KeyFacts {
     innermost(source).internals().map(|engine| engine.state.key_facts()).unwrap_or_default()
 }
 
-/// Tells the engine of a source how to count its ready messages.
-pub(crate) fn count_ready_with(source: &dyn MessageSource, count: CountReady) {
+/// Tells the engine of a source how to count the messages of its queue.
+pub(crate) fn read_stats_with(source: &dyn MessageSource, read: ReadStats) {
     if let Some(engine) = innermost(source).internals() {
-        engine.count_ready.get_or_init(|| count);
+        engine.read_stats.get_or_init(|| read);
     }
 }
 

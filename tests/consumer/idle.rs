@@ -15,6 +15,7 @@ use windlass::{
 };
 
 use crate::bench::{bench, secs};
+use crate::support::{Logs, log_to};
 
 async fn succeed(_: Bytes, _: Context) -> Result<()> {
     Ok(())
@@ -91,12 +92,15 @@ async fn an_outage_of_the_broker_does_not_count() {
 }
 
 #[tokio::test]
-async fn a_later_retry_stays_with_the_broker() {
+async fn a_later_retry_stays_with_the_broker_and_is_logged() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     let bench = bench(1);
     let consumer = bench.consumer(fail).retry_policy(RetryPolicy::delays([secs(2), secs(60)]));
     let consumer = consumer.stop_when_idle(secs(5)).start().unwrap();
     assert_eq!(seconds_until_stop(&bench.clock, &consumer).await, Some(7));
     assert_eq!(bench.queue.stats().delayed, Some(1));
+    assert_eq!(logs.count("delayed=1 in_flight=0"), 1, "{}", logs.text());
 }
 
 #[tokio::test]

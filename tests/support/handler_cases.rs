@@ -37,6 +37,7 @@ macro_rules! handler_tests {
                 a_dead_letter_keeps_its_kind_until_a_redrive: $broker,
                 a_message_without_a_kind_is_not_ignored: $broker,
                 a_failing_route_and_an_unknown_kind_hold_up_no_other: $broker,
+                a_job_stops_when_idle_and_later_runs_get_its_retry: $broker,
                 a_loop_keeps_the_leases_of_its_deliveries: $short,
             ]
             $($exceptions)*
@@ -226,4 +227,23 @@ pub async fn a_loop_keeps_the_leases_of_its_deliveries(broker: &Broker) {
     for delivery in held {
         delivery.ack().await.unwrap();
     }
+}
+
+pub async fn a_job_stops_when_idle_and_later_runs_get_its_retry(broker: &Broker) {
+    async fn import(row: u32, context: Context) -> Result<(), HandlerError> {
+        if row == 7 && context.attempt() == 1 { Err(HandlerError::failed("busy")) } else { Ok(()) }
+    }
+    let queue = "handlers-idle";
+    filled(broker, queue, 20).await.close().await.unwrap();
+    let mut acked = 0;
+    let runs = async {
+        while acked < 20 {
+            let job = QueueConsumer::new(broker.source(queue).await.unwrap(), import).max_concurrent(4);
+            let job = job.retry_policy(RetryPolicy::delays([2 * SECOND; 3])).stop_when_idle(SECOND);
+            acked += job.run(std::future::pending()).await.unwrap().stats.acked;
+        }
+    };
+    bounded("the runs have imported all rows", runs).await;
+    assert_eq!(acked, 20);
+    until("the queue is empty", || is_empty(broker, queue)).await;
 }

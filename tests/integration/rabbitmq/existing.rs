@@ -159,7 +159,7 @@ async fn a_standby_that_stops_when_idle_waits_for_its_turn() {
     let active = queue.connect(ALL).await.source(&queue.name).await.unwrap();
     let _held = receive(&active).await;
 
-    let standby = queue.connect(ALL).await.source(&queue.name).await.unwrap();
+    let standby = queue.connect(READ_ONLY).await.source(&queue.name).await.unwrap();
     let succeed = async |_: bytes::Bytes, _: Context| Ok::<_, HandlerError>(());
     let standby = QueueConsumer::with_codec(standby, Raw, succeed)
         .stop_when_idle(Duration::from_secs(3))
