@@ -163,6 +163,13 @@ impl Receives {
 
     /// Returns when the calls are dropped, because they may hold a connection that `release` needs.
     async fn abort_detached(&self) {
+        let calls = self.lock().detached;
+        if calls > 0 && !self.lock().abort.is_cancelled() {
+            tracing::info!(
+                target: LOG, queue = self.source.queue_name(), calls,
+                "calls of `receive` that still wait are dropped; if the server has reserved a message for one, it stays in flight"
+            );
+        }
         self.lock().abort.cancel();
         self.until_none_is_detached().await;
     }
