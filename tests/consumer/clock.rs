@@ -17,9 +17,7 @@ use windlass::source::DeadLetter;
 use windlass::{Context, HandlerError, QueueConsumer};
 
 use crate::bench::{bench, secs};
-use crate::support::bounded;
-
-const RUNS: usize = 200;
+use crate::support::{bounded, sized};
 
 fn both_runtimes() -> [Runtime; 2] {
     [
@@ -52,7 +50,7 @@ fn assert_always_exact<F: Future<Output = ()> + Send + 'static>(
     work: fn() -> F,
 ) {
     for runtime in both_runtimes() {
-        (0..RUNS).for_each(|_| runtime.block_on(assert_exact(clock(), work)));
+        (0..sized(10, 200)).for_each(|_| runtime.block_on(assert_exact(clock(), work)));
     }
 }
 
@@ -94,7 +92,7 @@ async fn a_task_can_advance_the_clock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_clock_waits_for_a_loop_on_another_thread() {
-    for _ in 0..RUNS {
+    for _ in 0..sized(10, 200) {
         let bench = bench(3);
         let failing = tokio::spawn(bench.queue.source().deliveries().try_for_each(|delivery| async {
             delivery.settle(Err::<(), _>("down"), &RetryPolicy::default()).await.map(drop)

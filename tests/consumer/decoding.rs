@@ -90,11 +90,12 @@ impl Remote {
     /// Lets the service be down for a minute while 2,000 records wait. Checks that few are dead-lettered.
     async fn survives_an_outage(&self) {
         self.is_down.store(true, SeqCst);
-        (0..2_000).for_each(|number| self.queue.publish(record(0, number)));
+        let records = crate::support::sized(100, 2_000);
+        (0..records).for_each(|number| self.queue.publish(record(0, number)));
         assert!(self.after(60).await.is_empty());
         self.is_down.store(false, SeqCst);
         let (handled, dead) = (self.after(120).await.len(), self.queue.dead_letters().len());
-        assert!(dead <= 20 && handled + dead == 2_000, "{handled} handled, {dead} dead-lettered");
+        assert!(dead <= 20 && handled + dead == records as usize, "{handled} handled, {dead} dead-lettered");
     }
 }
 

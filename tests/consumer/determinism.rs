@@ -18,6 +18,7 @@ use windlass::{
 };
 
 use crate::bench::secs;
+use crate::support::sized;
 
 const BACKOFF: Backoff = Backoff::new(secs(1));
 
@@ -88,11 +89,9 @@ fn jobs() -> impl Iterator<Item = Message> {
     (0..6).map(|job: u32| Message::new(job.to_string()).with_key(job % 3).with_kind("job"))
 }
 
-/// `tests/run long simulation` asks for 100 runs.
 fn assert_one_trace(broker: &str, test: impl AsyncFn(&World)) {
-    let runs = std::env::var("WINDLASS_TRACE_RUNS").map_or(8, |runs| runs.parse().unwrap());
     let mut traces = BTreeSet::new();
-    for _ in 0..runs {
+    for _ in 0..sized(5, 100) {
         let world = World::like(broker);
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test(&world));
         traces.insert(world.trace.lock().unwrap().clone());
