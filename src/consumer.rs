@@ -171,12 +171,14 @@ impl<H: Handler<T>, T: Send + 'static> QueueConsumer<H, T> {
 /// # The basics
 impl<H, T: 'static> QueueConsumer<H, T> {
     /// Sets how many messages are handled at once. Default: 1.
+    #[doc(alias("concurrency", "workers"))]
     pub fn max_concurrent(mut self, max: usize) -> Self {
         self.settings.max_concurrent = max;
         self
     }
 
     /// Sets the delays of retries. Default: 1 s, 2 s and 4 s, then the message is dead-lettered.
+    #[doc(alias("max_attempts", "max_retries"))]
     pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
         self.settings.retry_policy = policy;
         self
@@ -274,6 +276,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     ///
     /// Handlers that run longer are [cancelled](crate::Context::cancellation) and then dropped, and their messages are
     /// requeued. These [further steps](crate::guide::shutdown) take at most 10 s more.
+    #[doc(alias("shutdown_timeout"))]
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout;
         self
@@ -305,6 +308,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// A message that waits for its key occupies no worker, and keys take turns. The limit
     /// [holds per process](crate::guide::limits), and processes [share](crate::guide::limits#per-tenant-limits) the waiting messages.
     /// [`ordered_by`](Self::ordered_by) is the same with a `max` of 1.
+    #[doc(alias("max_concurrent_per_key"))]
     pub fn max_per_key<K: Into<String>>(
         mut self,
         max: usize,
@@ -447,6 +451,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
 /// # Events
 impl<H, T: 'static> QueueConsumer<H, T> {
     /// Adds a function that is called after each settlement. It must not block.
+    #[doc(alias("on_dead_letter", "on_error"))]
     pub fn on_event(mut self, observe: impl Fn(&ConsumerEvent) + Send + Sync + 'static) -> Self {
         self.settings.on_event.push(Box::new(observe));
         self

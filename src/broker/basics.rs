@@ -22,6 +22,7 @@ impl Broker {
     /// # Errors
     ///
     /// `Unsupported` if the queue exists and cannot retry messages, such as a stream of RabbitMQ.
+    #[doc(alias("declare_queue"))]
     pub async fn create_queue(&self, queue: &str) -> Result<()> {
         if self.0.deploy.get().is_some() {
             return self.create_queues_boxed(vec![queue.to_owned()]).await;
@@ -43,6 +44,7 @@ impl Broker {
     /// After `Unconfirmed` or a [transient](crate::Error::is_transient) error, publish the message again. Keep its
     /// [id](Message::with_id), so that the consumer can recognize a duplicate. With
     /// [`publish_once`](Self::publish_once), the broker drops the duplicate.
+    #[doc(alias("enqueue"))]
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<()> {
         check_name("publish", queue)?;
         let backend = self.backend("publish")?;
@@ -59,6 +61,7 @@ impl Broker {
     ///
     /// The errors of [`publish`](Self::publish), and `Unsupported` over AMQP 1.0, on Kafka and for FIFO queues of SQS.
     /// NATS needs version 2.12, and a queue from `create_queue`.
+    #[doc(alias("publish_at", "publish_delayed", "schedule"))]
     pub async fn publish_after(
         &self,
         queue: &str,
@@ -104,6 +107,7 @@ impl Broker {
     /// `NotFound` if the queue does not exist. `Unsupported` if it is of a kind that cannot work, such as a stream of
     /// RabbitMQ. `Refused` if the checks at the start find that a necessary permission is missing.
     /// `AlreadyClaimed` if another source has [claimed](Self::claim) the queue.
+    #[doc(alias("consume"))]
     pub async fn source(&self, queue: &str) -> Result<Arc<dyn MessageSource>> {
         self.source_with(queue, &SourceOptions::default()).await
     }
@@ -124,6 +128,7 @@ impl Broker {
     /// # Errors
     ///
     /// `NotFound` if the queue does not exist.
+    #[doc(alias("depth", "queue_length"))]
     pub async fn stats(&self, queue: &str) -> Result<QueueStats> {
         self.stats_with(queue, &SourceOptions::default()).await
     }

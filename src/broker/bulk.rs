@@ -47,6 +47,7 @@ impl Broker {
     /// Dropping the stream stops the publishing, as `try_collect` does at the first error. Messages that were read and
     /// have no result yet may have been published.
     #[must_use = "nothing is published until the stream is polled"]
+    #[doc(alias("publish_batch", "publish_many"))]
     pub fn publish_all<'a, I>(&'a self, queue: &'a str, messages: I) -> impl Stream<Item = Result<()>> + Unpin
     where
         I: IntoIterator<Item: Into<Message>>,

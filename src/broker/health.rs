@@ -29,6 +29,7 @@ impl Broker {
     /// permission. So a publish can still be refused, for example by a full queue.
     ///
     /// The broker is also `NotReady` if PostgreSQL is read-only, or RabbitMQ has blocked publishers because of an alarm.
+    #[doc(alias("ping"))]
     pub async fn health(&self) -> Health {
         self.health_boxed().await
     }

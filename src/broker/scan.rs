@@ -93,6 +93,7 @@ impl Broker {
     ///
     /// `NotFound` if the queue does not exist. `Unsupported` if looking could dead-letter a message, as on an SQS queue
     /// with a redrive policy.
+    #[doc(alias("peek"))]
     pub async fn browse(&self, queue: &str, limit: usize) -> Result<Vec<Message>> {
         self.browse_with(queue, &SourceOptions::default(), limit).await
     }

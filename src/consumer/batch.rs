@@ -101,6 +101,7 @@ impl<H, T: 'static> BatchConsumer<H, T> {
     }
 
     /// Sets how long the first message of a batch waits for others. Default: 100 ms.
+    #[doc(alias("linger", "batch_timeout"))]
     pub fn max_batch_wait(mut self, time: Duration) -> Self {
         self.settings.batch_wait = time;
         self

@@ -52,6 +52,7 @@ impl ConsumerHandle {
     ///
     /// In a handler, use [`Context::stop_consumer`](crate::Context::stop_consumer). This call would wait for its own caller
     /// there, so it only begins the shutdown, warns, and returns a report with an error.
+    #[doc(alias("shutdown"))]
     pub async fn stop(&self) -> ShutdownReport {
         self.0.0.set_mode(Mode::Stopping);
         let is_in_handler =
@@ -68,6 +69,7 @@ impl ConsumerHandle {
     }
 
     /// Waits until the consumer has ended. Cancel safe.
+    #[doc(alias("join"))]
     pub async fn wait(&self) -> ShutdownReport {
         select(
             pin!(self.0.0.until(|view| view.status == Status::Stopped)),
@@ -123,6 +125,7 @@ impl ConsumerHandle {
     }
 
     /// Returns the state of the consumer.
+    #[doc(alias("is_running"))]
     pub fn status(&self) -> Status {
         self.0.0.view().status
     }

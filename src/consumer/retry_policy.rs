@@ -31,12 +31,14 @@ enum Delays {
 impl RetryPolicy {
     /// Retries once after each of these delays. An empty list means no retries, also during an
     /// [outage](crate::guide::outages).
+    #[doc(alias("fixed", "none"))]
     pub fn delays(delays: impl IntoIterator<Item = Duration>) -> Self {
         Self(Delays::List(delays.into_iter().collect()))
     }
 
     /// Retries up to `retries` times with growing delays. They stop growing at 30 s, unless you set
     /// [`Backoff::with_max`].
+    #[doc(alias("exponential"))]
     pub fn backoff(backoff: Backoff, retries: u32) -> Self {
         Self(Delays::Backoff { backoff, retries })
     }

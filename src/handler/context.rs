@@ -213,6 +213,7 @@ impl Context {
     ///     task.await.map_err(HandlerError::failed)?
     /// }
     /// ```
+    #[doc(alias("cancellation_token", "cancelled", "is_cancelled"))]
     pub fn cancellation(&self) -> &CancellationToken {
         self.cancellation.as_ref().unwrap_or_else(|| self.record.token(&self.origin.shutdown))
     }

@@ -117,11 +117,13 @@ impl Class {
 
 impl HandlerError {
     /// Creates an error that dead-letters the message at once.
+    #[doc(alias("fatal", "permanent"))]
     pub fn terminal(error: impl Into<BoxError>) -> Self {
         Class::Terminal.with(error.into())
     }
 
     /// Creates an error that retries the message, whatever its causes are. [`from_error`](Self::from_error) looks at them.
+    #[doc(alias("retry", "transient"))]
     pub fn failed(error: impl Into<BoxError>) -> Self {
         Class::Failed.with(error.into())
     }
