@@ -54,7 +54,10 @@ pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration
     let settled = |stats: Stats| stats.acked + stats.retried + stats.dead_lettered;
     let (finished, requeued) = (settled(stats) - settled(before), stats.requeued - before.requeued);
     let (abandoned, took) = ((in_flight as u64).saturating_sub(finished + requeued), clock.now() - began);
-    tracing::info!(target: LOG, queue = &**queue, finished, requeued, abandoned, ?took, "the consumer has stopped");
+    tracing::info!(
+        target: LOG, queue = &**queue, total_acked = stats.acked, total_dead_lettered = stats.dead_lettered,
+        finished, requeued, abandoned, ?took, "the consumer has stopped"
+    );
     let report = ShutdownReport { finished, requeued, abandoned, stats, took, error: error.or(closed.err()) };
     control.update(|state, _| state.report = Some(report));
 }
