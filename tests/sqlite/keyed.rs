@@ -1,9 +1,12 @@
 //! Keyed queues in a file that SQL and earlier releases use, too.
 
+use std::cell::Cell;
+
 use windlass::ErrorKind;
 use windlass::source::Nack;
 
 use crate::support::keyed_cases::{Trial, keyed_tests};
+use crate::support::receive;
 use crate::support::sqlite::File;
 use crate::{assert_fails, ids, set_up};
 
@@ -92,4 +95,26 @@ async fn a_clock_that_was_set_back_neither_blocks_nor_reorders_a_key() {
     }
     publish(&file, "a2");
     Trial::open(&broker, "keyed").await.drain(&["a1", "a2"]).await;
+}
+
+#[tokio::test]
+async fn a_message_that_gets_its_turn_during_a_count_is_counted() {
+    let (_file, broker) = set_up().await;
+    let trial = Trial::new(&broker, Some(1)).await;
+    trial.publish(&["a1"; 100]).await;
+    let unsettled = Cell::new(100);
+    let consume = async {
+        while unsettled.get() > 0 {
+            let delivery = receive(&trial.source).await;
+            unsettled.set(unsettled.get() - 1);
+            trial.ack(delivery.receipt).await;
+        }
+    };
+    let count = async {
+        while unsettled.get() > 0 {
+            let stats = broker.stats(&trial.queue).await.unwrap();
+            assert!(stats.ready + stats.in_flight.unwrap() >= unsettled.get(), "{stats:?}, {unsettled:?}");
+        }
+    };
+    tokio::join!(consume, count);
 }

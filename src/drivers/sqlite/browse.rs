@@ -97,13 +97,8 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
             transaction.check_queue("stats", &queue)?;
             let end =
                 transaction.prepare(BOUNDARY)?.query_row((&*queue, start), |row| row.get(0)).optional()?;
-            // Parked messages are counted apart, against a time that is just as late.
-            let (last, shift) = if start < PARKING { (PARKING, 0) } else { (i64::MAX, PARKING) };
-            let values = (&*queue, start, end.unwrap_or(last).min(last), transaction.now + shift);
-            Ok((
-                values.2,
-                transaction.prepare(COUNT)?.query_row(values, |row| <(i64, i64, i64)>::try_from(row))?,
-            ))
+            let end = end.unwrap_or(i64::MAX);
+            Ok((end, count_part(transaction, &queue, start, end)?))
         });
         let (end, (due, later, leased)) = counted.await?;
         ready += (due - leased).unsigned_abs();
@@ -112,6 +107,19 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
         start = end;
     }
     Ok(QueueStats { ready, delayed: Some(delayed), in_flight: Some(in_flight) })
+}
+
+/// Counts the due, the delayed and the leased messages with a `due_at` above `start` and up to `end`.
+///
+/// Parked messages are counted apart, against a time that is just as late. Both counts share a transaction, because they
+/// would miss a message that gets its turn between them.
+fn count_part(transaction: &Transaction<'_>, queue: &str, start: i64, end: i64) -> Outcome<(i64, i64, i64)> {
+    let mut count = transaction.prepare(COUNT)?;
+    let free = (queue, start, end.min(PARKING), transaction.now);
+    let parked = (queue, start.max(PARKING), end, transaction.now + PARKING);
+    let free: (i64, i64, i64) = count.query_row(free, |row| row.try_into())?;
+    let parked: (i64, i64, i64) = count.query_row(parked, |row| row.try_into())?;
+    Ok((free.0 + parked.0, free.1 + parked.1, free.2 + parked.2))
 }
 
 pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
