@@ -22,6 +22,7 @@ macro_rules! broker_tests {
             [
                 a_missing_queue_is_named_with_the_fix: $broker,
                 many_messages_are_published_with_one_call_in_their_order: $broker,
+                concurrent_bulk_publishes_of_mixed_sizes_each_keep_their_order: $broker,
                 creating_a_queue_again_keeps_its_messages: $broker,
                 several_queues_are_created_after_all_names_are_checked: $broker,
                 a_source_reports_a_deleted_queue_until_it_is_back: $broker,
@@ -73,6 +74,33 @@ pub async fn many_messages_are_published_with_one_call_in_their_order(broker: &B
     });
     assert_eq!(Vec::from_iter(found.await.iter().map(Message::id)), ids);
     broker.delete_queue(queue).await.unwrap();
+}
+
+pub async fn concurrent_bulk_publishes_of_mixed_sizes_each_keep_their_order(broker: &Broker) {
+    const QUEUE: &str = "bulk-mixed";
+    broker.create_queue(QUEUE).await.unwrap();
+    let ranges = [0..1_500, 1_500..3_000];
+    let tasks = ranges.clone().map(|numbers| {
+        let broker = broker.clone();
+        let messages = numbers.map(|number: usize| {
+            let size = if number % 150 == 10 { 500_000 } else { 10 };
+            Message::new(format!(r#""{}""#, "x".repeat(size))).with_id(format!("m{number}"))
+        });
+        tokio::spawn(async move { broker.publish_all(QUEUE, messages).try_collect::<()>().await })
+    });
+    for task in tasks {
+        task.await.unwrap().unwrap();
+    }
+    let found = until_some("all messages are there", async || {
+        Some(broker.browse(QUEUE, 3_000).await.unwrap()).filter(|found| found.len() == 3_000)
+    })
+    .await;
+    for range in ranges {
+        let numbers = found.iter().map(|message| message.id()[1..].parse().unwrap());
+        let own: Vec<usize> = numbers.filter(|number| range.contains(number)).collect();
+        assert_eq!(own.windows(2).find(|pair| pair[0] + 1 != pair[1]), None);
+    }
+    broker.delete_queue(QUEUE).await.unwrap();
 }
 
 pub async fn creating_a_queue_again_keeps_its_messages(broker: &Broker) {

@@ -1,17 +1,16 @@
 //! Limits the number of unconfirmed messages and the time for publishing.
 
+mod places;
+
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
+pub(crate) use self::places::Place;
+use self::places::Places;
 use super::outcome::{after_sending, not_answered, not_sent, until};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::Result;
-
-/// A place in a [`Window`]. Dropping it lets the next message in.
-pub(crate) type Place = OwnedSemaphorePermit;
 
 /// The messages that are being published.
 ///
@@ -19,29 +18,25 @@ pub(crate) type Place = OwnedSemaphorePermit;
 /// messages fail in time if the broker is silent.
 pub(crate) struct Window {
     size: u32,
-    places: Arc<Semaphore>,
+    places: Arc<Places>,
     confirmed_at: Mutex<Instant>,
 }
 
 impl Window {
     pub(crate) fn new(size: u32) -> Self {
-        Self {
-            size,
-            places: Arc::new(Semaphore::new(size as usize)),
-            confirmed_at: Mutex::new(SystemClock.now()),
-        }
+        Self { size, places: Places::new(size), confirmed_at: Mutex::new(SystemClock.now()) }
     }
 
     /// Returns true if no message has a place.
     #[cfg(any(feature = "kafka", feature = "rabbitmq"))]
     pub(crate) fn is_empty(&self) -> bool {
-        self.places.available_permits() == self.size as usize
+        self.places.available() == self.size as usize
     }
 
     /// Returns true if the next message must wait.
     #[cfg(feature = "rabbitmq")]
     pub(crate) fn is_full(&self) -> bool {
-        self.places.available_permits() == 0
+        self.places.available() == 0
     }
 
     /// Returns true if nothing was confirmed for this time.
@@ -62,10 +57,9 @@ impl Window {
         send: impl FnOnce(P, Arc<Place>) -> F,
     ) -> Result<()> {
         let weight = weight.clamp(1, self.size);
-        // This overtakes no message, because a place that becomes free goes to those that wait.
-        let (place, end) = match Arc::clone(&self.places).try_acquire_many_owned(weight) {
-            Ok(place) => (place, after(SystemClock.now(), limit)),
-            Err(_) => self.enter(limit, weight).await?,
+        let (place, end) = match self.places.try_take(weight) {
+            Some(place) => (place, after(SystemClock.now(), limit)),
+            None => self.enter(limit, weight).await?,
         };
         let prepared = until(end, pin!(prepare)).await.ok_or_else(not_sent)??;
         // A driver keeps its clone if the message still burdens the broker after the caller has given up.
@@ -81,7 +75,7 @@ impl Window {
         let started = SystemClock.now();
         let end =
             || after(started.max(*self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner)), limit);
-        let mut entering = pin!(Arc::clone(&self.places).acquire_many_owned(weight));
+        let mut entering = pin!(self.places.take(weight));
         loop {
             match until(end(), entering.as_mut()).await {
                 _ if end() <= SystemClock.now() => return Err(not_sent()),
@@ -95,10 +89,14 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use std::future::ready;
+    use std::sync::{Arc, Mutex};
     use std::time::Duration;
 
-    use futures::FutureExt;
     use futures::future::join_all;
+    use futures::stream::{self, FuturesOrdered};
+    use futures::{FutureExt, StreamExt};
+    use tokio::sync::Semaphore;
+    use tokio::task::{unconstrained, yield_now};
 
     use super::{Clock, SystemClock, Window};
     use crate::error::{Error, ErrorKind};
@@ -118,6 +116,79 @@ mod tests {
         assert_eq!(burst(4).await, [None; 3]);
         let expected = [ErrorKind::Unconfirmed, ErrorKind::Disconnected, ErrorKind::Disconnected];
         assert_eq!(burst(6).await, expected.map(Some));
+    }
+
+    /// Publishes numbers, and records the order in which they are sent.
+    struct Recorder {
+        window: Arc<Window>,
+        sent: Mutex<Vec<u32>>,
+    }
+
+    impl Recorder {
+        fn new(window: Arc<Window>) -> Self {
+            Self { window, sent: Mutex::default() }
+        }
+
+        async fn publish(&self, number: u32, weight: u32, confirmation: impl Future) {
+            let published = self.window.publish(LIMIT * 100, weight, ready(Ok(())), |(), _| {
+                self.sent.lock().unwrap().push(number);
+                confirmation.map(|_| Ok(()))
+            });
+            unconstrained(published).await.unwrap();
+        }
+
+        fn assert_in_order(&self, count: usize) {
+            let sent = self.sent.lock().unwrap();
+            assert_eq!(sent.len(), count);
+            assert_eq!(sent.windows(3).find(|numbers| !numbers.is_sorted()), None);
+        }
+    }
+
+    /// These are the numbers of a RabbitMQ queue that moves to the bulk connection.
+    #[tokio::test]
+    async fn a_new_message_does_not_overtake_those_that_have_just_got_their_places() {
+        let recorder = Recorder::new(Arc::new(Window::new(1_600)));
+        let confirmations = Semaphore::new(0);
+        let mut publishes = FuturesOrdered::new();
+        publishes.push_back(recorder.publish(289, 1_600, confirmations.acquire()));
+        publishes.extend((290..1_888).map(|number| recorder.publish(number, 1, confirmations.acquire())));
+        assert!(publishes.next().now_or_never().is_none());
+
+        confirmations.add_permits(1);
+        publishes.push_back(recorder.publish(1_888, 1, confirmations.acquire()));
+        publishes.count().await;
+        recorder.assert_in_order(1_600);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+    async fn tasks_that_share_a_window_each_keep_their_order() {
+        let window = Arc::new(Window::new(64));
+        let tasks = [(); 3].map(|()| {
+            let recorder = Recorder::new(Arc::clone(&window));
+            tokio::spawn(async move {
+                let publishes = stream::iter(0..10_000).map(|number| {
+                    let weight = if number % 50 == 0 { 40 } else { 1 };
+                    recorder.publish(number, weight, yield_now())
+                });
+                publishes.buffered(32).count().await;
+                recorder
+            })
+        });
+        for task in tasks {
+            task.await.unwrap().assert_in_order(10_000);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_publish_that_is_not_polled_holds_only_its_own_place() {
+        let recorder = Recorder::new(Arc::new(Window::new(2)));
+        let mut first = Box::pin(recorder.publish(1, 2, yield_now()));
+        let mut neglected = Box::pin(recorder.publish(2, 1, ready(())));
+        assert!(first.as_mut().now_or_never().is_none());
+        assert!(neglected.as_mut().now_or_never().is_none());
+        first.await;
+        recorder.publish(3, 1, ready(())).await;
+        assert_eq!(*recorder.sent.lock().unwrap(), [1, 3]);
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ broker_tests! {
     async { broker(shared_server().await) };
     skip a_fetch_stops_at_the_limit_in_bytes: "a receive has no limit in bytes";
     skip many_messages_are_published_with_one_call_in_their_order: "a standard queue has no order";
+    skip concurrent_bulk_publishes_of_mixed_sizes_each_keep_their_order: "a standard queue has no order";
 }
 
 crate::support::cases::case!(run, broker_cases, tokio::test, claims_and_broadcasts_are_unsupported, async {
