@@ -15,6 +15,7 @@ pub struct Builtin<'a>(pub(crate) &'a dyn PrivateMethods);
 /// The methods of `BuiltinBackend` with the same names describe these.
 pub(crate) trait PrivateMethods: Sync {
     fn live_facts(&self) -> LiveFacts;
+    fn serial_size(&self) -> Option<usize>;
     fn create_keyed_queue<'a>(
         &'a self,
         queue: &'a str,

@@ -1,9 +1,10 @@
 //! Publishes many messages with one call.
 
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures::stream::{self, FuturesOrdered};
+use futures::stream::{self, FusedStream, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::task::unconstrained;
 
@@ -35,8 +36,17 @@ impl Broker {
     /// The stream reads the iterator while it is polled, and holds at most 4,096 messages or 16 MiB. For a typed queue,
     /// create the messages with [`Queue::message`](crate::Queue::message).
     ///
-    /// The messages arrive in their order, if the queue has one. A lost connection can change the order, and so can a
-    /// failed publish to any queue of this broker.
+    /// # Order
+    ///
+    /// The messages arrive in their order, if the queue has one. To keep it over `amqp://`, those of 1 MiB or more before
+    /// compression are sent one at a time.
+    ///
+    /// If the order must also hold in these cases, await each [`publish`](Self::publish) instead:
+    ///
+    /// - The connection is lost, or a publish to any queue of this broker fails or is cancelled.
+    /// - The broker is so slow that messages wait for their turn longer than the publish timeout.
+    /// - RabbitMQ blocks publishers during an alarm.
+    /// - Over `amqp://`, another thread publishes to the same queue just as a burst moves it to its own connection.
     ///
     /// # Errors
     ///
@@ -68,16 +78,25 @@ impl Broker {
         S: Stream<Item = (Message, T)> + Unpin,
     {
         let max_count = max_count.min(self.max_unconfirmed(queue)).max(1);
-        let (mut messages, mut unconfirmed, mut bytes) = (messages.fuse(), FuturesOrdered::new(), 0);
+        let serial_size = self.0.backend.builtin().and_then(|builtin| builtin.0.serial_size());
+        let serial_size = serial_size.unwrap_or(usize::MAX);
+        let mut messages = messages.peekable();
+        let mut unconfirmed = FuturesOrdered::new();
+        let mut bytes = 0;
         // The first message goes alone, because those that wait for a connection can lose their order.
         let mut allowed = 1;
         stream::poll_fn(move |context: &mut Context<'_>| {
             while unconfirmed.len() < allowed
                 && bytes < MAX_BYTES
+                && let Poll::Ready(Some((next, _))) = Pin::new(&mut messages).poll_peek(context)
+                && let size = next.size()
+                && (size < serial_size || unconfirmed.is_empty())
                 && let Poll::Ready(Some((message, tag))) = messages.poll_next_unpin(context)
             {
-                let size = message.size();
                 bytes += size;
+                if size >= serial_size {
+                    allowed = 1;
+                }
                 // A forced yield of tokio would let later messages overtake this one.
                 let published = unconstrained(match delay {
                     None => self.publish(queue, message).left_future(),
@@ -87,10 +106,14 @@ impl Broker {
             }
             match ready!(unconfirmed.poll_next_unpin(context)) {
                 Some((tag, result, size)) => {
-                    (allowed, bytes) = (max_count, bytes - size);
+                    bytes -= size;
+                    // A large message takes another way, so it does not show that the usual one is open.
+                    if size < serial_size {
+                        allowed = max_count;
+                    }
                     Poll::Ready(Some((tag, result)))
                 }
-                None if messages.is_done() => Poll::Ready(None),
+                None if messages.is_terminated() => Poll::Ready(None),
                 None => Poll::Pending,
             }
         })

@@ -441,6 +441,10 @@ impl<B: BuiltinBackend> PrivateMethods for AsBackend<B> {
         self.1.live
     }
 
+    fn serial_size(&self) -> Option<usize> {
+        self.1.serial_size
+    }
+
     fn create_keyed_queue<'a>(
         &'a self,
         queue: &'a str,

@@ -115,6 +115,8 @@ pub(crate) struct BrokerFacts {
     pub(crate) needs_serial_publishing: fn(&str) -> bool,
     /// See [`Backend::max_unconfirmed`](crate::broker::Backend::max_unconfirmed).
     pub(crate) max_unconfirmed: usize,
+    /// The size from which a message keeps its order only if no other one is unconfirmed.
+    pub(crate) serial_size: Option<usize>,
     /// See [`Broker::caveats`](crate::Broker::caveats). Each driver adds its own.
     pub(crate) caveats: FindCaveats,
     pub(crate) live: LiveFacts,
@@ -294,6 +296,7 @@ impl BrokerFacts {
             check_size: |_| Ok(()),
             needs_serial_publishing: |_| false,
             max_unconfirmed: MAX_UNCONFIRMED,
+            serial_size: None,
             caveats: |_, _| Vec::new(),
             live: LiveFacts::NONE,
         }

@@ -86,6 +86,8 @@ impl BuiltinBackend for RabbitBackend {
         caveats: crate::drivers::rabbitmq_rules::caveats,
         // Further messages would only wait for the window.
         max_unconfirmed: super::lanes::PLACES as usize,
+        // The broker keeps no order between channels.
+        serial_size: Some(super::publisher::LARGE),
         ..BrokerFacts::RABBITMQ
     };
 

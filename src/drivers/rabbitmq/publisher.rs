@@ -34,7 +34,7 @@ const BULK_PAUSE: Duration = Duration::from_secs(30);
 
 /// A message of this size gets its own channel. If it exceeds the limit of the broker, the broker closes the channel,
 /// and other messages there would stay unconfirmed.
-const LARGE: usize = 1_024 * 1_024;
+pub(super) const LARGE: usize = 1_024 * 1_024;
 
 /// The highest `max_message_size` that RabbitMQ applies. The protocol does not reveal the actual setting.
 const MAX_BODY: usize = 512 << 20;

@@ -223,3 +223,19 @@ async fn bulk_to_a_distant_broker_keeps_its_order_and_needs_few_round_trips() {
     handled.until(8_000).await;
     assert!(handled.ids().is_sorted());
 }
+
+/// Each message from 1 MiB on has its own channel, and the broker keeps no order between channels.
+#[tokio::test]
+async fn bulk_keeps_the_order_of_large_and_small_messages() {
+    let (_, broker) = broker_with("bulk-large").await;
+    let messages = (0..300).map(|number| {
+        let size = if [0, 100, 101, 200, 299].contains(&number) { 1 << 20 } else { 10 };
+        Message::new(vec![b'x'; size]).with_id(number.to_string())
+    });
+    broker.publish_all("bulk-large", messages).try_collect::<()>().await.unwrap();
+
+    until_ready(&broker, "bulk-large", 300).await;
+    let found = broker.browse("bulk-large", 300).await.unwrap();
+    let numbers: Vec<usize> = found.iter().map(|message| message.id().parse().unwrap()).collect();
+    assert_eq!(numbers, Vec::from_iter(0..300));
+}
