@@ -1,6 +1,6 @@
 //! Consumers and loops on real brokers, with messages that fail, hang or wait.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::future::{pending, ready};
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -68,6 +68,9 @@ async fn all_but_kafka() -> Vec<Site> {
 }
 
 /// Runs a case that mostly waits on all sites at once. Names those on which it fails.
+///
+/// The cases share one task, so fill the queues first. On a busy machine, bulk publishes occupy that task for so long that
+/// the calls of other sites time out.
 async fn concurrently(sites: &[Site], case: impl AsyncFn(&Site)) {
     let results = join_all(sites.iter().map(|site| AssertUnwindSafe(case(site)).catch_unwind())).await;
     let failed = sites.iter().zip(results).filter(|(_, result)| result.is_err());
@@ -290,10 +293,13 @@ async fn hang(node: &Node, scheme: &str, obeys: bool, logs: &Logs) {
 /// Kafka is left out, because it shares partitions instead of messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_consumer_gets_a_share_of_the_messages_that_wait_for_their_keys() {
-    concurrently(&all_but_kafka().await, async |site| {
+    let sites = all_but_kafka().await;
+    for site in &sites {
         let count = if site.url.starts_with("sqs:") { 300 } else { 1_500 };
         let messages = numbered(count).into_iter().zip((0..3_i64).cycle());
         site.fill("tenants", messages.map(|(message, tenant)| message.with_header("tenant", tenant))).await;
+    }
+    concurrently(&sites, async |site| {
         let (first, _) = consume_by_tenant(&site.url).await;
         let holds_all = async || site.broker.stats("tenants").await.unwrap().ready < 10;
         until("the first consumer holds nearly all messages", holds_all).await;
@@ -329,13 +335,13 @@ async fn a_long_outage_dead_letters_at_most_20_messages() {
     let seconds = std::env::var("WINDLASS_OUTAGE_SECS").map_or(600, |seconds| seconds.parse().unwrap());
     let sites = all_but_kafka().await;
     let sites = Vec::from_iter(sites.into_iter().chain([Site::kafka().await]));
-    // The cases share one task. With the publishes of all sites at once, it would poll some only after their time limit.
-    let filling = tokio::sync::Mutex::new(());
-    concurrently(&sites, async |site| {
+    let mut brokers = HashMap::new();
+    for site in &sites {
         let count = if site.url.starts_with("sqs:") { 1_000 } else { 10_000 };
-        let turn = filling.lock().await;
-        let broker = filled(site, "outage", count).await;
-        drop(turn);
+        brokers.insert(site.name(), filled(site, "outage", count).await);
+    }
+    concurrently(&sites, async |site| {
+        let broker = &brokers[site.name()];
         let source = broker.source("outage").await.unwrap();
         let (end, failures) = (SystemClock.now() + Duration::from_secs(seconds), Counter::default());
         let counted = failures.clone();
@@ -350,7 +356,7 @@ async fn a_long_outage_dead_letters_at_most_20_messages() {
         SystemClock.sleep_until(end).await;
         until("the consumer recovers", async || consumer.stats().acked >= 100).await;
         let stats = consumer.stop().await.stats;
-        let dead = dead_letters(&broker, "outage").await.max(stats.dead_lettered);
+        let dead = dead_letters(broker, "outage").await.max(stats.dead_lettered);
         println!("{}: {} failures, {dead} dead letters", broker.system(), failures.get());
         assert!(failures.get() > 100 && dead <= 20, "{}: {dead} dead letters; {stats:?}", site.url);
     })
