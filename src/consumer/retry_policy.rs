@@ -1,3 +1,5 @@
+mod steps;
+
 use std::time::Duration;
 
 use crate::backoff::{Backoff, Pause, seed};
@@ -6,18 +8,20 @@ use crate::source::{Capabilities, Cause, Nack};
 
 /// The delays between the attempts of a failed message. After the last attempt, it is dead-lettered.
 ///
-/// On BullMQ, the options `attempts` and `backoff` of a job override this policy.
+/// For a service, use [`for_up_to`](Self::for_up_to). On BullMQ, the options `attempts` and `backoff` of a job override
+/// this policy.
 ///
 /// ```
 /// use std::time::Duration;
 /// use windlass::backoff::Backoff;
 /// use windlass::consumer::RetryPolicy;
 ///
+/// let patient = RetryPolicy::for_up_to(Duration::from_secs(24 * 3_600)); // for a day
 /// let default = RetryPolicy::default(); // 1 s, 2 s, 4 s
-/// let patient = RetryPolicy::delays([5, 60, 3_600].map(Duration::from_secs));
+/// let listed = RetryPolicy::delays([5, 60, 3_600].map(Duration::from_secs));
 /// let growing = RetryPolicy::backoff(Backoff::new(Duration::from_secs(1)), 10); // 1 s, 2 s, 4 s, up to 30 s
 /// let never = RetryPolicy::delays([]);
-/// # let _ = (default, patient, growing, never);
+/// # let _ = (patient, default, listed, growing, never);
 /// ```
 #[derive(Debug, Clone, PartialEq)]
 pub struct RetryPolicy(Delays);
@@ -26,9 +30,39 @@ pub struct RetryPolicy(Delays);
 enum Delays {
     List(Vec<Duration>),
     Backoff { backoff: Backoff, retries: u32 },
+    UpTo { duration: Duration, retries: u32 },
 }
 
 impl RetryPolicy {
+    /// Retries until the delays add up to `duration`. Choose a time in which you can repair any outage, such as a day.
+    ///
+    /// The delays are 1 s, 4 s, 15 s and 1 minute, then 5 minutes for an hour, and then 30 minutes, without jitter. So an
+    /// hour has 16 retries, and a day has 62. The last delay is not shortened, and the time in the queue and in the handler
+    /// does not count, so the dead letter can come later than `duration`.
+    ///
+    /// With this policy, a consumer does not look for [outages](crate::guide::outages): it runs at full speed, and each
+    /// failure uses one attempt. If a dependency needs rest, add a [`circuit_breaker`](super::QueueConsumer::circuit_breaker).
+    ///
+    /// The policy counts attempts, and on SQS and NATS, [each delivery](crate::guide::concepts#attempts) is one. A consumer
+    /// or a stream warns at its start if it knows of a [limit of the broker](crate::guide::failures#limits-of-brokers) that
+    /// would end the retries sooner.
+    ///
+    /// ```
+    /// # #[cfg(feature = "json")]
+    /// # fn consumer(source: std::sync::Arc<dyn windlass::MessageSource>) {
+    /// # use windlass::{Context, HandlerError, QueueConsumer};
+    /// # async fn ship(_: u32, _: Context) -> Result<(), HandlerError> { Ok(()) }
+    /// use std::time::Duration;
+    /// use windlass::consumer::RetryPolicy;
+    ///
+    /// let day = Duration::from_secs(24 * 3_600);
+    /// let consumer = QueueConsumer::new(source, ship).retry_policy(RetryPolicy::for_up_to(day));
+    /// # }
+    /// ```
+    pub fn for_up_to(duration: Duration) -> Self {
+        Self(Delays::UpTo { duration, retries: steps::retries(duration) })
+    }
+
     /// Retries once after each of these delays. An empty list means no retries, also during an
     /// [outage](crate::guide::outages).
     #[doc(alias("fixed", "none"))]
@@ -60,8 +94,13 @@ impl RetryPolicy {
     pub(super) fn retries(&self) -> u32 {
         match &self.0 {
             Delays::List(delays) => u32::try_from(delays.len()).unwrap_or(u32::MAX),
-            Delays::Backoff { retries, .. } => *retries,
+            Delays::Backoff { retries, .. } | Delays::UpTo { retries, .. } => *retries,
         }
+    }
+
+    /// Returns the time of [`for_up_to`](Self::for_up_to). `None` for any other policy.
+    pub(super) fn duration(&self) -> Option<Duration> {
+        if let Delays::UpTo { duration, .. } = self.0 { Some(duration) } else { None }
     }
 
     pub(super) fn has_zero_delay(&self) -> bool {
@@ -81,6 +120,7 @@ impl RetryPolicy {
             (Pause::Backoff(ref backoff), _) | (Pause::OfConsumer, &Delays::Backoff { ref backoff, .. }) => {
                 delay_for(message, *backoff, broker)
             }
+            (Pause::OfConsumer, Delays::UpTo { .. }) => steps::delay(attempt),
             // A message can allow more retries than the list has.
             (Pause::OfConsumer, Delays::List(delays)) => {
                 let listed = delays.get(attempt as usize - 1).or(delays.last()).copied();

@@ -220,7 +220,7 @@ impl Settings {
             has_exact_attempts: capabilities.exact_attempts,
             has_engine: innermost(&*self.source).internals().is_some(),
             idle_timeout: self.idle_timeout,
-            watches_outages: self.watches_outages,
+            watches_outages: self.watches_outages && self.retry_policy.duration().is_none(),
             limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),
         }
