@@ -14,6 +14,7 @@
 mod announcer;
 mod batch;
 mod call;
+pub(crate) mod call_failure;
 mod callee;
 mod clocked;
 mod consumers;
@@ -95,7 +96,9 @@ use crate::source::{MessageSource, Settlement};
 /// Runs a handler for each message of a source, and settles the message according to the result.
 ///
 /// By default, it handles one message at a time, retries failed messages after 1 s, 2 s and 4 s, and then dead-letters
-/// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::outages), and slows down.
+/// them. After 20 retryable failures in a row, it suspects an [outage](crate::guide::outages), and slows down. A service
+/// should replace both rules with [`RetryPolicy::for_up_to`].
+///
 /// Without [`stop_when_idle`](Self::stop_when_idle), it ends by itself only after a broker error that is not
 /// [transient](crate::Error::is_transient), or a panic from which its source cannot recover.
 ///
@@ -178,6 +181,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     }
 
     /// Sets the delays of retries. Default: 1 s, 2 s and 4 s, then the message is dead-lettered.
+    ///
+    /// For a service, pass [`RetryPolicy::for_up_to`], which also replaces the rule for [outages](crate::guide::outages).
     #[doc(alias("max_attempts", "max_retries"))]
     pub fn retry_policy(mut self, policy: RetryPolicy) -> Self {
         self.settings.retry_policy = policy;
@@ -189,6 +194,8 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// The wait for a worker, a key or the rate limit does not count. After this time, the call fails with
     /// [`HandlerError::Timeout`]. Its future is dropped at once, so only other tasks see that its
     /// [token](crate::Context::cancellation) is cancelled.
+    ///
+    /// A call within this time is no [stall](crate::guide::outages#stalls), however long it takes.
     ///
     /// The limit covers all [policies](crate::handler::WithPolicies) of the handler, with their waits and retries.
     /// Their own event then has the outcome `Interrupted`. To limit each attempt alone, use `WithPolicies::timeout`
@@ -433,7 +440,7 @@ impl<H, T: 'static> QueueConsumer<H, T> {
     /// Replaces the default rule for [outages](crate::guide::outages) with a circuit breaker, which stops all
     /// calls while it is open. Bad messages can open it, too, and then hold up the others.
     ///
-    /// With `None`, the consumer has neither, and an outage of a database can dead-letter a whole queue.
+    /// With `None`, the consumer has neither, so an outage that outlasts the retries can dead-letter a whole queue.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         self.settings.circuit_breaker = breaker.into();
         self.settings.watches_outages = false;

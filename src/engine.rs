@@ -65,7 +65,7 @@ use crate::error::{Chain, Result};
 use crate::message::Message;
 use crate::source::{
     Capabilities, Delivery, EngineState, Health, Internals, KeyFacts, MessageSource, Nack, Prefetch, Receipt,
-    Settlement,
+    RetryLimits, Settlement,
 };
 
 /// A [`MessageSource`] on top of a [`Driver`].
@@ -196,6 +196,10 @@ impl<D: Driver> EngineState for Shared<D> {
 
     fn key_facts(&self) -> KeyFacts {
         self.driver.key_facts()
+    }
+
+    fn retry_limits(&self) -> RetryLimits {
+        self.driver.retry_limits()
     }
 
     fn has_order(&self) -> bool {

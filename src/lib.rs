@@ -8,7 +8,9 @@
 //! ```no_run
 //! # #[cfg(feature = "json")]
 //! # mod example {
-//! use windlass::{Context, HandlerError, Message, QueueConsumer};
+//! use std::time::Duration;
+//!
+//! use windlass::{Context, HandlerError, Message, QueueConsumer, consumer::RetryPolicy};
 //!
 //! // Payloads are JSON. A message that does not match this type is dead-lettered.
 //! #[derive(serde::Serialize, serde::Deserialize)]
@@ -21,7 +23,7 @@
 //!     if order.item.is_empty() {
 //!         return Err(HandlerError::terminal("nothing to ship")); // dead-lettered at once
 //!     }
-//!     // After any other error, the message is retried in 1 s, 2 s and 4 s, and then dead-lettered.
+//!     // After any other error, the message is retried with growing delays, and finally dead-lettered.
 //!     tokio::fs::write(format!("label-{}.txt", order.id), &order.item).await?;
 //!     println!("shipped a {} (attempt {})", order.item, context.attempt());
 //!     Ok(()) // deleted from the queue
@@ -37,8 +39,11 @@
 //!     broker.publish("orders", Message::json(&Order { id: 7, item: "lamp".into() })?).await?;
 //!
 //!     let source = broker.source("orders").await?;
-//!     // Runs until Ctrl-C or SIGTERM.
-//!     QueueConsumer::new(source, ship).max_concurrent(16).run(windlass::shutdown_signal()).await?;
+//!     QueueConsumer::new(source, ship)
+//!         .max_concurrent(16)
+//!         .retry_policy(RetryPolicy::for_up_to(Duration::from_secs(24 * 3_600))) // outlasts an outage
+//!         .run(windlass::shutdown_signal()) // until Ctrl-C or SIGTERM
+//!         .await?;
 //!     Ok(())
 //! }
 //! # }
@@ -144,6 +149,7 @@ mod renamed;
 pub mod router;
 pub mod source;
 pub mod topology;
+mod warnings;
 
 #[doc(inline)]
 pub use broker::Broker;

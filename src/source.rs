@@ -17,6 +17,7 @@ mod keys;
 mod options;
 mod prefetch;
 mod receipt;
+mod retry_limits;
 mod settlement;
 
 use std::sync::Arc;
@@ -43,6 +44,7 @@ pub(crate) use internals::{
 };
 pub(crate) use keeper::{DeliveryId, Keeper, Loss, settle};
 pub(crate) use keys::{KeyFacts, KeySignals, LastKeyFacts};
+pub(crate) use retry_limits::RetryLimits;
 pub(crate) use settlement::{FREE_RETRIES, REQUEUE_PAUSES};
 
 use self::defaults::Method;

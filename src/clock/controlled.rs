@@ -216,10 +216,15 @@ impl ControlledClock {
         self.lock().activity + self.0.calls.changes()
     }
 
-    /// Prints the first hint to the captured output, which a test shows if it fails. Most tests have no log.
-    #[allow(clippy::print_stderr)]
+    /// Prints the first hint about this clock.
     fn hint(&self, text: impl fmt::Display) {
-        self.0.hint.call_once(|| eprintln!("windlass: {text}"));
+        self.0.hint.call_once(|| Self::print_hint(text));
+    }
+
+    /// Prints a hint to the captured output, which a test shows if it fails. Most tests have no log.
+    #[allow(clippy::print_stderr)]
+    pub(crate) fn print_hint(text: impl fmt::Display) {
+        eprintln!("windlass: {text}");
     }
 
     fn begin_sleep(&self, deadline: Instant, is_time_limit: bool) -> Sleep {

@@ -1,35 +1,40 @@
 //! Says in the log and in metrics when and why a consumer holds back or stalls.
 
-use std::mem::replace;
-use std::sync::Arc;
+mod alarms;
+
 use std::time::{Duration, Instant};
 
-use super::control::View;
-use super::progress::{Progress, StallReason};
-use super::running::RunningCall;
+use self::alarms::{Alarms, Trouble};
+use super::control::{Control, View};
+use super::progress::{Progress, Stall, StallReason};
 use super::status::{PauseReason, Status, ThrottleReason};
 use super::watchdog::CONGESTED;
+use crate::clock::ControlledClock;
 use crate::error::Escaped;
 #[cfg(feature = "metrics")]
 use crate::exporters::{Gauge, count};
-use crate::handler::Routes;
+use crate::source::Cause;
+use crate::source::crashes::neighbours::explain_suspect_of;
+use crate::warnings::{WarningLimit, limited_warn};
 
 /// The time after which a call is logged even if the other workers go on. Its message has waited for that long.
 const LONG_CALL: Duration = Duration::from_secs(600);
 
-pub(super) struct Announcer {
-    queue: Arc<str>,
-    routes: Option<Arc<Routes>>,
-    /// The routes whose suspected outage has been announced.
+const REPLACE_RULE: &str = "to replace this rule for outages, use `RetryPolicy::for_up_to` or a `circuit_breaker`; \
+    `circuit_breaker(None)` switches it off";
+
+pub(super) struct Announcer<'a> {
+    control: &'a Control,
+    alarms: Alarms,
+    /// The routes whose outage is suspected.
     suspected: Vec<usize>,
     /// The reason to hold back, and the time at which it began.
     holding_back: Option<(StallReason, Instant)>,
-    is_dead_lettering: bool,
-    is_congested: bool,
     /// The reason of the stall, and the time at which it began.
     stall: Option<(StallReason, Instant)>,
     /// The start of the newest call that was logged as a long one.
     long_call: Option<Instant>,
+    long_calls: WarningLimit,
 }
 
 fn reason_to_hold_back(status: Status) -> Option<StallReason> {
@@ -43,120 +48,202 @@ fn reason_to_hold_back(status: Status) -> Option<StallReason> {
     })
 }
 
-impl Announcer {
-    pub(super) fn new(queue: Arc<str>, routes: Option<Arc<Routes>>) -> Self {
-        let suspected = Vec::new();
+impl<'a> Announcer<'a> {
+    pub(super) fn new(control: &'a Control) -> Self {
         Self {
-            queue,
-            routes,
-            suspected,
+            control,
+            alarms: Alarms::default(),
+            suspected: Vec::new(),
             holding_back: None,
-            is_dead_lettering: false,
-            is_congested: false,
             stall: None,
             long_call: None,
+            long_calls: WarningLimit::default(),
         }
     }
 
-    /// Announces the routes whose suspected outage has begun or ended.
-    pub(super) fn announce_routes(&mut self, suspected: Vec<usize>) {
-        let (queue, Some(routes)) = (&*self.queue, &self.routes) else { return };
-        let kind = |route: &usize| routes.kind(*route).map_or("other", |kind| &**kind);
-        for kind in suspected.iter().filter(|route| !self.suspected.contains(route)).map(kind) {
-            tracing::warn!(
-                queue,
-                kind,
-                "a route holds back: its messages fail in a row, so it starts 50 a second until one succeeds, and \
-                 postpones the rest"
-            );
+    /// Announces what has changed. The progress counts only if a check `is_due`, or the status is a new one.
+    pub(super) fn announce(&mut self, view: View, is_due: bool, now: Instant) {
+        let is_due = is_due || self.deadline().is_some_and(|deadline| deadline <= now);
+        self.announce_routes(now);
+        if self.announce_status(view, now) || is_due {
+            self.announce_progress(now);
         }
-        for kind in self.suspected.iter().filter(|route| !suspected.contains(route)).map(kind) {
-            tracing::info!(queue, kind, "a route no longer holds back");
+    }
+
+    /// Returns the time at which [`announce`](Self::announce) must be called, even if nothing changes.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.alarms.deadline()
+    }
+}
+
+/// The status.
+impl Announcer<'_> {
+    /// Announces the routes whose suspected outage has begun or ended.
+    fn announce_routes(&mut self, now: Instant) {
+        let Some(routes) = &self.control.routes else { return };
+        let queue = &*self.control.queue;
+        let kind = |route: usize| routes.kind(route).map_or("other", |kind| &**kind);
+        let suspected = self.control.read(|state| state.scheduler.suspected_routes().to_vec());
+        for &route in &suspected {
+            if self.alarms.raise(Trouble::Route(route), now) {
+                let error = self.control.read(|state| state.watchdog.failures.last_error_of(route).cloned());
+                tracing::warn!(
+                    queue,
+                    kind = kind(route),
+                    error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
+                    "a route holds back: its messages fail in a row, so it starts 50 a second until one succeeds, and \
+                     postpones the rest; {REPLACE_RULE}"
+                );
+                self.hint_at_outage(error);
+            }
+        }
+        for &route in self.suspected.iter().filter(|route| !suspected.contains(route)) {
+            if self.alarms.clear(Trouble::Route(route)) {
+                tracing::info!(queue, kind = kind(route), "a route no longer holds back");
+            }
         }
         self.suspected = suspected;
     }
 
-    /// Announces a change of the status. Returns true if there was one.
-    pub(super) fn announce_status(&mut self, view: View, now: Instant) -> bool {
-        let (queue, next) = (&*self.queue, reason_to_hold_back(view.status));
+    /// Announces the reason to hold back. Returns true if it has changed.
+    fn announce_status(&mut self, view: View, now: Instant) -> bool {
+        let next = reason_to_hold_back(view.status);
+        let has_changed = next != self.holding_back.map(|(reason, _)| reason);
+        if has_changed {
+            self.end_holding_back(view.status, now);
+            self.holding_back = next.map(|reason| (reason, now));
+            #[cfg(feature = "metrics")]
+            next.iter()
+                .for_each(|reason| count(Gauge::HoldingBack, &self.control.queue, reason.name(), true));
+        }
+        let is_outage = next == Some(StallReason::SuspectedOutage);
         let begins_dead_lettering =
-            !replace(&mut self.is_dead_lettering, view.is_dead_lettering) && view.is_dead_lettering;
-        if next == self.holding_back.map(|(reason, _)| reason) && !begins_dead_lettering {
-            return false;
+            self.alarms.raise_if(is_outage && view.is_dead_lettering, Trouble::DeadLettering, now);
+        let Some(reason) = next else { return has_changed };
+        // Each route has its own lines.
+        let has_own_line = !(is_outage && self.control.routes.is_some());
+        let begins = has_own_line && self.alarms.raise(Trouble::HoldingBack(reason), now);
+        if begins || begins_dead_lettering {
+            self.log_holding_back(reason, view.is_dead_lettering);
         }
-        if let Some((reason, since)) = self.holding_back.take_if(|(reason, _)| next != Some(*reason)) {
-            #[cfg(feature = "metrics")]
-            count(Gauge::HoldingBack, queue, reason.name(), false);
-            if view.status == Status::Running
-                && (self.routes.is_none() || reason != StallReason::SuspectedOutage)
-            {
-                let reason = reason.name();
-                tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
-            }
-        }
-        let Some(next) = next else { return true };
-        if self.holding_back.is_none() {
-            self.holding_back = Some((next, now));
-            #[cfg(feature = "metrics")]
-            count(Gauge::HoldingBack, queue, next.name(), true);
-        }
-        let explanation = match next {
-            StallReason::SuspectedOutage if view.is_dead_lettering => {
-                "20 messages failed in a row, so it starts 50 a second until one succeeds; messages without retries or \
-                 with their own attempts are being dead-lettered; set a `circuit_breaker` to stop the calls"
-            }
-            StallReason::SuspectedOutage if self.routes.is_some() => return true,
-            StallReason::SuspectedOutage => {
-                "20 messages failed in a row, so it starts 50 a second until one succeeds"
-            }
-            other => other.explanation(),
-        };
-        let reason = next.name();
-        match next {
-            StallReason::Paused => {
-                tracing::info!(queue, reason, "the consumer holds back: {}", Escaped(explanation))
-            }
-            _ => tracing::warn!(queue, reason, "the consumer holds back: {}", Escaped(explanation)),
-        }
-        true
+        has_changed
     }
 
-    /// Announces the beginning and the end of a stall. One that the status explains already has its lines.
-    pub(super) fn announce_progress(&mut self, progress: &Progress, now: Instant) {
-        let (queue, next) =
-            (&*self.queue, if let Progress::Stalled(stall) = progress { Some(stall) } else { None });
+    fn end_holding_back(&mut self, status: Status, now: Instant) {
+        let Some((reason, since)) = self.holding_back.take() else { return };
+        let queue = &*self.control.queue;
+        #[cfg(feature = "metrics")]
+        count(Gauge::HoldingBack, queue, reason.name(), false);
+        if self.alarms.clear(Trouble::HoldingBack(reason)) && status == Status::Running {
+            let reason = reason.name();
+            tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
+        }
+    }
+
+    fn log_holding_back(&self, reason: StallReason, is_dead_lettering: bool) {
+        let (suspect_queue, error) = self
+            .control
+            .read(|state| (state.suspect_queue.clone(), state.watchdog.failures.last_error().cloned()));
+        let error =
+            error.filter(|_| matches!(reason, StallReason::SuspectedOutage | StallReason::CircuitOpen));
+        let explanation = match (reason, suspect_queue) {
+            (StallReason::SuspectedOutage, _) if is_dead_lettering => {
+                "20 messages failed in a row, so it starts 50 a second until one succeeds; messages without retries or \
+                 with their own attempts are being dead-lettered; set a `circuit_breaker` to stop the calls"
+                    .to_owned()
+            }
+            (StallReason::SuspectedOutage, _) => {
+                self.hint_at_outage(error.clone());
+                format!("20 messages failed in a row, so it starts 50 a second until one succeeds; {REPLACE_RULE}")
+            }
+            (StallReason::SuspectMessage, Some(other)) => explain_suspect_of(&other),
+            _ => reason.explanation().to_owned(),
+        };
+        let queue = &*self.control.queue;
+        if self.is_trouble(reason) {
+            let error = error.as_ref().map(|error| tracing::field::display(Escaped(error)));
+            let reason = reason.name();
+            tracing::warn!(queue, reason, error, "the consumer holds back: {}", Escaped(explanation));
+        } else {
+            tracing::info!(
+                queue,
+                reason = reason.name(),
+                "the consumer holds back: {}",
+                Escaped(explanation)
+            );
+        }
+    }
+
+    /// Returns false if a healthy consumer can have this reason to hold back.
+    fn is_trouble(&self, reason: StallReason) -> bool {
+        match reason {
+            StallReason::Paused => false,
+            // Where only deliveries are counted, each message that was postponed often enough is a suspect.
+            StallReason::SuspectMessage => {
+                self.control.rules.has_exact_attempts
+                    || self.control.read(|state| state.suspect_queue.is_some())
+            }
+            _ => true,
+        }
+    }
+
+    /// Explains the rule for outages to a test, which misses its dead letters, and usually has no log.
+    fn hint_at_outage(&self, error: Option<Cause>) {
+        let Some(error) = error.filter(|_| self.control.clock.controlled().is_some()) else { return };
+        ControlledClock::print_hint(format_args!(
+            "20 messages of the queue {:?} failed in a row, so the consumer suspects an outage: it slows down, and \
+             postpones failed messages without using up their attempts; the last error is {}; {REPLACE_RULE}",
+            self.control.queue,
+            Escaped(error),
+        ));
+    }
+}
+
+/// The progress.
+impl Announcer<'_> {
+    /// Announces the beginning and the end of a stall.
+    pub(super) fn announce_progress(&mut self, now: Instant) {
+        let progress = self.control.progress();
+        let next = if let Progress::Stalled(stall) = &progress { Some(stall) } else { None };
+        let queue = &*self.control.queue;
         // It has the reason of the status, whose line does not say that healthy routes wait, too.
         let is_congested = next.is_some_and(|stall| stall.detail == CONGESTED);
-        if !replace(&mut self.is_congested, is_congested) && is_congested {
+        if self.alarms.raise_if(is_congested, Trouble::Congestion, now) {
             tracing::warn!(queue, reason = StallReason::SuspectedOutage.name(), "{CONGESTED}");
         }
-        if next.map(|stall| stall.reason) == self.stall.map(|(reason, _)| reason) {
+        if next.map(|stall| stall.reason) != self.stall.map(|(reason, _)| reason) {
+            self.end_stall(&progress, now);
+            self.stall = next.map(|stall| (stall.reason, now.checked_sub(stall.lasted).unwrap_or(now)));
+            #[cfg(feature = "metrics")]
+            next.iter().for_each(|stall| count(Gauge::Stalled, queue, stall.reason.name(), true));
+        }
+        if let Some(stall) = next {
+            self.log_stall(stall, now);
+        }
+    }
+
+    fn end_stall(&mut self, progress: &Progress, now: Instant) {
+        let Some((reason, since)) = self.stall.take() else { return };
+        let queue = &*self.control.queue;
+        #[cfg(feature = "metrics")]
+        count(Gauge::Stalled, queue, reason.name(), false);
+        if self.alarms.clear(Trouble::Stall(reason)) && matches!(progress, Progress::Idle | Progress::Working)
+        {
+            let reason = reason.name();
+            tracing::info!(queue, reason, lasted = ?(now - since), "the consumer is no longer stalled");
+        }
+    }
+
+    fn log_stall(&mut self, stall: &Stall, now: Instant) {
+        let is_explained_by_status = self.holding_back.is_some_and(|(reason, _)| {
+            reason == stall.reason && (reason == StallReason::Paused || self.is_trouble(reason))
+        });
+        if !self.alarms.raise_if(!is_explained_by_status, Trouble::Stall(stall.reason), now) {
             return;
         }
-        if let Some((reason, since)) = self.stall.take() {
-            #[cfg(feature = "metrics")]
-            count(Gauge::Stalled, queue, reason.name(), false);
-            let has_own_lines = matches!(
-                reason,
-                StallReason::WorkersBusy
-                    | StallReason::KeysBusy
-                    | StallReason::Requeued
-                    | StallReason::Source
-                    | StallReason::Blocked
-                    | StallReason::SharedLimit
-            );
-            if has_own_lines && matches!(progress, Progress::Idle | Progress::Working) {
-                let reason = reason.name();
-                tracing::info!(queue, reason, lasted = ?(now - since), "the consumer is no longer stalled");
-            }
-        }
-        let Some(stall) = next else { return };
-        self.stall = Some((stall.reason, now.checked_sub(stall.lasted).unwrap_or(now)));
+        let queue = &*self.control.queue;
         let reason = stall.reason.name();
-        #[cfg(feature = "metrics")]
-        count(Gauge::Stalled, queue, reason, true);
         match stall.reason {
-            _ if self.holding_back.is_some_and(|(announced, _)| announced == stall.reason) => {}
             StallReason::RateLimit => {
                 tracing::info!(queue, reason, "the consumer has made {}", Escaped(stall))
             }
@@ -164,21 +251,26 @@ impl Announcer {
         }
     }
 
-    /// Logs each call once that has run for long. `calls` has the oldest first.
-    pub(super) fn announce_long_calls(&mut self, calls: &[RunningCall], now: Instant) {
-        let (queue, logged) = (&*self.queue, self.long_call);
+    /// Logs each call once that has run for long.
+    pub(super) fn announce_long_calls(&mut self, now: Instant) {
+        let queue = &*self.control.queue;
+        let logged = self.long_call;
+        let calls = self.control.calls();
         for call in calls.iter().filter(|call| Some(call.since) > logged && now - call.since >= LONG_CALL) {
-            tracing::warn!(queue, "{}; if it hangs, set a `timeout`", Escaped(call.describe(now)));
+            limited_warn!(
+                self.long_calls, now, target: module_path!(), queue,
+                "{}; if it hangs, set a `timeout`", Escaped(call.describe(now))
+            );
             self.long_call = Some(call.since);
         }
     }
 }
 
 #[cfg(feature = "metrics")]
-impl Drop for Announcer {
+impl Drop for Announcer<'_> {
     fn drop(&mut self) {
         for (gauge, state) in [(Gauge::HoldingBack, self.holding_back), (Gauge::Stalled, self.stall)] {
-            state.iter().for_each(|(reason, _)| count(gauge, &self.queue, reason.name(), false));
+            state.iter().for_each(|(reason, _)| count(gauge, &self.control.queue, reason.name(), false));
         }
     }
 }

@@ -7,7 +7,7 @@
 //! user's other functions run without a lock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, watch};
@@ -15,18 +15,20 @@ use tokio::task;
 use tokio_util::sync::CancellationToken;
 
 use super::in_flight::{InFlight, Notes};
+use super::log::ResultLog;
 use super::progress::Progress;
 use super::retry_policy::RetryPolicy;
 use super::running::{Running, RunningCall};
 use super::scheduler::{Mode, Order, Rules, Scheduler};
 use super::status::{ShutdownReport, Stats, Status};
-use super::watchdog::Watchdog;
+use super::watchdog::{Situation, Watchdog};
 use crate::clock::{Clock, earliest};
 use crate::error::{Chain, Error, Escaped};
 use crate::handler::{CircuitBreaker, Routes, Stoppable};
 use crate::message::RecentMessages;
 use crate::source::crashes::Suspicion;
 use crate::source::{Capabilities, Keeper, MessageSource, Prefetch, innermost};
+use crate::warnings::WarningLimit;
 
 /// The target of logs about the start and the end of a consumer or a worker.
 pub(super) const LOG: &str = "windlass::consumer::shutdown";
@@ -50,6 +52,8 @@ pub(super) struct Control {
     pub(super) shutdown: CancellationToken,
     /// Drops the handlers that still run after that.
     pub(super) interrupt: CancellationToken,
+    pub(super) log: ResultLog,
+    pub(super) warnings: Warnings,
     state: Mutex<State>,
     /// Wakes workers that have nothing to do.
     pub(super) idle: Notify,
@@ -57,6 +61,19 @@ pub(super) struct Control {
     pub(super) receivers: Notify,
     /// Notified when the [`View`] changes.
     changed: Notify,
+}
+
+/// The limits for the lines that one fault can cause for each message.
+#[derive(Default)]
+pub(super) struct Warnings {
+    pub(super) key_panics: WarningLimit,
+    pub(super) on_result_panics: WarningLimit,
+    pub(super) on_event_panics: WarningLimit,
+    pub(super) worker_panics: WarningLimit,
+    pub(super) cancelled_calls: WarningLimit,
+    pub(super) lost_places: WarningLimit,
+    pub(super) failed_releases: WarningLimit,
+    pub(super) shared_limit_errors: WarningLimit,
 }
 
 pub(super) struct State {
@@ -73,6 +90,8 @@ pub(super) struct State {
     pub(super) stats: Stats,
     pub(super) report: Option<ShutdownReport>,
     pub(super) watchdog: Watchdog,
+    /// The queue of another consumer or stream, while this one waits for its suspect.
+    pub(super) suspect_queue: Option<Arc<str>>,
     /// The first error that has ended the consumer.
     pub(super) failure: Option<Error>,
     pub(super) has_stopped_when_idle: bool,
@@ -130,6 +149,7 @@ impl Control {
         source: Arc<dyn MessageSource>,
         (handler_name, routes): (Arc<str>, Option<Arc<Routes>>),
         rules: Rules,
+        timeout: Option<Duration>,
         retry_policy: RetryPolicy,
         readiness: Option<watch::Receiver<bool>>,
         breakers: Vec<CircuitBreaker>,
@@ -158,7 +178,8 @@ impl Control {
             worker_tasks: FxHashSet::default(),
             stats: Stats::default(),
             report: None,
-            watchdog: Watchdog::new(clock.now()),
+            watchdog: Watchdog::new(timeout, clock.now()),
+            suspect_queue: None,
             failure: None,
             has_stopped_when_idle: false,
             view,
@@ -171,6 +192,8 @@ impl Control {
             system: source.system(),
             shutdown: CancellationToken::new(),
             interrupt: CancellationToken::new(),
+            log: ResultLog::new(&*source),
+            warnings: Warnings::default(),
             handler_name,
             routes,
             clock,
@@ -312,7 +335,18 @@ impl Control {
         let (calls, now) = (self.calls(), self.update(|_, now| now));
         let blockage =
             innermost(&*self.source).internals().and_then(|source| source.blockage.borrow().clone());
-        self.read(|state| state.watchdog.progress(state.scheduler.obstacle(now), blockage, &calls, now))
+        let is_circuit_closed = self.circuit_opens_until().is_none();
+        self.read(|state| {
+            let situation = Situation {
+                obstacle: state.scheduler.obstacle(now),
+                blockage,
+                calls: &calls,
+                failing_key: state.scheduler.failing_key(),
+                is_circuit_closed,
+                suspect_queue: state.suspect_queue.as_deref(),
+            };
+            state.watchdog.progress(situation, now)
+        })
     }
 
     /// Waits until the released messages are in the queue. Cancel safe.

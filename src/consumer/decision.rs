@@ -3,10 +3,12 @@
 //! The program decides on a result. The readiness and an outage replace only a settlement that the program has left open,
 //! and only for a message that may have further calls.
 
+use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::call_failure::CallFailure;
 use super::callee::Output;
 use super::control::{Control, State};
 use super::in_flight::{Batch, Decision, InFlight, Notes, Turn};
@@ -15,12 +17,14 @@ use super::outage::{RetryPosition, postponed};
 use super::output::OutputCheck;
 use super::scheduler::CallResult;
 use super::span::LOG;
+use super::watchdog::FailedCall;
 use crate::clock::after;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{Direction, HandlerError, Outcome, Record};
 use crate::message::Message;
 use crate::source::crashes::{self, Losses, Suspicion};
 use crate::source::{Cause, Nack, Settlement};
+use crate::warnings::{limited_error, limited_warn};
 
 /// From this attempt on, a message of a batch runs alone.
 const FIRST_ATTEMPT_ALONE: u32 = 3;
@@ -104,8 +108,8 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         let nack = if let Some(loss) = in_flight.loss {
             if rules.keeps_order(in_flight) && capabilities.lease.is_some() {
                 if !state.scheduler.is_releasing() {
-                    tracing::warn!(
-                        target: LOG, queue = &*control.queue, id = in_flight.message.id(),
+                    limited_warn!(
+                        control.warnings.lost_places, now, target: LOG, queue = &*control.queue, id = in_flight.message.id(),
                         "a waiting message has lost its lease, so the later ones return to the queue; their order may change"
                     );
                 }
@@ -145,6 +149,7 @@ pub(super) fn decide(
     let InFlight { message, decision, .. } = in_flight;
     decision.outcome = Outcome::of(&result);
     decision.settlement = settlement(control, on_result, result, message);
+    decision.failure = failure(&decision.outcome, &decision.settlement);
     let Outcome::Failed(error) = &decision.outcome else { return };
     let is_default = || decision.settlement == default_on_result::<()>(&Err(error.clone()));
     let is_open = match (error, &decision.settlement) {
@@ -165,6 +170,21 @@ pub(super) fn decide(
     }
 }
 
+/// Returns the failure of a call, unless the program has chosen to postpone its message without an error, or to end it.
+fn failure(outcome: &Outcome, settlement: &Settlement) -> Option<Box<CallFailure>> {
+    let Settlement::Nack(nack) = settlement else { return None };
+    let error = match outcome {
+        Outcome::Failed(error) => Some(error).filter(|error| error.is_transient()),
+        _ => None,
+    };
+    let has_failed = match nack {
+        Nack::Retry { .. } => true,
+        Nack::DeadLetter { .. } => matches!(error, Some(HandlerError::RetryExhausted { .. })),
+        Nack::RequeueNow { .. } | Nack::RequeueAfter { .. } => error.is_some(),
+    };
+    has_failed.then(|| Box::new(CallFailure::new(nack, error)))
+}
+
 fn settlement(
     control: &Control,
     on_result: Option<&OnResult>,
@@ -174,8 +194,10 @@ fn settlement(
     let Some(on_result) = on_result else { return default_on_result(&result) };
     catch_unwind(AssertUnwindSafe(|| on_result(result, message))).unwrap_or_else(|panic| {
         let cause = Cause::new("on_result_panic").with_detail(panic_text(panic));
-        let (queue, id) = (&*control.queue, message.id());
-        tracing::error!(target: LOG, queue, id, cause = %Escaped(&cause), "`on_result` panicked");
+        limited_error!(
+            control.warnings.on_result_panics, control.clock.now(), target: LOG, queue = &*control.queue,
+            id = message.id(), cause = %Escaped(&cause), "`on_result` panicked"
+        );
         Nack::retry(cause).into()
     })
 }
@@ -198,6 +220,7 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
         in_flight.has_started |= in_flight.is_called() || in_flight.decision.must_wait;
         in_flight.decision.ended = now;
         let Settlement::Nack(nack) = &in_flight.decision.settlement else {
+            state.watchdog.failures.note_ack(now);
             continue;
         };
         if in_flight.place.suspicion == Some(Suspicion::Uncounted) {
@@ -215,6 +238,7 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
                 if control.routes.is_some() {
                     state.notes.update(&in_flight.message, |notes| notes.has_had_turn = true);
                 }
+                in_flight.decision.is_postponed = true;
                 postponed(delay, nack.cause())
             }
             None => control.retry_policy.apply(nack.clone(), &in_flight.message, control.capabilities),
@@ -227,12 +251,42 @@ pub(super) fn conclude(control: &Control, batch: &mut Vec<Box<InFlight>>, state:
             (nack, _) => nack.into(),
         };
     }
+    if !batch.iter().all(|in_flight| in_flight.is_acked()) {
+        watch_failures(control, batch, state, now);
+    }
     // A consumer that pauses or stops must not keep the message.
     if called < batch.len() && state.scheduler.is_running() {
         for mut in_flight in batch.extract_if(.., |in_flight| in_flight.decision.must_wait) {
             in_flight.decision = Decision::new(now);
             in_flight.place.small_batch = small_batch(control, &in_flight);
             state.delay(in_flight, after(now, EARLIER_CALL_CHECK));
+        }
+    }
+}
+
+/// Tells the watchdog that a call has failed, and the scheduler which keys now wait for a retry.
+fn watch_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut State, now: Instant) {
+    let mut is_first = true;
+    for in_flight in batch {
+        // A handler whose delivery is lost fails because its token is cancelled.
+        in_flight.decision.failure.take_if(|_| state.keeper.loss(in_flight.id).is_some());
+        let Decision { failure: Some(failure), settlement: Settlement::Nack(nack), began, .. } =
+            &in_flight.decision
+        else {
+            continue;
+        };
+        if take(&mut is_first) {
+            let call = FailedCall {
+                message: &in_flight.message,
+                route: in_flight.place.route,
+                failure,
+                began: *began,
+                delay: nack.delay(),
+            };
+            state.watchdog.failures.note_failure(call, now);
+        }
+        if control.rules.stays_in_place(in_flight) {
+            state.scheduler.note_failing_key(in_flight, &failure.cause, now);
         }
     }
 }

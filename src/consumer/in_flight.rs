@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 use tracing::Span;
 
+use super::call_failure::CallFailure;
 use crate::handler::{HandlerError, Outcome, Record, Routes};
 use crate::message::Message;
 use crate::source::crashes::{Losses, Suspicion};
@@ -31,6 +32,8 @@ pub(super) struct InFlight {
     /// The key of its entry among the running messages.
     pub(super) running_slot: Option<usize>,
     pub(super) place: Place,
+    /// The text of the key whose hash is in `place`. A key from the payload has none.
+    pub(super) key_text: Option<String>,
     /// The kind of the message, if the router has no route for it.
     pub(super) other_kind: Option<Arc<str>>,
     /// The time at which the message was received, or its retry in place was due.
@@ -107,6 +110,10 @@ pub(super) struct Decision {
     pub(super) settlement: Settlement,
     /// True for a retryable failure for which the program has chosen no ack, dead letter or delay.
     pub(super) is_open: bool,
+    /// `Some` if the call has failed, and the program has not ended the message for that.
+    pub(super) failure: Option<Box<CallFailure>>,
+    /// True if an outage has postponed the message. The log has one line for all such messages.
+    pub(super) is_postponed: bool,
     /// True if the message waits until the call for its earlier delivery ends.
     pub(super) must_wait: bool,
     /// True if one line of the log covers its whole batch.
@@ -141,6 +148,7 @@ impl InFlight {
             receipt: Some(receipt),
             running_slot: None,
             place,
+            key_text: None,
             other_kind: None,
             since: now,
             requeues: 0,
@@ -178,12 +186,20 @@ impl InFlight {
 }
 
 impl Decision {
+    /// Returns the failure of a message that will return, unless an outage explains it.
+    pub(super) fn retried_failure(&self) -> Option<&CallFailure> {
+        let is_dead_letter = || matches!(self.settlement, Settlement::Nack(Nack::DeadLetter { .. }));
+        self.failure.as_deref().filter(|_| !self.is_postponed && !is_dead_letter())
+    }
+
     /// Returns the decision that holds if the consumer stops before anything else happens to the message.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             outcome: Outcome::NotCalled,
             settlement: Nack::requeue_now("shutting_down").into(),
             is_open: false,
+            failure: None,
+            is_postponed: false,
             must_wait: false,
             has_summary: false,
             span: Span::none(),

@@ -8,12 +8,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
+use super::control::Control;
 use super::in_flight::Place;
 use super::probe::Probe;
 use crate::error::panic_text;
 use crate::handler::{Decoder, HandlerError};
 use crate::message::Message;
 use crate::source::{MessageSource, innermost, key_facts};
+use crate::warnings::limited_error;
 
 /// The number of first messages without a key after which the function is probably wrong.
 const KEYLESS_WARNING: u32 = 10;
@@ -52,10 +54,17 @@ pub fn field_key(path: &str) -> impl Fn(&Message) -> Option<String> + Clone + Se
     move |message| message.field(&path).unwrap_or_default()
 }
 
-type OfMessage = Box<dyn Fn(&Message) -> Option<u64> + Send + Sync>;
+type OfMessage = Box<dyn Fn(&Message) -> Option<String> + Send + Sync>;
 type OfPayload = Box<dyn Fn(Message) -> BoxFuture<'static, Result<u64, HandlerError>> + Send + Sync>;
 
-/// The user's function for keys. It returns their hashes.
+/// The key of a message.
+pub(super) struct Key {
+    pub(super) hash: u64,
+    /// For the log. A key from the payload has no text.
+    pub(super) text: Option<String>,
+}
+
+/// The user's function for keys.
 pub(super) enum KeyOf {
     Message {
         function: OfMessage,
@@ -71,19 +80,16 @@ fn hash(key: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(key)
 }
 
-fn log_panic(queue: &str, message: &Message, panic: String) {
-    let id = message.id();
-    tracing::error!(
-        queue,
-        id,
-        panic,
-        "the function for keys panicked, so the message does not wait for its turn"
+fn log_panic(control: &Control, message: &Message, panic: String) {
+    limited_error!(
+        control.warnings.key_panics, control.clock.now(), target: module_path!(), queue = &*control.queue,
+        id = message.id(), panic, "the function for keys panicked, so the message does not wait for its turn"
     );
 }
 
 impl KeyOf {
     pub(super) fn new<K: Into<String>>(key: impl Fn(&Message) -> Option<K> + Send + Sync + 'static) -> Self {
-        let function = Box::new(move |message: &Message| key(message).map(|key| hash(key.into())));
+        let function = Box::new(move |message: &Message| key(message).map(K::into));
         Self::Message { function, keyless: AtomicU32::new(0) }
     }
 
@@ -92,7 +98,7 @@ impl KeyOf {
     pub(super) fn own_key(source: Arc<dyn MessageSource>) -> Self {
         let function = Box::new(move |message: &Message| match key_facts(&*source).keeps_order() {
             true => None,
-            false => message.key_in_queue().map(hash),
+            false => message.key_in_queue(),
         });
         Self::Message { function, keyless: AtomicU32::new(KEYLESS_WARNING) }
     }
@@ -109,20 +115,20 @@ impl KeyOf {
         }))
     }
 
-    /// Returns the hash of the key, or [`Place::ANY_KEY`] if the payload cannot be decoded for the moment.
-    pub(super) async fn key(&self, queue: &str, message: &Message) -> Option<u64> {
+    /// Returns the key. Its hash is [`Place::ANY_KEY`] if the payload cannot be decoded for the moment.
+    pub(super) async fn key(&self, control: &Control, message: &Message) -> Option<Key> {
         let function = match self {
-            Self::Message { function, keyless } => return of_message(function, keyless, queue, message),
+            Self::Message { function, keyless } => return of_message(function, keyless, control, message),
             Self::Payload(function) => function,
-            Self::Probed(key_of, probe) => return probed_key(key_of, &**probe, queue, message).await,
+            Self::Probed(key_of, probe) => return probed_key(key_of, &**probe, control, message).await,
         };
         match AssertUnwindSafe(function(message.clone())).catch_unwind().await {
-            Ok(Ok(key)) => Some(key),
+            Ok(Ok(hash)) => Some(Key { hash, text: None }),
             // The call reports the error. An invalid payload reaches no handler, so it has no place to keep.
             Ok(Err(HandlerError::Validation { .. })) => None,
-            Ok(Err(_)) => Some(Place::ANY_KEY),
+            Ok(Err(_)) => Some(Key { hash: Place::ANY_KEY, text: None }),
             Err(panic) => {
-                log_panic(queue, message, panic_text(panic));
+                log_panic(control, message, panic_text(panic));
                 None
             }
         }
@@ -147,17 +153,22 @@ pub(super) fn warn_about_rivals(source: &dyn MessageSource) {
 fn probed_key<'a>(
     key_of: &'a KeyOf,
     probe: &'a dyn Probe,
-    queue: &'a str,
+    control: &'a Control,
     message: &'a Message,
-) -> BoxFuture<'a, Option<u64>> {
-    Box::pin(
-        async move { key_of.key(queue, message).await.inspect(|key| probe.note_key(queue, message, *key)) },
-    )
+) -> BoxFuture<'a, Option<Key>> {
+    Box::pin(async move {
+        key_of.key(control, message).await.inspect(|key| probe.note_key(&control.queue, message, key.hash))
+    })
 }
 
-fn of_message(function: &OfMessage, keyless: &AtomicU32, queue: &str, message: &Message) -> Option<u64> {
+fn of_message(
+    function: &OfMessage,
+    keyless: &AtomicU32,
+    control: &Control,
+    message: &Message,
+) -> Option<Key> {
     let key = catch_unwind(AssertUnwindSafe(|| function(message))).unwrap_or_else(|panic| {
-        log_panic(queue, message, panic_text(panic));
+        log_panic(control, message, panic_text(panic));
         None
     });
     if keyless.load(Ordering::Relaxed) < KEYLESS_WARNING {
@@ -165,11 +176,11 @@ fn of_message(function: &OfMessage, keyless: &AtomicU32, queue: &str, message: &
             keyless.store(KEYLESS_WARNING, Ordering::Relaxed);
         } else if keyless.fetch_add(1, Ordering::Relaxed) + 1 == KEYLESS_WARNING {
             tracing::warn!(
-                queue, headers = ?Vec::from_iter(message.headers().names()),
+                queue = &*control.queue, headers = ?Vec::from_iter(message.headers().names()),
                 "none of the first {KEYLESS_WARNING} messages has a key, so `ordered_by` or `max_per_key` has no effect; \
                  `header_key` reads a header of any type"
             );
         }
     }
-    key
+    key.map(|text| Key { hash: hash(&text), text: Some(text) })
 }

@@ -1,41 +1,98 @@
 //! The lines of the log about the results of messages. Consumers and streams share them.
 
+mod failing;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use self::failing::FailingMessages;
+use super::call_failure::CallFailure;
+use crate::clock::Clock;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 use crate::message::Message;
-use crate::source::{Nack, Settlement};
+use crate::source::{MessageSource, Nack, Settlement};
+use crate::warnings::{WarningLimit, limited_warn};
 
 /// The target of these lines.
 pub(super) const LOG: &str = "windlass::consumer::reporter";
 
-/// Logs a settlement that has ended. If a line about its batch `has_summary`, only a failure needs a separate one.
-pub(crate) fn settled(
-    queue: &str,
-    message: &Message,
-    settlement: &Settlement,
-    result: &Result<()>,
-    has_summary: bool,
-) {
-    let (id, attempt) = (message.id(), message.attempt());
-    match (result, settlement) {
-        // The message is back in its queue, as intended. A lost connection does this to thousands, and has its own line.
-        (Err(error), Settlement::Nack(Nack::RequeueNow { .. })) if error.kind() == ErrorKind::Stale => {
-            tracing::debug!(target: LOG, queue, id, attempt, "the broker has already taken a message back");
+/// The log of one consumer or stream.
+pub(crate) struct ResultLog {
+    queue: Arc<str>,
+    clock: Arc<dyn Clock>,
+    failing: Mutex<FailingMessages>,
+    failing_messages: WarningLimit,
+    failed_settlements: WarningLimit,
+}
+
+impl ResultLog {
+    pub(crate) fn new(source: &dyn MessageSource) -> Self {
+        Self {
+            queue: source.queue_name().into(),
+            clock: source.clock(),
+            failing: Mutex::default(),
+            failing_messages: WarningLimit::default(),
+            failed_settlements: WarningLimit::default(),
         }
-        (Err(error), _) => tracing::warn!(
-            target: LOG, queue, id, settlement = %Escaped(settlement), error = %Escaped(Chain(error)),
-            "a settlement failed"
-        ),
-        (Ok(()), Settlement::Ack) => {}
-        (Ok(()), Settlement::Nack(Nack::Retry { delay, cause })) if !has_summary => tracing::info!(
-            target: LOG, queue, id, attempt, delay = ?delay.unwrap_or_default(), cause = %Escaped(cause),
-            "a message will be retried"
-        ),
-        (Ok(()), Settlement::Nack(Nack::DeadLetter { cause })) if !has_summary => {
-            tracing::warn!(target: LOG, queue, id, attempt, cause = %Escaped(cause), "a message was dead-lettered");
+    }
+
+    /// Logs a settlement that has ended. If a line about its batch `has_summary`, only a failure needs a separate one.
+    pub(crate) fn settled(
+        &self,
+        message: &Message,
+        settlement: &Settlement,
+        result: &Result<()>,
+        has_summary: bool,
+    ) {
+        let queue = &*self.queue;
+        let id = message.id();
+        let attempt = message.attempt();
+        if attempt > 1 && matches!(settlement, Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) {
+            self.failing().forget(message);
         }
-        (Ok(()), Settlement::Nack(nack)) => {
-            tracing::debug!(target: LOG, queue, id, attempt, settlement = %Escaped(nack), "a message was settled");
+        match (result, settlement) {
+            // The message is back in its queue, as intended. A lost connection does this to thousands, and has its own line.
+            (Err(error), Settlement::Nack(Nack::RequeueNow { .. })) if error.kind() == ErrorKind::Stale => {
+                tracing::debug!(target: LOG, queue, id, attempt, "the broker has already taken a message back");
+            }
+            (Err(error), _) => {
+                limited_warn!(
+                    self.failed_settlements, self.clock.now(), target: LOG, queue, id,
+                    settlement = %Escaped(settlement), error = %Escaped(Chain(error)), "a settlement failed"
+                );
+            }
+            (Ok(()), Settlement::Ack) => {}
+            (Ok(()), Settlement::Nack(Nack::Retry { delay, cause })) if !has_summary => tracing::info!(
+                target: LOG, queue, id, attempt, delay = ?delay.unwrap_or_default(), cause = %Escaped(cause),
+                "a message will be retried"
+            ),
+            (Ok(()), Settlement::Nack(Nack::DeadLetter { cause })) if !has_summary => {
+                tracing::warn!(target: LOG, queue, id, attempt, cause = %Escaped(cause), "a message was dead-lettered");
+            }
+            (Ok(()), Settlement::Nack(nack)) => {
+                tracing::debug!(target: LOG, queue, id, attempt, settlement = %Escaped(nack), "a message was settled");
+            }
         }
+    }
+
+    /// Records a failure after which the message returns. Warns if it keeps failing.
+    pub(crate) fn failed(&self, message: &Message, CallFailure { cause, hung_for }: &CallFailure) {
+        let now = self.clock.now();
+        let since = now.checked_sub(*hung_for).unwrap_or(now);
+        if !self.failing().note_failure(message, since, now) {
+            return;
+        }
+        // If the limit omits this line, the next failure of the message tries again.
+        if self.failing_messages.closed_until(now).is_none() {
+            self.failing().note_warning(message, now);
+        }
+        limited_warn!(
+            self.failing_messages, now, target: LOG, queue = &*self.queue, id = message.id(),
+            attempt = message.attempt(), cause = %Escaped(cause), "a message keeps failing, and will be retried"
+        );
+    }
+
+    fn failing(&self) -> MutexGuard<'_, FailingMessages> {
+        self.failing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,6 +7,7 @@ use super::control::Control;
 use super::running::LostMessage;
 use super::span::LOG;
 use crate::error::Escaped;
+use crate::warnings::limited_warn;
 
 /// Never returns.
 pub(super) async fn run(control: Arc<Control>) {
@@ -19,8 +20,10 @@ pub(super) async fn run(control: Arc<Control>) {
             let token = call.token(&control.shutdown);
             if !token.is_cancelled() {
                 token.cancel();
-                tracing::warn!(
-                    target: LOG, queue, handler, id = message.id(), after = ?(control.clock.now() - since), cause = loss.code(),
+                let now = control.clock.now();
+                limited_warn!(
+                    control.warnings.cancelled_calls, now, target: LOG, queue, handler, id = message.id(),
+                    after = ?(now - since), cause = loss.code(),
                     "a handler is cancelled, because the broker has taken its message back: {}", Escaped(loss.explanation())
                 );
             }

@@ -1,15 +1,20 @@
 //! Connects the scheduler to the other consumers of the process, which wait while one of them runs a prime suspect.
 
+use std::sync::Arc;
+
 use super::control::Control;
 use super::scheduler::Standing;
 use crate::source::crashes::neighbours::Neighbours;
 
 /// Never returns.
 pub(super) async fn run(control: &Control) {
-    let neighbours = Neighbours::join(control.clock.clone());
+    let neighbours = Neighbours::join(Arc::clone(&control.queue), control.clock.clone());
     loop {
-        if neighbours.is_excluded() {
-            set_standing(control, Standing::Excluded);
+        if let Some(queue) = neighbours.excluded_by() {
+            control.update(|state, _| {
+                state.suspect_queue = Some(queue);
+                state.scheduler.set_standing(Standing::Excluded);
+            });
             neighbours.stand_by(control.until(|view| view.stands_by)).await;
             continue;
         }
@@ -32,5 +37,8 @@ async fn exclude(control: &Control, neighbours: &Neighbours) {
 }
 
 fn set_standing(control: &Control, standing: Standing) {
-    control.update(|state, _| state.scheduler.set_standing(standing));
+    control.update(|state, _| {
+        state.suspect_queue = None;
+        state.scheduler.set_standing(standing);
+    });
 }

@@ -30,6 +30,10 @@ pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// The limit for a delay that is stretched to let unread messages through.
 pub(super) const LONGEST_STRETCH: Duration = Duration::from_secs(3_600);
 
+/// The time without messages after which a suspicion is no longer reported. A rare kind, or a queue that other replicas have
+/// emptied, would otherwise stay throttled for days.
+pub(super) const QUIET: Duration = Duration::from_secs(120);
+
 /// The place of a postponed message when its delay is over.
 #[derive(Clone, Copy)]
 pub(crate) enum RetryPosition {

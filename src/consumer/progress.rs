@@ -42,11 +42,12 @@ pub enum StallReason {
     NotReady,
     /// A circuit breaker is open, or its trial has not ended.
     CircuitOpen,
-    /// All calls fail, which may be an [outage](crate::guide::outages).
+    /// Several messages keep failing, and none succeeds. This may be an [outage](crate::guide::outages).
     SuspectedOutage,
     /// A message may be killing the process, and is handled alone.
     SuspectMessage,
-    /// All workers run handlers that have not ended.
+    /// All workers run handlers that have not ended. A call within the consumer's [`timeout`](super::QueueConsumer::timeout)
+    /// is no stall.
     WorkersBusy,
     /// Messages wait for their keys, which running handlers or retries in place hold.
     KeysBusy,
@@ -88,7 +89,7 @@ impl StallReason {
             Self::CircuitOpen => "a circuit breaker is open",
             Self::SuspectedOutage => "all calls fail",
             Self::SuspectMessage => "a message may be killing the process, and is handled alone",
-            Self::WorkersBusy => "all workers are busy, and no `timeout` has ended their calls",
+            Self::WorkersBusy => "all workers are busy",
             Self::KeysBusy => "messages wait for their keys",
             Self::RateLimit => "the rate limit allows no further call yet",
             Self::Requeued => "messages return to the queue again and again",

@@ -15,6 +15,7 @@ use super::scheduler::Released;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::error::{Chain, Escaped, Result, catch_async};
 use crate::source::{Nack, settle};
+use crate::warnings::limited_warn;
 
 /// The cause for a message that other consumers may take.
 const OFFERED: &str = "offered_to_others";
@@ -31,7 +32,10 @@ pub(super) async fn run(reporter: Arc<Reporter>) {
             Err(panic)
         });
         if let Err(error) = &result {
-            tracing::warn!(queue = &*control.queue, error = %Escaped(Chain(error)), "could not return prefetched messages");
+            limited_warn!(
+                control.warnings.failed_releases, control.clock.now(), target: module_path!(), queue = &*control.queue,
+                error = %Escaped(Chain(error)), "could not return prefetched messages"
+            );
         }
         reporter.report(&released.messages, &vec![result; released.messages.len()], |_, _| ());
         control.update(|state, now| state.scheduler.end_release(now));

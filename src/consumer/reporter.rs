@@ -11,14 +11,14 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::control::{Control, State};
 use super::event::ConsumerEvent;
 use super::in_flight::{Decision, InFlight, Notes};
-use super::log;
+use super::log::LOG;
 use super::progress::StallReason;
 use super::scheduler::Scheduler;
-use super::status::{Status, ThrottleReason};
 use crate::error::{Chain, Error, ErrorKind, Result, catch_async};
 use crate::handler::{CallEvent, HandlerError, Observer, Outcome, emit};
 use crate::source::crashes::Losses;
 use crate::source::{Nack, Settlement};
+use crate::warnings::limited_error;
 
 /// A message from further in the future has a wrong time, such as milliseconds in place of seconds.
 const MAX_SKEW: Duration = Duration::from_secs(60);
@@ -77,11 +77,14 @@ impl Reporter {
             now
         });
         for (in_flight, result) in messages.iter().zip(results) {
-            let (queue, Decision { settlement, has_summary, .. }) =
-                (&*self.control.queue, &in_flight.decision);
-            log::settled(queue, &in_flight.message, settlement, result, *has_summary);
+            let Control { queue, log, warnings, .. } = &*self.control;
+            let InFlight { message, decision, .. } = &**in_flight;
+            log.settled(message, &decision.settlement, result, decision.has_summary);
+            if let Some(failure) = decision.retried_failure() {
+                log.failed(message, failure);
+            }
             if !self.on_event.is_empty() && !emit(&self.on_event, &self.event(in_flight, result, now)) {
-                tracing::error!(queue, "an `on_event` function panicked");
+                limited_error!(warnings.on_event_panics, now, target: LOG, queue = &**queue, "an `on_event` function panicked");
             }
         }
     }
@@ -153,7 +156,7 @@ fn count(in_flight: &InFlight, result: &Result<()>, State { stats, .. }: &mut St
 }
 
 /// Passes the meaning of a result for the progress to the watchdog.
-fn watch(in_flight: &InFlight, result: &Result<()>, State { watchdog, view, .. }: &mut State, now: Instant) {
+fn watch(in_flight: &InFlight, result: &Result<()>, State { watchdog, .. }: &mut State, now: Instant) {
     let Decision { outcome, settlement, .. } = &in_flight.decision;
     let nack = match (result, outcome, settlement) {
         // This says nothing about a handler that hangs, or about the key that it holds.
@@ -167,13 +170,11 @@ fn watch(in_flight: &InFlight, result: &Result<()>, State { watchdog, view, .. }
     };
     watchdog.note_movement(now);
     let Some(nack) = nack else { return watchdog.note_finished_message() };
-    let is_suspected = view.status == Status::Throttled(ThrottleReason::SuspectedOutage);
     let reason = match (outcome, nack) {
-        (Outcome::Failed(error), _) if is_suspected && error.is_transient() => StallReason::SuspectedOutage,
         (_, Nack::DeadLetter { .. }) => return watchdog.note_finished_message(),
         (Outcome::Failed(HandlerError::CircuitOpen { .. }), _) => StallReason::CircuitOpen,
         _ if in_flight.circles() => StallReason::Requeued,
-        // The program has chosen to wait.
+        // The program has chosen to wait, or the watchdog has counted a failure at the end of the call.
         _ => return,
     };
     let delay = if let Nack::RequeueAfter { delay, .. } = nack { *delay } else { Duration::ZERO };

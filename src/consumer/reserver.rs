@@ -8,6 +8,7 @@ use super::progress::StallReason;
 use crate::backoff::Backoff;
 use crate::broker::SharedLimit;
 use crate::error::{Chain, Error, ErrorKind, Escaped};
+use crate::warnings::limited_warn;
 
 /// The pauses while the store fails.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50)).with_max(Duration::from_secs(1));
@@ -43,9 +44,9 @@ pub(super) async fn run(control: &Control, limit: Option<SharedLimit>) {
 async fn pause_after(control: &Control, error: &Error, failures: u32) {
     let cause = Chain(error).to_string();
     if failures == 1 {
-        tracing::warn!(
-            queue = &*control.queue, error = %Escaped(&cause),
-            "the store of the shared limit fails, so no call starts until it is back"
+        limited_warn!(
+            control.warnings.shared_limit_errors, control.clock.now(), target: module_path!(), queue = &*control.queue,
+            error = %Escaped(&cause), "the store of the shared limit fails, so no call starts until it is back"
         );
     }
     let pause = PAUSES.delay(failures, 0);

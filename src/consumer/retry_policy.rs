@@ -1,3 +1,4 @@
+mod limits;
 mod steps;
 
 use std::time::Duration;
@@ -43,9 +44,9 @@ impl RetryPolicy {
     /// With this policy, a consumer does not look for [outages](crate::guide::outages): it runs at full speed, and each
     /// failure uses one attempt. If a dependency needs rest, add a [`circuit_breaker`](super::QueueConsumer::circuit_breaker).
     ///
-    /// The policy counts attempts, and on SQS and NATS, [each delivery](crate::guide::concepts#attempts) is one. A consumer
-    /// or a stream warns at its start if it knows of a [limit of the broker](crate::guide::failures#limits-of-brokers) that
-    /// would end the retries sooner.
+    /// The policy counts attempts, and on SQS and NATS, [each delivery](crate::guide::concepts#attempts) is one. If a
+    /// [limit of the broker](crate::guide::failures#limits-of-the-broker) would end the retries sooner, a consumer warns at its
+    /// start, and a stream at its first `settle`.
     ///
     /// ```
     /// # #[cfg(feature = "json")]

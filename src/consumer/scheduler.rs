@@ -8,6 +8,7 @@
 //! ```
 
 mod backlog;
+mod failing_key;
 mod gate;
 mod isolation;
 mod rate;
@@ -20,6 +21,7 @@ mod turns;
 
 use std::time::{Duration, Instant};
 
+pub(super) use failing_key::FailingKey;
 pub(super) use gate::{CallResult, Mode};
 pub(super) use isolation::Standing;
 pub(super) use rate::RateLimit;
@@ -38,6 +40,7 @@ use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::broker::Permits;
 use crate::clock::{after, earliest};
+use crate::source::Cause;
 use crate::source::crashes::Suspicion;
 
 /// The time between two checks whether waiting messages must return to the queue.
@@ -378,7 +381,6 @@ impl Scheduler {
 
     /// Returns the reason why no further message starts, although one may be waiting here or in the queue.
     pub(super) fn obstacle(&self, now: Instant) -> Option<StallReason> {
-        let is_full = self.backlog.len() > 0 && self.room() == 0;
         let obstacles = [
             (self.free() == 0).then_some(StallReason::WorkersBusy),
             (self.settling > 0).then_some(StallReason::Source),
@@ -388,11 +390,21 @@ impl Scheduler {
             (!self.has_permit(now) && self.next_call(now) > 0).then_some(StallReason::RateLimit),
             self.backlog.holds_any().then_some(StallReason::SuspectedOutage),
             (self.backlog.ready() == 0
-                && (is_full || self.backlog.behind_keys() > 0 || self.backlog.has_any_key()))
+                && (self.is_full() || self.backlog.behind_keys() > 0 || self.backlog.has_any_key()))
             .then_some(StallReason::KeysBusy),
             matches!(self.release, Release::Running { .. }).then_some(StallReason::Source),
         ];
         obstacles.into_iter().flatten().next()
+    }
+
+    fn is_full(&self) -> bool {
+        self.backlog.len() > 0 && self.room() == 0
+    }
+
+    /// Returns a key whose retries in place hold up other messages, here or in the queue.
+    pub(super) fn failing_key(&self) -> Option<&FailingKey> {
+        let (key, waiting) = self.backlog.failing_key()?;
+        (waiting > 0 || self.is_full()).then_some(key)
     }
 
     /// Returns false if the suspicion is too weak for a further isolation.
@@ -444,6 +456,9 @@ impl Scheduler {
         next = earliest(next, self.backlog.next_due());
         next = earliest(next, self.isolator.deadline());
         next = earliest(next, self.sharing.deadline());
+        if self.running == 0 {
+            next = earliest(next, self.gate.quiet_at());
+        }
         if self.rules.batch_size > 1 {
             next = earliest(next, self.batch_due(now));
         }
@@ -617,6 +632,11 @@ impl Scheduler {
         self.backlog.pass_key(&in_flight.place);
     }
 
+    /// Records that a message has failed, and keeps its key.
+    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, error: &Cause, now: Instant) {
+        self.backlog.note_failing_key(in_flight, error, now);
+    }
+
     /// Lets a finished message wait for its next call. It keeps its key.
     pub(super) fn delay(&mut self, in_flight: Box<InFlight>, until: Instant) {
         self.end_turn(&in_flight);
@@ -635,6 +655,9 @@ impl Scheduler {
     /// Takes the steps that follow from the time, and from the last change.
     pub(super) fn advance(&mut self, now: Instant) {
         self.backlog.wake_due(now);
+        if self.running == 0 {
+            self.gate.note_quiet(now);
+        }
         self.take_turns(now);
         self.isolate(now);
         self.review(now);

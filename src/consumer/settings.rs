@@ -129,8 +129,15 @@ impl Settings {
         }
         self.breakers.extend(self.circuit_breaker.clone());
         let names = (self.handler_name, self.routes);
-        let control =
-            Control::new(self.source, names, rules, self.retry_policy, self.readiness, self.breakers);
+        let control = Control::new(
+            self.source,
+            names,
+            rules,
+            self.timeout,
+            self.retry_policy,
+            self.readiness,
+            self.breakers,
+        );
         let shared_limit = self.shared_limits.pop();
         control.update(|state, _| {
             state.scheduler.set_rate_limit(self.rate_limit);
@@ -142,6 +149,7 @@ impl Settings {
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
+        control.retry_policy.warn_about_limits(&*control.source, rules.order == Order::ByKeyThroughRetries);
         if self.on_result.is_none() || !is_left_to_on_result(self.output) {
             warn_about_output(queue, self.output);
         }

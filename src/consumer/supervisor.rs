@@ -30,10 +30,11 @@ use super::settler::Settler;
 use super::status::{ShutdownReport, Status};
 use super::worker::Workers;
 use crate::broker::SharedLimit;
-use crate::clock::{Clock, tracked};
+use crate::clock::{Clock, earliest, tracked};
 use crate::error::{Error, ErrorKind, Escaped, catch_async};
 use crate::handler::CircuitBreaker;
 use crate::source::innermost;
+use crate::warnings::limited_error;
 
 /// The pause before a worker that has panicked begins again. The same panic could otherwise repeat without end.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -102,8 +103,8 @@ impl Drop for ReportGuard {
 /// Keeps the workers running until the consumer must stop.
 async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
     let control = &*workers.caller.control;
-    let (mut concurrency, mut announcer) =
-        (control.rules.concurrency, Announcer::new(Arc::clone(&control.queue), control.routes.clone()));
+    let mut concurrency = control.rules.concurrency;
+    let mut announcer = Announcer::new(control);
     let mut ready = control.readiness.clone();
     let mut blockage = innermost(&*control.source).internals().map(|source| source.blockage.subscribe());
     // The source may have found one while it opened.
@@ -116,13 +117,10 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         if view.status == Status::Stopping {
             return;
         }
-        announcer.announce_routes(control.read(|state| state.scheduler.suspected_routes().to_vec()));
-        if announcer.announce_status(view, now) || is_check_due {
-            announcer.announce_progress(&control.progress(), now);
-        }
+        announcer.announce(view, is_check_due, now);
         // A program with a time limit has said how long a call may take.
         if is_check_due && workers.caller.timeout.is_none() {
-            announcer.announce_long_calls(&control.calls(), now);
+            announcer.announce_long_calls(now);
         }
         if replace(&mut concurrency, view.concurrency) != concurrency {
             control.source.set_prefetch(prefetch(Rules { concurrency, ..control.rules }));
@@ -146,17 +144,19 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
             Some(ended) = tasks.releasing.join_next() => control.fail(died("return messages", ended)),
             Some(ended) = tasks.sweeping.join_next() => control.fail(died("renew leases", ended)),
             () = changed(&mut ready) => {}
-            () = changed(&mut blockage) => announcer.announce_progress(&control.progress(), control.clock.now()),
+            () = changed(&mut blockage) => announcer.announce_progress(control.clock.now()),
             () = changed(&mut blocking_keys) => {}
             () = circuit_changed(circuits) => {}
-            () = reached(&*control.clock, view.deadline) => {}
+            () = reached(&*control.clock, earliest(view.deadline, announcer.deadline())) => {}
         }
     }
 }
 
 fn note_panic(control: &Control, panic: &JoinError) {
-    let queue = &*control.queue;
-    tracing::error!(target: LOG, queue, panic = %Escaped(panic), "a worker panicked, and is started again");
+    limited_error!(
+        control.warnings.worker_panics, control.clock.now(), target: LOG, queue = &*control.queue,
+        panic = %Escaped(panic), "a worker panicked, and is started again"
+    );
     control.update(|state, now| {
         state.watchdog.note_setback(StallReason::Source, panic.to_string(), RESTART_PAUSE, now)
     });

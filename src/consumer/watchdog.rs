@@ -1,16 +1,23 @@
 //! Decides whether a consumer makes progress. Does no I/O, and takes the time as an argument.
 //!
 //! A consumer can stall in two ways. Either nothing ends, as when handlers hang. Or much happens that finishes no
-//! message, as when each one is requeued. The second kind is a run of [`Setbacks`]. A router can also crawl, by
-//! [`Congestion`].
+//! message: a run of [`Setbacks`], as when each message is requeued, a run of [`Failures`], or the retries of a
+//! [`FailingKey`]. A router can also crawl, by [`Congestion`].
+
+mod failures;
 
 use std::time::{Duration, Instant};
 
+pub(super) use self::failures::FailedCall;
+
+use self::failures::Failures;
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
+use super::scheduler::FailingKey;
 use super::status::{PauseReason, Status};
 use crate::clock::after;
 use crate::source::Blockage;
+use crate::source::crashes::neighbours::explain_suspect_of;
 
 /// The time without progress that is a stall.
 const STALL_AFTER: Duration = Duration::from_secs(30);
@@ -27,14 +34,30 @@ pub(super) const CONGESTED: &str = "the messages of a failing route must keep th
     routes wait; raise `max_prefetch` and `max_prefetch_bytes`, or give that route its own queue";
 
 pub(super) struct Watchdog {
+    /// The `timeout` of the consumer. A call within it is no stall.
+    timeout: Option<Duration>,
     status: Status,
     status_since: Instant,
     /// The time at which a call or a settlement last ended, or a release began.
     moved_at: Instant,
     setbacks: Option<Setbacks>,
+    pub(super) failures: Failures,
     congestion: Option<Congestion>,
     has_work: bool,
     next_check: Option<Instant>,
+}
+
+/// The facts about a consumer that the watchdog does not follow by itself.
+pub(super) struct Situation<'a> {
+    /// The reason why no further message starts.
+    pub(super) obstacle: Option<StallReason>,
+    pub(super) blockage: Option<Blockage>,
+    /// The running calls, oldest first.
+    pub(super) calls: &'a [RunningCall],
+    pub(super) failing_key: Option<&'a FailingKey>,
+    pub(super) is_circuit_closed: bool,
+    /// The queue of another consumer or stream, while this one waits for its suspect.
+    pub(super) suspect_queue: Option<&'a str>,
 }
 
 /// The events since the last finished message that left a message waiting. The last one sets the reason.
@@ -71,12 +94,14 @@ impl Congestion {
 }
 
 impl Watchdog {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(timeout: Option<Duration>, now: Instant) -> Self {
         Self {
+            timeout,
             status: Status::Running,
             status_since: now,
             moved_at: now,
             setbacks: None,
+            failures: Failures::new(now),
             congestion: None,
             has_work: false,
             next_check: None,
@@ -90,7 +115,7 @@ impl Watchdog {
         }
         self.setbacks.take_if(|setbacks| setbacks.until <= now);
         self.has_work = has_work || self.setbacks.is_some();
-        if self.has_work && self.next_check.is_none() {
+        if self.next_check.is_none() && (self.has_work || self.failures.all_fail_since(now).is_some()) {
             self.next_check = Some(after(now, CHECK_INTERVAL));
         }
     }
@@ -109,11 +134,6 @@ impl Watchdog {
                 });
             }
         }
-    }
-
-    /// Returns true if the messages of suspected routes have filled the backlog for long.
-    fn is_congested(&self) -> bool {
-        self.congestion.as_ref().is_some_and(|congestion| congestion.excess >= STALL_AFTER)
     }
 
     pub(super) fn next_check(&self) -> Option<Instant> {
@@ -142,21 +162,11 @@ impl Watchdog {
             earlier.map_or((now, until), |earlier| (earlier.since, earlier.until.max(until)));
         self.setbacks = Some(Setbacks { reason, cause, since, until });
     }
+}
 
-    /// Returns the progress. `obstacle` is the reason why no further message starts, and `calls` has the oldest first.
-    pub(super) fn progress(
-        &self,
-        obstacle: Option<StallReason>,
-        blockage: Option<Blockage>,
-        calls: &[RunningCall],
-        now: Instant,
-    ) -> Progress {
-        let stall = |reason: StallReason, more: Option<String>, since: Instant| {
-            let explanation = reason.explanation();
-            let detail = more.map_or_else(|| explanation.to_owned(), |more| format!("{explanation}; {more}"));
-            Progress::Stalled(Stall { reason, detail, lasted: now.saturating_duration_since(since) })
-        };
-        let is_long = |since: Instant| after(since, STALL_AFTER) <= now;
+/// The conclusions.
+impl Watchdog {
+    pub(super) fn progress(&self, situation: Situation<'_>, now: Instant) -> Progress {
         let pause = match self.status {
             Status::Stopped => return Progress::Stopped,
             Status::Stopping => return Progress::Working,
@@ -165,32 +175,106 @@ impl Watchdog {
             Status::Paused(PauseReason::CircuitOpen) => Some(StallReason::CircuitOpen),
             Status::Running | Status::Throttled(_) => None,
         };
-        if let Some(reason) = pause {
-            return stall(reason, None, self.status_since);
-        }
-        if let Some(Congestion { since, .. }) = self.congestion.as_ref().filter(|_| self.is_congested()) {
-            let lasted = now.saturating_duration_since(*since);
-            return Progress::Stalled(Stall {
-                reason: StallReason::SuspectedOutage,
-                detail: CONGESTED.to_owned(),
-                lasted,
-            });
-        }
-        if let Some(Setbacks { reason, cause, since, .. }) =
-            self.setbacks.as_ref().filter(|run| is_long(run.since))
-        {
-            return stall(*reason, Some(format!("the last cause is {cause}")), *since);
-        }
-        // One long call among short ones is no stall, so all workers are busy only since the newest call began.
-        let call = if obstacle == Some(StallReason::WorkersBusy) { calls.last() } else { calls.first() };
-        let since = call.map_or(self.moved_at, |call| call.since.max(self.moved_at));
-        match (obstacle, blockage) {
-            (Some(reason), _) if is_long(since) => {
-                stall(reason, calls.first().map(|call| call.describe(now)), since)
-            }
-            _ if self.has_work => Progress::Working,
-            (_, Some(Blockage { cause, since })) => stall(StallReason::Blocked, Some(cause), since),
-            _ => Progress::Idle,
+        let stall = pause
+            .map(|reason| self.stall_by_pause(reason, now))
+            .or_else(|| self.stall_by_congestion(now))
+            .or_else(|| self.stall_by_setbacks(now))
+            .or_else(|| self.stall_by_blockage(&situation, now))
+            .or_else(|| self.stall_by_failures(&situation, now))
+            .or_else(|| self.stall_by_failing_key(&situation, now))
+            .or_else(|| self.stall_by_obstacle(&situation, now));
+        match stall {
+            Some(stall) => Progress::Stalled(stall),
+            None if self.has_work => Progress::Working,
+            None => Progress::Idle,
         }
     }
+
+    fn stall_by_pause(&self, reason: StallReason, now: Instant) -> Stall {
+        let error = self.last_error().filter(|_| reason == StallReason::CircuitOpen);
+        stall(reason, error, self.status_since, now)
+    }
+
+    fn stall_by_congestion(&self, now: Instant) -> Option<Stall> {
+        let congestion = self.congestion.as_ref().filter(|congestion| congestion.excess >= STALL_AFTER)?;
+        let lasted = now.saturating_duration_since(congestion.since);
+        Some(Stall { reason: StallReason::SuspectedOutage, detail: CONGESTED.to_owned(), lasted })
+    }
+
+    fn stall_by_setbacks(&self, now: Instant) -> Option<Stall> {
+        let Setbacks { reason, cause, since, .. } =
+            self.setbacks.as_ref().filter(|run| is_long(run.since, now))?;
+        let error = self.last_error().filter(|_| *reason == StallReason::CircuitOpen);
+        Some(stall(*reason, error.or_else(|| Some(format!("the last cause is {cause}"))), *since, now))
+    }
+
+    fn stall_by_blockage(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
+        let Blockage { cause, since } = situation.blockage.clone().filter(|_| !self.has_work)?;
+        Some(stall(StallReason::Blocked, Some(cause), since, now))
+    }
+
+    fn stall_by_failures(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
+        let waiting_since = situation.calls.first().map_or(now, |call| call.since);
+        let since = self.failures.all_fail_since(waiting_since).filter(|since| is_long(*since, now))?;
+        // The reason stays the same between the trials of a circuit breaker, or an alert for it would never fire.
+        let reason =
+            if situation.is_circuit_closed { StallReason::SuspectedOutage } else { StallReason::CircuitOpen };
+        Some(stall(reason, self.last_error(), since, now))
+    }
+
+    fn stall_by_failing_key(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
+        let key = situation.failing_key?;
+        let since = key.since.max(self.failures.acked_at());
+        let has_other_work = situation.calls.iter().any(|call| !call.is_pinned && now < self.due(call));
+        (is_long(since, now) && !has_other_work)
+            .then(|| stall(StallReason::KeysBusy, Some(key.to_string()), since, now))
+    }
+
+    fn stall_by_obstacle(
+        &self,
+        Situation { obstacle, calls, suspect_queue, .. }: &Situation<'_>,
+        now: Instant,
+    ) -> Option<Stall> {
+        let reason = (*obstacle)?;
+        // One long call among short ones is no stall, so all workers are busy only since the newest call began.
+        let call = if reason == StallReason::WorkersBusy { calls.last() } else { calls.first() };
+        let since = call.map_or(self.moved_at, |call| self.due(call).max(self.moved_at));
+        // An isolation can begin after any idle time.
+        let since = if reason == StallReason::SuspectMessage { since.max(self.status_since) } else { since };
+        if !is_long(since, now) {
+            return None;
+        }
+        let mut stall = stall(reason, calls.first().map(|call| self.describe(call, now)), since, now);
+        if let (StallReason::SuspectMessage, Some(queue)) = (reason, suspect_queue) {
+            stall.detail = explain_suspect_of(queue);
+        }
+        Some(stall)
+    }
+
+    /// Returns the time from which a call counts as hanging.
+    fn due(&self, call: &RunningCall) -> Instant {
+        after(call.since, self.timeout.unwrap_or_default())
+    }
+
+    fn describe(&self, call: &RunningCall, now: Instant) -> String {
+        let advice = match self.timeout {
+            None => "set a `timeout` above the time of your longest job, which ends calls that hang",
+            Some(_) => "its `timeout` cannot end it, so it probably blocks its thread; use `spawn_blocking`",
+        };
+        format!("{}; {advice}", call.describe(now))
+    }
+
+    fn last_error(&self) -> Option<String> {
+        self.failures.last_error().map(|error| format!("the last error is {error}"))
+    }
+}
+
+fn is_long(since: Instant, now: Instant) -> bool {
+    after(since, STALL_AFTER) <= now
+}
+
+fn stall(reason: StallReason, more: Option<String>, since: Instant, now: Instant) -> Stall {
+    let explanation = reason.explanation();
+    let detail = more.map_or_else(|| explanation.to_owned(), |more| format!("{explanation}; {more}"));
+    Stall { reason, detail, lasted: now.saturating_duration_since(since) }
 }

@@ -293,7 +293,9 @@ impl Worker<'_> {
         let mut finding = pin!(each(&mut self.batch, |in_flight| async {
             // Decoding may be what kills the process, so it has to wait until such a message is alone.
             if !(in_flight.message.is_prime_suspect() && control.rules.limits_deliveries) {
-                in_flight.place.key = key_of.key(&control.queue, &in_flight.message).await;
+                let key = key_of.key(control, &in_flight.message).await;
+                in_flight.place.key = key.as_ref().map(|key| key.hash);
+                in_flight.key_text = key.and_then(|key| key.text);
             }
         }));
         if poll!(finding.as_mut()).is_pending() {

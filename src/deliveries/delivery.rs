@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::tracker::Tracker;
+use crate::consumer::call_failure::CallFailure;
 use crate::consumer::output::warn_about_output;
-use crate::consumer::{RetryPolicy, default_on_result, log};
+use crate::consumer::{RetryPolicy, default_on_result};
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::handler::HandlerError;
 use crate::message::Message;
@@ -55,7 +56,7 @@ impl StreamDelivery {
     ///
     /// `Ok` acks the message, and [`HandlerError::terminal`] dead-letters it. After most other errors, it is retried
     /// with the delays of `policy`, and then dead-lettered. Retries, dead letters and failed settlements are logged.
-    /// Unlike a consumer, a stream has no rule for [outages](crate::guide::outages).
+    /// A stream has no rule for [outages](crate::guide::outages), so a service should use [`RetryPolicy::for_up_to`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -85,8 +86,9 @@ impl StreamDelivery {
         result: Result<T, E>,
         policy: &RetryPolicy,
     ) -> impl Future<Output = Result<Settlement>> + Send + use<T, E> {
-        if !self.tracker.has_checked_output.swap(true, Ordering::Relaxed) {
+        if !self.tracker.has_settled.swap(true, Ordering::Relaxed) {
             warn_about_output(self.tracker.source.queue_name(), type_name::<T>());
+            policy.warn_about_limits(&*self.tracker.source, false);
         }
         let settlement = match default_on_result(&result.map_err(HandlerError::from_owned)) {
             Settlement::Ack => Settlement::Ack,
@@ -100,7 +102,8 @@ impl StreamDelivery {
         };
         async move {
             let result = self.finish(&settlement).await;
-            log::settled(self.tracker.source.queue_name(), &self.message, &settlement, &result, false);
+            self.tracker.log.settled(&self.message, &settlement, &result, false);
+            self.log_retry(&settlement);
             result.map(|()| settlement)
         }
     }
@@ -115,7 +118,7 @@ impl StreamDelivery {
     }
 
     /// Retries, dead-letters or requeues the message. These retries have no limit, unlike those of
-    /// [`settle`](Self::settle).
+    /// [`settle`](Self::settle). A dead letter is logged, and so is a message that keeps failing.
     ///
     /// After a message has returned 10 times without a delay, a [`Nack::retry`] waits like a dropped message. A nack that
     /// asks for no delay is still immediate, but the stream pauses for up to 1 s while the loop sends only such nacks.
@@ -124,7 +127,16 @@ impl StreamDelivery {
     ///
     /// Like [`MessageSource::nack`](crate::MessageSource::nack).
     pub async fn nack(self, nack: Nack) -> Result<()> {
-        self.finish(&self.tracker.pace_nack(&self.message, nack).into()).await
+        // Nacks without a delay have their own warning.
+        let is_immediate = nack.is_immediate();
+        let settlement = self.tracker.pace_nack(&self.message, nack).into();
+        self.finish(&settlement).await?;
+        if let Settlement::Nack(Nack::DeadLetter { .. }) = settlement {
+            self.tracker.log.settled(&self.message, &settlement, &Ok(()), false);
+        } else if !is_immediate {
+            self.log_retry(&settlement);
+        }
+        Ok(())
     }
 
     /// Renews the lease now, which shows whether the message is still in flight.
@@ -142,11 +154,18 @@ impl StreamDelivery {
         let (settlement, message, tracker) = (nack.into(), self.message.clone(), Arc::clone(&self.tracker));
         let settled = settle(&*tracker.source, self.take_receipt(), &settlement);
         tracker.forget(&message);
-        async move { log::settled(tracker.source.queue_name(), &message, &settlement, &settled.await, false) }
+        async move { tracker.log.settled(&message, &settlement, &settled.await, false) }
     }
 
     pub(super) fn take_receipt(&self) -> Option<Receipt> {
         self.tracker.keeper.lock().remove(self.id)
+    }
+
+    /// Warns if the settlement is a retry, and the message keeps failing.
+    fn log_retry(&self, settlement: &Settlement) {
+        if let Settlement::Nack(retry @ Nack::Retry { .. }) = settlement {
+            self.tracker.log.failed(&self.message, &CallFailure::new(retry, None));
+        }
     }
 
     async fn finish(&self, settlement: &Settlement) -> Result<()> {

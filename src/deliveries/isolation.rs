@@ -9,15 +9,17 @@ use super::tracker::Tracker;
 use crate::clock::{after, within};
 use crate::error::{Chain, Escaped};
 use crate::queue::is_dead_letter_queue;
-use crate::source::crashes::neighbours::Neighbours;
+use crate::source::crashes::neighbours::{Neighbours, explain_suspect_of};
 use crate::source::crashes::{
     CLEARING_LIMIT, IsolationBudget, MAX_SET_ASIDE, Suspicion, announce, set_aside_time,
 };
 use crate::source::{Receipt, innermost};
+use crate::warnings::{WarningLimit, limited_warn};
 
 pub(super) struct Isolation {
     tracker: Arc<Tracker>,
     neighbours: Neighbours,
+    exclusions: WarningLimit,
     budget: IsolationBudget,
     /// The suspicion of the last message, and the start of its isolation.
     last: Option<(Suspicion, Instant)>,
@@ -30,8 +32,9 @@ pub(super) struct Isolation {
 impl Isolation {
     pub(super) fn new(tracker: Arc<Tracker>) -> Self {
         Self {
-            neighbours: Neighbours::join(tracker.source.clock()),
+            neighbours: Neighbours::join(tracker.source.queue_name().into(), tracker.source.clock()),
             tracker,
+            exclusions: WarningLimit::default(),
             budget: IsolationBudget::default(),
             last: None,
             set_aside: Vec::new(),
@@ -45,7 +48,11 @@ impl Isolation {
             self.clear(0, suspicion.time_alone()).await;
             self.budget.spend(self.now().saturating_duration_since(since));
         }
-        while self.neighbours.is_excluded() {
+        while let Some(other) = self.neighbours.excluded_by() {
+            limited_warn!(
+                self.exclusions, self.now(), target: LOG, queue = self.tracker.source.queue_name(),
+                "the stream holds back: {}", Escaped(explain_suspect_of(&other))
+            );
             self.release(Vec::new()).await;
             self.neighbours.stand_by(self.tracker.until_loop_holds_none(self.set_aside.len())).await;
         }
@@ -123,7 +130,8 @@ impl Isolation {
         self.clear(1, CLEARING_LIMIT).await;
         self.last = Some((suspicion, since));
         self.tracker.note_isolation(delivery.message());
-        announce(self.tracker.source.queue_name(), delivery.message(), suspicion);
+        let source = &self.tracker.source;
+        announce(source.queue_name(), delivery.message(), suspicion, source.capabilities());
         Some(delivery)
     }
 

@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use super::LOG;
 use super::exit::Exit;
 use crate::backoff::Backoff;
+use crate::consumer::log::ResultLog;
 use crate::message::{Message, RecentMessages};
 use crate::source::crashes::{Losses, MAX_SET_ASIDE, Suspicion};
 use crate::source::{
@@ -34,7 +35,9 @@ pub(super) struct Tracker {
     circling: AtomicU32,
     /// The number of messages that have begun to circle.
     circlers: AtomicU32,
-    pub(super) has_checked_output: AtomicBool,
+    /// True after the checks of the first `settle`.
+    pub(super) has_settled: AtomicBool,
+    pub(super) log: ResultLog,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -50,13 +53,14 @@ impl Tracker {
         let tracker = Arc::new(Self {
             keeper: BackgroundKeeper::new(Arc::clone(&source)),
             exit: Exit::new(Arc::clone(&source)),
+            log: ResultLog::new(&*source),
             source,
             counts: Mutex::default(),
             held: AtomicUsize::new(0),
             few_held: Notify::new(),
             circling: AtomicU32::new(0),
             circlers: AtomicU32::new(0),
-            has_checked_output: AtomicBool::new(false),
+            has_settled: AtomicBool::new(false),
         });
         if let Some(engine) = innermost(&*tracker.source).internals() {
             engine.streams.add(Arc::downgrade(&tracker) as _);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use super::looks::Lookout;
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, KeyFacts, Prefetch, Settlement};
+use crate::source::{Capabilities, KeyFacts, Prefetch, RetryLimits, Settlement};
 
 /// The time limit for one call of the driver.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -196,6 +196,11 @@ pub trait Driver: Send + Sync + 'static {
     #[doc(hidden)]
     fn key_facts(&self) -> KeyFacts {
         KeyFacts::default()
+    }
+
+    #[doc(hidden)]
+    fn retry_limits(&self) -> RetryLimits {
+        RetryLimits::default()
     }
 
     /// Returns true if the broker shows that another source takes messages of the queue. This one holds at most `held`.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use crate::backoff::Backoff;
 use crate::clock::after;
 use crate::error::{Error, ErrorKind};
+use crate::warnings::WarningLimit;
 
 /// The delay before a dead letter is offered again to a queue that refused it.
 pub(super) const DEAD_LETTER_DELAY: Duration = Duration::from_secs(30);
@@ -45,6 +46,8 @@ pub(super) struct Fault {
 #[derive(Default)]
 pub(super) struct Recovery {
     faults: [Option<Fault>; Call::ALL.len()],
+    /// The limits for calls that fail and succeed in turn.
+    warnings: [WarningLimit; Call::ALL.len()],
     /// The end of a pause, in which no message is fetched or received.
     pub(super) paused_until: Option<Instant>,
     /// The last time at which a retry began to wait in this process.
@@ -65,6 +68,10 @@ impl Recovery {
     /// Returns the last error, unless it is old: another consumer may have settled the message since.
     pub(super) fn recent_error(&self, call: Call, now: Instant) -> Option<&Error> {
         self.fault(call).filter(|fault| now < after(fault.at, FAULT_LIMIT)).map(|fault| &fault.error)
+    }
+
+    pub(super) fn warnings(&self, call: Call) -> &WarningLimit {
+        &self.warnings[call as usize]
     }
 
     pub(super) fn succeed(&mut self, call: Call) {

@@ -27,6 +27,7 @@ use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::queue::is_dead_letter_queue;
 use crate::source::{Blockage, Capabilities, KeySignals, ReadStats, Streams};
+use crate::warnings::limited_warn;
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -187,7 +188,10 @@ impl<D: Driver> Shared<D> {
                 Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
                 Call::Look => "the source cannot work; checking again",
             };
-            tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));
+            limited_warn!(
+                state.recovery.warnings(call), now, target: LOG, queue = self.driver.queue_name(),
+                error = %Escaped(Chain(error)), "{}", Escaped(&text)
+            );
         }
         if is_unreachable(error) {
             state.looks.lose()

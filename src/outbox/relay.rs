@@ -1,7 +1,7 @@
 //! The consumer that publishes the messages of an outbox.
 
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -13,6 +13,7 @@ use crate::consumer::{QueueConsumer, RetryPolicy};
 use crate::error::{Chain, Escaped};
 use crate::handler::{Context, Handler, HandlerError};
 use crate::source::MessageSource;
+use crate::warnings::WarningLimit;
 
 const LOG: &str = "windlass::outbox";
 
@@ -25,7 +26,8 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// Creates a consumer that publishes each message of an outbox to its destination on `broker`.
 ///
 /// A message leaves the outbox when the broker has confirmed it. After an error, it is published again without a limit, with
-/// delays that grow from 1 s to 30 s. That includes a missing queue or permission. The log has a warning every 30 s meanwhile.
+/// delays that grow from 1 s to 30 s. That includes a missing queue or permission. The log has a warning every 30 s at
+/// first, and then every 10 minutes.
 ///
 /// The relay dead-letters a message only if the broker will never accept it: it is too large or invalid, or its exchange has
 /// no queue for its key.
@@ -52,7 +54,7 @@ const WARNING_PAUSE: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Relay, Bytes> {
-    QueueConsumer::with_codec(outbox, Raw, Relay { broker, failures: Warning::default() })
+    QueueConsumer::with_codec(outbox, Raw, Relay { broker, failures: WarningLimit::spaced(WARNING_PAUSE) })
         .max_concurrent(MAX_CONCURRENT)
         .ordered_by_key()
         // The rule for outages would slow down all destinations for one that fails. Retries without a limit need no such rule.
@@ -66,23 +68,7 @@ pub fn relay(outbox: Arc<dyn MessageSource>, broker: Broker) -> QueueConsumer<Re
 #[derive(Debug)]
 pub struct Relay {
     broker: Broker,
-    failures: Warning,
-}
-
-/// The time at which a warning was last logged.
-#[derive(Debug, Default)]
-struct Warning(Mutex<Option<Instant>>);
-
-impl Warning {
-    /// Returns true at most once in each [`WARNING_PAUSE`].
-    fn is_due(&self, context: &Context) -> bool {
-        let (now, mut last) = (context.clock().now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        let is_due = last.is_none_or(|last| now.saturating_duration_since(last) >= WARNING_PAUSE);
-        if is_due {
-            *last = Some(now);
-        }
-        is_due
-    }
+    failures: WarningLimit,
 }
 
 #[diagnostic::do_not_recommend]
@@ -99,8 +85,8 @@ impl Handler<Bytes> for Relay {
         if destination.refuses_for_good(&error) {
             return Err(HandlerError::terminal(error));
         }
-        // The consumer would warn only about the last attempt, and there is none.
-        if self.failures.is_due(&context) {
+        // The consumer warns only if a message keeps failing.
+        if self.failures.admit(context.clock().now()).is_some() {
             tracing::warn!(
                 target: LOG, queue, id = stored.id(), error = %Escaped(Chain(&error)),
                 "a message could not be published, and stays in the outbox for a retry"

@@ -19,6 +19,7 @@ use std::env;
 
 pub(crate) use self::suspicion::{CLEARING_LIMIT, IsolationBudget, MAX_SET_ASIDE, Suspicion, set_aside_time};
 use super::{Capabilities, Cause, Nack};
+use crate::error::Escaped;
 use crate::message::Message;
 
 const LOG: &str = "windlass::consumer::worker";
@@ -28,7 +29,7 @@ const MAX_UNSETTLED: u32 = 20;
 
 /// The largest number of deliveries, for brokers that count nothing else. It is high, because retries, requeues and
 /// crashes all count.
-const MAX_DELIVERIES: u32 = 1_000;
+pub(crate) const MAX_DELIVERIES: u32 = 1_000;
 
 /// The environment variable with the suspects that an operator wants to dead-letter, separated by commas.
 ///
@@ -102,7 +103,7 @@ fn is_named_by_operator(message: &Message) -> bool {
 }
 
 /// Names a suspect that is about to run. After a crash, this is the last line of windlass in the log.
-pub(crate) fn announce(queue: &str, message: &Message, suspicion: Suspicion) {
+pub(crate) fn announce(queue: &str, message: &Message, suspicion: Suspicion, broker: Capabilities) {
     let id = &*message.stable_id();
     match suspicion {
         Suspicion::Crashes(crashes) => tracing::warn!(
@@ -110,11 +111,19 @@ pub(crate) fn announce(queue: &str, message: &Message, suspicion: Suspicion) {
             "a message may be killing the process, and is delivered alone; to dead-letter it before crash \
              {MAX_UNSETTLED}, set the environment variable `{POISON_IDS}` to its id"
         ),
-        Suspicion::Uncounted => tracing::warn!(
-            target: LOG, queue, id, attempt = message.attempt(),
-            "a message may be killing the process, and is delivered alone; this queue cannot count crashes, so if the \
-             process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
-        ),
+        Suspicion::Uncounted => {
+            let attempt = message.attempt();
+            let text = format!(
+                "a message may be killing the process, and is delivered alone; this queue cannot count crashes, so if the \
+                 process ends here, set the environment variable `{POISON_IDS}` to its id, which dead-letters it"
+            );
+            // Where only deliveries are counted, retries and postponements are the usual reason for a high count.
+            if broker.exact_attempts {
+                tracing::warn!(target: LOG, queue, id, attempt, "{}", Escaped(&text));
+            } else {
+                tracing::info!(target: LOG, queue, id, attempt, "{}", Escaped(&text));
+            }
+        }
         Suspicion::Bystander => {}
     }
 }

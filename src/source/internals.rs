@@ -8,7 +8,7 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::{KeyFacts, KeySignals, MessageSource, Receipt};
+use super::{KeyFacts, KeySignals, MessageSource, Receipt, RetryLimits};
 use crate::broker::QueueStats;
 use crate::error::Result;
 use crate::message::Message;
@@ -49,6 +49,8 @@ pub(crate) trait EngineState: Sync {
     fn holds_retries(&self) -> bool;
 
     fn key_facts(&self) -> KeyFacts;
+
+    fn retry_limits(&self) -> RetryLimits;
 }
 
 /// Returns the source behind all wrappers.

@@ -17,6 +17,7 @@ use slab::Slab;
 use super::{Capabilities, MessageSource, Nack, Receipt, Settlement, innermost};
 use crate::clock::{Clock, Sleep, after};
 use crate::error::{Caught, Chain, Error, ErrorKind, Escaped, Result, catch, catch_started};
+use crate::warnings::{WarningLimit, limited_warn};
 
 /// The target of logs about leases.
 const LOG: &str = "windlass::consumer::worker";
@@ -104,6 +105,7 @@ pub(crate) struct Keeper {
     timer: Option<Sleep>,
     /// Wakes the task that calls [`poll_losses`](Self::poll_losses).
     sweeper: Waker,
+    warnings: WarningLimit,
 }
 
 /// Follows each delivery.
@@ -125,6 +127,7 @@ impl Keeper {
             next_sweep: None,
             timer: None,
             sweeper: Waker::noop().clone(),
+            warnings: WarningLimit::default(),
         }
     }
 
@@ -247,7 +250,9 @@ impl Keeper {
 
     fn warn(&self, error: &Error, text: &str) {
         let queue = self.source.queue_name();
-        tracing::warn!(target: LOG, queue, error = %Escaped(Chain(error)), "{}", Escaped(text));
+        limited_warn!(
+            self.warnings, self.clock.now(), target: LOG, queue, error = %Escaped(Chain(error)), "{}", Escaped(text)
+        );
     }
 }
 

@@ -27,6 +27,7 @@ mod kinds;
 mod limits;
 mod logger;
 mod logs;
+mod long_retries;
 mod losses;
 mod outages;
 mod outbox;
@@ -36,6 +37,7 @@ mod payloads;
 mod policies;
 mod producers;
 mod quick_calls;
+mod quiet_and_loud;
 mod replicas;
 mod route_outages;
 mod router;
@@ -53,6 +55,8 @@ mod stream;
 mod support;
 mod telemetry;
 mod trace;
+mod warnings;
+mod workload;
 
 use std::sync::Arc;
 

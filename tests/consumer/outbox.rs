@@ -163,7 +163,7 @@ async fn a_message_that_was_held_during_many_crashes_is_still_published() {
 }
 
 #[tokio::test]
-async fn messages_that_cannot_be_published_cause_a_warning_every_30_s() {
+async fn messages_that_cannot_be_published_cause_a_warning_every_30_s_and_then_less_often() {
     let logs = Logs::default();
     let (_guard, relay) = (log_to(logs.clone()), Relay::to("memory"));
     (0..10).for_each(|_| relay.store("parcels", "lamp"));
@@ -171,6 +171,8 @@ async fn messages_that_cannot_be_published_cause_a_warning_every_30_s() {
     assert_eq!(logs.count("WARN message=a message could not be published"), 1, "{}", logs.text());
     relay.clock.advance(MINUTE).await;
     assert!((2..=3).contains(&logs.count("stays in the outbox")), "{}", logs.text());
+    relay.clock.advance(20 * MINUTE).await;
+    assert_eq!(logs.count("stays in the outbox"), 7);
 }
 
 #[tokio::test]

@@ -172,6 +172,23 @@ async fn killers_in_one_queue_dead_letter_nothing_in_another() {
 }
 
 #[tokio::test]
+async fn the_wait_for_a_killer_in_another_queue_names_that_queue() {
+    for style in [Style::Consumer, Style::Stream] {
+        let logs = Logs::default();
+        let _logging = log_to(logs.clone());
+        let process = Process::like("rabbitmq");
+        process.queues[0].publish(job("killer", 1));
+        process.supervise(style, SECOND * 60, 50).await;
+        let text = logs.text();
+        let waits = Vec::from_iter(
+            text.lines().filter(|line| line.contains(r#"queue="second""#) && line.contains("holds back:")),
+        );
+        assert!(!waits.is_empty(), "{style:?}: {text}");
+        assert!(waits.iter().all(|line| line.starts_with("WARN") && line.contains("first")), "{waits:#?}");
+    }
+}
+
+#[tokio::test]
 async fn a_long_job_beside_a_killer_is_not_dead_lettered() {
     let process = Process::like("rabbitmq");
     process.queues[0].publish(job("healthy", 300_000));

@@ -15,6 +15,7 @@ const LAYERS: [&[&str]; 7] = [
         "precompiled",
         "queue",
         "topology",
+        "warnings",
     ],
     &["broker", "source"],
     &["consumer", "deliveries", "handler"],

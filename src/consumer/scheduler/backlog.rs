@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
+use super::failing_key::FailingKey;
 use crate::consumer::in_flight::{InFlight, Place, Turn};
+use crate::source::Cause;
 use crate::source::crashes::Suspicion;
 
 type Queue = VecDeque<Box<InFlight>>;
@@ -39,6 +41,8 @@ pub(super) struct Backlog {
 struct Line {
     taken_turns: usize,
     waiting: Queue,
+    /// Set from the first failure of a retry in place until a turn of the key ends.
+    failing: Option<Box<FailingKey>>,
 }
 
 impl Backlog {
@@ -211,6 +215,7 @@ impl Backlog {
     /// Passes the turn of a message to the next one of its key, which goes behind the other keys.
     pub(super) fn pass_key(&mut self, place: &Place) {
         let Some(Entry::Occupied(mut line)) = place.key.map(|key| self.lines.entry(key)) else { return };
+        line.get_mut().failing = None;
         match line.get_mut().waiting.pop_front() {
             Some(next) => self.push_ready(next),
             None if line.get().taken_turns > 1 => line.get_mut().taken_turns -= 1,
@@ -226,6 +231,20 @@ impl Backlog {
         in_flight.place.turn = Turn::None;
         self.count_in(&in_flight.place);
         self.delayed.insert((until, in_flight.place.number), in_flight);
+    }
+
+    /// Records that a message has failed, and keeps its key.
+    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, error: &Cause, now: Instant) {
+        let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) else { return };
+        let since = line.failing.as_ref().map_or(now, |earlier| earlier.since);
+        line.failing = Some(Box::new(FailingKey::new(in_flight, error, since)));
+    }
+
+    /// Returns the failing key for which most messages wait, and their number.
+    pub(super) fn failing_key(&self) -> Option<(&FailingKey, usize)> {
+        let failing =
+            self.lines.values().filter_map(|line| Some((line.failing.as_deref()?, line.waiting.len())));
+        failing.max_by_key(|(_, waiting)| *waiting)
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::clock::{after, earliest};
-use crate::consumer::outage::{Outage, RetryPosition};
+use crate::consumer::outage::{Outage, QUIET, RetryPosition};
 use crate::consumer::progress::StallReason;
 use crate::consumer::status::{PauseReason, Status, ThrottleReason};
 
@@ -91,11 +91,21 @@ pub(super) struct Gate {
     circuit: Option<Instant>,
     trial: Option<Trial>,
     outage: Outage,
+    /// `Some` while the status shows a suspected outage. That ends at this time, unless more messages fail. The suspicion
+    /// itself stays until a call succeeds, because an empty queue says nothing about the service.
+    quiet_at: Option<Instant>,
 }
 
 impl Gate {
     pub(super) fn new(outage: Outage) -> Self {
-        Self { mode: Mode::Running, readiness: Readiness::Proven, circuit: None, trial: None, outage }
+        Self {
+            mode: Mode::Running,
+            readiness: Readiness::Proven,
+            circuit: None,
+            trial: None,
+            outage,
+            quiet_at: None,
+        }
     }
 
     pub(super) fn mode(&self) -> Mode {
@@ -146,7 +156,7 @@ impl Gate {
             Mode::Paused => Status::Paused(PauseReason::Requested),
             _ if self.readiness == Readiness::NotReady => Status::Paused(PauseReason::NotReady),
             _ if self.circuit.is_some_and(|until| until > now) => Status::Paused(PauseReason::CircuitOpen),
-            _ if self.outage.next_start().is_some() => Status::Throttled(ThrottleReason::SuspectedOutage),
+            _ if self.quiet_at.is_some() => Status::Throttled(ThrottleReason::SuspectedOutage),
             Mode::Running => Status::Running,
         }
     }
@@ -155,6 +165,15 @@ impl Gate {
     pub(super) fn trial_reason(&self) -> Option<StallReason> {
         let reason = if self.circuit.is_some() { StallReason::CircuitOpen } else { StallReason::NotReady };
         (self.trial.is_some() && self.needs_trial()).then_some(reason)
+    }
+
+    pub(super) fn quiet_at(&self) -> Option<Instant> {
+        self.quiet_at
+    }
+
+    /// Records that no call runs.
+    pub(super) fn note_quiet(&mut self, now: Instant) {
+        self.quiet_at.take_if(|at| *at <= now);
     }
 
     pub(super) fn is_dead_lettering(&self) -> bool {
@@ -173,12 +192,17 @@ impl Gate {
         match result {
             CallResult::Success => {
                 self.outage.succeed();
+                self.quiet_at = None;
                 if self.readiness == Readiness::Unproven {
                     self.readiness = Readiness::Proven;
                 }
             }
             CallResult::Failure { position, evidence } => {
-                return self.outage.fail(number, position, evidence, now);
+                let delay = self.outage.fail(number, position, evidence, now);
+                if self.outage.next_start().is_some() {
+                    self.quiet_at = self.quiet_at.max(Some(after(now, delay.unwrap_or_default() + QUIET)));
+                }
+                return delay;
             }
             CallResult::Inconclusive => {}
             CallResult::Skipped => self.outage.skip(now),

@@ -13,13 +13,12 @@ use std::time::{Duration, Instant};
 
 use super::gate::CallResult;
 use crate::clock::after;
-use crate::consumer::outage::{FAILURES, LONGEST_DELAY, LONGEST_STRETCH, Outage, RetryPosition, SPACING};
+use crate::consumer::outage::{
+    FAILURES, LONGEST_DELAY, LONGEST_STRETCH, Outage, QUIET, RetryPosition, SPACING,
+};
 
 /// The number of messages of a route that wait for their turn in the backlog: the turns of one second.
 pub(super) const MAX_HELD: usize = 50;
-
-/// The time after which a suspicion ends if its route has no messages. A rare kind would otherwise stay suspected for days.
-const QUIET: Duration = Duration::from_secs(120);
 
 /// The least time between two returns of postponed messages, on average. It limits the work that they cause.
 const RETURN_SPACING: Duration = Duration::from_millis(1);

@@ -21,6 +21,7 @@ use super::{outcome, release};
 use crate::drivers::connecting::reconnect::Reconnecting;
 use crate::drivers::contract::backend::View;
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
+use crate::drivers::contract::facts::BrokerFacts;
 use crate::drivers::rabbitmq_rules::declaration::Declaration;
 use crate::drivers::rabbitmq_rules::{counted_for, unanswered};
 use crate::engine::{Action, Findings, Look};
@@ -246,6 +247,7 @@ impl BuiltinDriver for Amqp10Driver {
         let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
         SourceFacts {
             prefetch_time: if delays_requeues { Duration::ZERO } else { usual.prefetch_time },
+            retry_limits: BrokerFacts::AMQP10.retry_limits,
             looks: purpose.has_bindings(),
             lost_connections: server.dialer.lost_connections(),
             ..usual

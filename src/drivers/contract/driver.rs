@@ -12,7 +12,7 @@ use crate::clock::SystemClock;
 use crate::engine::{Action, Driver, Engine, Findings, Look, Looking, Lookout};
 use crate::error::{Error, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, DeadLetter, KeyFacts, MessageSource, Prefetch, Settlement};
+use crate::source::{Capabilities, DeadLetter, KeyFacts, MessageSource, Prefetch, RetryLimits, Settlement};
 
 /// The facts about a source. The methods of [`Driver`] with the same names describe them.
 #[derive(Clone, Copy)]
@@ -34,6 +34,7 @@ pub(crate) struct SourceFacts {
     /// True if [`queue_name`](BuiltinDriver::queue_name) is that of a topic.
     pub(crate) is_subscriber: bool,
     pub(crate) keys: KeyFacts,
+    pub(crate) retry_limits: RetryLimits,
 }
 
 impl SourceFacts {
@@ -51,6 +52,7 @@ impl SourceFacts {
             lost_connections: 0,
             is_subscriber: false,
             keys: KeyFacts::default(),
+            retry_limits: RetryLimits::default(),
         }
     }
 }
@@ -238,6 +240,10 @@ impl<D: BuiltinDriver> Driver for AsDriver<D> {
 
     fn key_facts(&self) -> KeyFacts {
         self.0.facts().keys
+    }
+
+    fn retry_limits(&self) -> RetryLimits {
+        self.0.facts().retry_limits
     }
 
     fn has_rivals(&self, held: usize) -> impl Future<Output = Result<bool>> + Send {

@@ -23,7 +23,7 @@ use crate::drivers::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, cannot_expire};
 use crate::queue::dead_letter_queue;
-use crate::source::{Body, SourceOptions};
+use crate::source::{Body, RetryLimits, SourceOptions};
 use crate::topology::{DECLARE, Topology};
 
 const USUAL_LEASE: Option<Duration> = Some(Duration::from_secs(30));
@@ -109,6 +109,8 @@ pub(crate) struct BrokerFacts {
     pub(crate) has_exact_attempts: bool,
     pub(crate) returning: Returning,
     pub(crate) wait_queues: WaitQueues,
+    /// The limits that each queue has by default.
+    pub(crate) retry_limits: RetryLimits,
     pub(crate) header_format: HeaderFormat,
     /// The default lease. `None` if the broker has no leases.
     pub(crate) lease: Option<Duration>,
@@ -174,6 +176,10 @@ impl BrokerFacts {
         },
         returning: Returning::OVERTAKING,
         wait_queues: WaitQueues::ForExclusive,
+        retry_limits: RetryLimits {
+            consumer_timeout: Some(Duration::from_secs(30 * 60)),
+            ..RetryLimits::NONE
+        },
         header_format: HeaderFormat::Amqp10,
         keying: Keying::SingleConsumer,
         max_expiration: Some(amqp::MAX_TTL),
@@ -312,6 +318,7 @@ impl BrokerFacts {
             has_exact_attempts: true,
             returning: Returning::USUAL,
             wait_queues: WaitQueues::None,
+            retry_limits: RetryLimits::NONE,
             header_format: HeaderFormat::Json,
             lease: None,
             max_expiration: None,

@@ -162,6 +162,7 @@ impl BuiltinDriver for MemoryDriver {
             poll_interval: LONGEST_WAIT,
             is_subscriber: self.name != self.queue,
             keys: self.keys.get(),
+            retry_limits: self.shared.facts.retry_limits,
             lost_connections: self.cuts.count.load(Ordering::Relaxed),
             ..SourceFacts::new(
                 "memory",

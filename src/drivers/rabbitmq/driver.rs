@@ -35,6 +35,7 @@ use super::subscription::{Subscription, Token};
 use super::topic::Topic;
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::contract::driver::{BuiltinDriver, Credit, Fetch, SourceFacts};
+use crate::drivers::contract::facts::BrokerFacts;
 use crate::drivers::rabbitmq_rules::unanswered;
 use crate::engine::{Action, Findings, Look};
 use crate::error::{Error, ErrorKind, Result};
@@ -212,6 +213,7 @@ impl BuiltinDriver for RabbitDriver {
         let is_subscriber = matches!(self.access, Access::Subscribed(_));
         let facts = SourceFacts {
             is_subscriber,
+            retry_limits: BrokerFacts::RABBITMQ.retry_limits,
             ..SourceFacts::new("rabbitmq", Capabilities::new().with_wait_queues(true))
         };
         SourceFacts {

@@ -14,7 +14,7 @@ use crate::drivers::contract::driver::{BuiltinDriver, Fetch, SourceFacts};
 use crate::engine::{Action, Findings, Look};
 use crate::error::Result;
 use crate::message::Message;
-use crate::source::{Capabilities, KeyFacts};
+use crate::source::{Capabilities, KeyFacts, RetryLimits};
 
 /// The number of receives that run at once. Each one needs an HTTP connection.
 const RECEIVES: usize = 64;
@@ -68,7 +68,13 @@ impl BuiltinDriver for SqsDriver {
             .with_exact_attempts(false)
             .with_retries_overtake(true);
         let (is_fifo, is_sorted) = (queue.name().is_fifo(), matches!(self.intake, Intake::Sorted(_)));
+        let settings = &checks.known().settings;
+        let max_receives = match settings.policy {
+            Policy::Moves { receives, .. } => Some(receives),
+            Policy::None | Policy::Unknown => None,
+        };
         SourceFacts {
+            retry_limits: RetryLimits { max_receives, retention: settings.retention, ..RetryLimits::NONE },
             // A larger reply of a FIFO queue could have several messages of one group.
             largest_fetch: if is_fifo && !is_sorted { 1 } else { BATCH },
             concurrent_fetches: if is_sorted { 1 } else { RECEIVES },
@@ -77,7 +83,7 @@ impl BuiltinDriver for SqsDriver {
             keys: KeyFacts { max_per_key: is_fifo.then_some(1), has_waiting: false },
             is_worth_repeating: is_brief,
             poll_interval: LONGEST_WAIT,
-            prefetch_time: match checks.known().settings.policy {
+            prefetch_time: match settings.policy {
                 // Each stop or crash would use up a receive of all prefetched messages.
                 Policy::Moves { .. } => Duration::ZERO,
                 // Longer than the default, because a request to a distant region takes longer.

@@ -45,10 +45,12 @@ struct State {
     active: BTreeSet<u64>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Request {
     number: u64,
     member: u64,
+    /// The queue of the suspect.
+    queue: Arc<str>,
     /// The longest wait of the other members.
     limit: Duration,
 }
@@ -74,10 +76,16 @@ fn end_request(group: &Group, number: u64) {
     group.update(|state| state.request.take_if(|request| request.number == number).is_some());
 }
 
+/// Returns the reason why a member waits for the suspect of this queue.
+pub(crate) fn explain_suspect_of(queue: &str) -> String {
+    format!("a message of the queue {queue:?} may be killing the process, and is handled alone")
+}
+
 /// The membership of one consumer or stream. Dropping it leaves the group.
 pub(crate) struct Neighbours {
     group: Arc<Group>,
     member: u64,
+    queue: Arc<str>,
     clock: Arc<dyn Clock>,
 }
 
@@ -88,8 +96,8 @@ pub(crate) struct Exclusion {
 }
 
 impl Neighbours {
-    pub(crate) fn join(clock: Arc<dyn Clock>) -> Self {
-        let neighbours = Self { group: current_group(), member: next_number(), clock };
+    pub(crate) fn join(queue: Arc<str>, clock: Arc<dyn Clock>) -> Self {
+        let neighbours = Self { group: current_group(), member: next_number(), queue, clock };
         neighbours.group.update(|state| state.active.insert(neighbours.member));
         neighbours
     }
@@ -97,23 +105,23 @@ impl Neighbours {
     /// Asks the others to wait, and gives them some time to end their calls. Returns `None` if one of them has asked first.
     pub(crate) async fn exclude(&self, suspicion: Suspicion) -> Option<Exclusion> {
         let limit = CLEARING_LIMIT * 2 + suspicion.time_alone();
-        let request = Request { number: next_number(), member: self.member, limit };
+        let number = next_number();
         let is_first = self.group.update(|state| {
             let is_first = self.request_of_other(state).is_none();
             if is_first {
-                state.request = Some(request);
+                state.request =
+                    Some(Request { number, member: self.member, queue: Arc::clone(&self.queue), limit });
             }
             is_first
         });
-        let exclusion =
-            is_first.then(|| Exclusion { group: Arc::clone(&self.group), number: request.number })?;
+        let exclusion = is_first.then(|| Exclusion { group: Arc::clone(&self.group), number })?;
         within(&*self.clock, CLEARING_LIMIT, self.until(|state| state.active.len() <= 1)).await;
         Some(exclusion)
     }
 
-    /// Returns true if this member must return its messages, and then [`stand_by`](Self::stand_by).
-    pub(crate) fn is_excluded(&self) -> bool {
-        self.request_of_other(&self.group.lock()).is_some()
+    /// Returns the queue of a suspect for which this member must return its messages, and then [`stand_by`](Self::stand_by).
+    pub(crate) fn excluded_by(&self) -> Option<Arc<str>> {
+        self.request_of_other(&self.group.lock()).map(|request| Arc::clone(&request.queue))
     }
 
     pub(crate) async fn until_excluded(&self) {
@@ -122,13 +130,14 @@ impl Neighbours {
 
     /// Waits until this member may go on. `cleared` ends when it holds no more messages.
     pub(crate) async fn stand_by(&self, cleared: impl Future<Output = ()>) {
-        let Some(request) = self.request_of_other(&self.group.lock()) else { return };
+        let Some(request) = self.request_of_other(&self.group.lock()).cloned() else { return };
         let report = async {
             cleared.await;
             self.group.update(|state| state.active.remove(&self.member));
             std::future::pending().await
         };
-        let ended = self.until(|state| state.request.is_none_or(|current| current.number != request.number));
+        let ended =
+            self.until(|state| state.request.as_ref().is_none_or(|current| current.number != request.number));
         tokio::select! {
             biased;
             _ = within(&*self.clock, request.limit, ended) => end_request(&self.group, request.number),
@@ -137,8 +146,8 @@ impl Neighbours {
         self.group.update(|state| state.active.insert(self.member));
     }
 
-    fn request_of_other(&self, state: &State) -> Option<Request> {
-        state.request.filter(|request| request.member != self.member)
+    fn request_of_other<'a>(&self, state: &'a State) -> Option<&'a Request> {
+        state.request.as_ref().filter(|request| request.member != self.member)
     }
 
     async fn until(&self, is_done: impl Fn(&State) -> bool) {

@@ -1,0 +1,261 @@
+//! `RetryPolicy::for_up_to`: its delays, and the workloads in which the default has to guess.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use tokio_util::task::AbortOnDropHandle;
+use windlass::clock::Clock;
+use windlass::codec::Raw;
+use windlass::consumer::{Journal, PauseReason, RetryPolicy, Status};
+use windlass::handler::CircuitBreaker;
+use windlass::source::{DeadLetter, Settlement};
+use windlass::{BatchConsumer, BatchContext, ConsumerHandle, HandlerError, Message};
+
+use crate::bench::secs;
+use crate::support::sized;
+use crate::workload::{Call, ERROR, HOUR, MINUTE, Workload, down, for_two_hours};
+
+/// The delays for two hours, in seconds.
+fn two_hours_of_delays() -> Vec<u64> {
+    [&[1, 4, 15, 60][..], &[300; 12], &[1_800; 2]].concat()
+}
+
+fn retry_delays(settlements: impl IntoIterator<Item = Settlement>) -> Vec<u64> {
+    let delay = |settlement| match settlement {
+        Settlement::Nack(nack) => Some(nack.delay().as_secs()).filter(|delay| *delay > 0),
+        Settlement::Ack => None,
+    };
+    settlements.into_iter().filter_map(delay).collect()
+}
+
+fn causes(workload: &Workload) -> Vec<String> {
+    let letters = workload.queue.dead_letters();
+    letters.iter().map(|letter| DeadLetter::of(letter).unwrap().cause.code().to_owned()).collect()
+}
+
+#[tokio::test]
+async fn a_consumer_retries_until_the_delays_cover_the_duration() {
+    for broker in ["rabbitmq", "postgres", "kafka", "sqs"] {
+        let workload = Workload::like(broker);
+        let journal = Journal::new();
+        let consumer = workload.consumer(|_| down()).retry_policy(for_two_hours());
+        let _consumer = consumer.on_event(journal.recorder()).start().unwrap();
+        workload.publish(1);
+        workload.clock.advance(2 * HOUR).await;
+        assert_eq!(causes(&workload), [""; 0], "{broker}");
+        workload.clock.advance(2 * MINUTE).await;
+        assert_eq!(causes(&workload), ["retry_exhausted:19"], "{broker}");
+        let settlements = journal.events().into_iter().map(|event| event.settlement);
+        assert_eq!(retry_delays(settlements), two_hours_of_delays(), "{broker}");
+    }
+}
+
+#[tokio::test]
+async fn a_duration_of_zero_means_no_retries() {
+    let workload = Workload::like("postgres");
+    let _consumer =
+        workload.consumer(|_| down()).retry_policy(RetryPolicy::for_up_to(Duration::ZERO)).start();
+    workload.publish(1);
+    workload.clock.until_idle().await;
+    assert_eq!(causes(&workload), ["retry_exhausted:1"]);
+}
+
+#[tokio::test]
+async fn batches_get_the_same_delays_and_are_not_throttled() {
+    let workload = Workload::like("postgres");
+    let journal = Journal::new();
+    workload.publish(50);
+    let insert = async |_: Vec<Bytes>, _: BatchContext| down();
+    let consumer =
+        BatchConsumer::with_codec(workload.queue.source(), Raw, insert).retry_policy(for_two_hours());
+    let _consumer = consumer.on_event(journal.recorder()).start().unwrap();
+    workload.clock.advance(2 * HOUR + 2 * MINUTE).await;
+    assert_eq!(causes(&workload), ["retry_exhausted:19"; 50]);
+    let events = journal.events().into_iter().filter(|event| event.message.id() == "49");
+    assert_eq!(retry_delays(events.map(|event| event.settlement)), two_hours_of_delays());
+    assert_eq!(workload.logs.count("holds back"), 0);
+}
+
+#[tokio::test]
+async fn a_stream_gets_the_same_delays_and_warns_about_a_message_that_keeps_failing() {
+    let workload = Workload::like("rabbitmq");
+    let settlements = Arc::new(Mutex::new(Vec::new()));
+    let (mut deliveries, settled) = (workload.queue.source().deliveries(), Arc::clone(&settlements));
+    let _loop = AbortOnDropHandle::new(tokio::spawn(async move {
+        while let Some(delivery) = deliveries.try_next().await.unwrap() {
+            let settlement = delivery.settle(down(), &for_two_hours()).await.unwrap();
+            settled.lock().unwrap().push(settlement);
+        }
+    }));
+    workload.publish(1);
+    workload.clock.advance(2 * MINUTE).await;
+    assert_eq!(workload.warnings_with(ERROR).len(), 1, "{}", workload.logs.text());
+    workload.clock.advance(2 * HOUR).await;
+    assert_eq!(causes(&workload), ["retry_exhausted:19"]);
+    assert_eq!(retry_delays(settlements.lock().unwrap().clone()), two_hours_of_delays());
+}
+
+#[tokio::test]
+async fn a_circuit_breaker_still_applies() {
+    let workload = Workload::like("rabbitmq");
+    let consumer =
+        workload.consumer(|_| down()).max_concurrent(1).circuit_breaker(CircuitBreaker::after_failures(3));
+    let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+    workload.publish(100);
+    workload.clock.until_idle().await;
+    assert_eq!((consumer.status(), workload.calls()), (Status::Paused(PauseReason::CircuitOpen), 3));
+}
+
+#[tokio::test]
+async fn a_limit_of_the_broker_that_ends_the_retries_sooner_is_named_at_the_start() {
+    const DAY: Duration = secs(86_400);
+    for (broker, is_in_place, duration, expected) in [
+        ("rabbitmq", true, HOUR, Some("`consumer_timeout`")),
+        ("amqp10", true, 29 * MINUTE, Some("`consumer_timeout`")), // its last delay ends after 30 minutes
+        ("rabbitmq", true, 25 * MINUTE, None),
+        ("rabbitmq", false, DAY, None),
+        ("kafka", true, DAY, None),
+        ("nats", false, 21 * DAY, Some("1000 deliveries")),
+        ("nats", false, 20 * DAY, None),
+        ("postgres", false, Duration::MAX, None),
+    ] {
+        let workload = Workload::like(broker);
+        let consumer = workload.consumer(|_| Ok(())).retry_policy(RetryPolicy::for_up_to(duration));
+        let _consumer = if is_in_place { consumer.ordered_by_key() } else { consumer }.start().unwrap();
+        let warnings = workload.warnings();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{broker}, {duration:?}: {warnings:?}");
+        assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{warnings:?}");
+    }
+}
+
+/// Returns the number of dead letters, after all messages are finished. `fails` decides on each call.
+async fn dead_letters_after(
+    policy: RetryPolicy,
+    replicas: usize,
+    (interval, outage): (Duration, Duration),
+    fails: fn(&Call) -> bool,
+) -> usize {
+    let workload = Workload::like("rabbitmq");
+    let result = move |call: Call| if call.at < outage && fails(&call) { down() } else { Ok(()) };
+    let start = |_| workload.consumer(result).retry_policy(policy.clone()).start().unwrap();
+    let _replicas = Vec::from_iter((0..replicas).map(start));
+    workload.traffic(interval, outage).await;
+    workload.clock.advance(5 * MINUTE).await;
+    let dead_letters = workload.queue.dead_letters().len();
+    assert_eq!(
+        workload.queue.acked() + dead_letters as u64,
+        u64::from(workload.published()),
+        "within 5 minutes"
+    );
+    assert!(!workload.warnings_with(ERROR).is_empty() || dead_letters > 0, "the log names the error");
+    dead_letters
+}
+
+#[tokio::test]
+async fn no_outage_dead_letters_a_healthy_message_as_it_does_with_the_default() {
+    type Case = (&'static str, usize, (Duration, Duration), fn(&Call) -> bool);
+    let outage = sized(10 * MINUTE, HOUR);
+    let cases: [Case; 4] = [
+        ("30 messages a minute", 1, (secs(2), outage), |_| true),
+        ("1 a minute, and three replicas", 3, (MINUTE, outage), |_| true),
+        ("a fifth do not need the dependency", 1, (sized(secs(4), secs(1) / 3), 10 * MINUTE), |call| {
+            call.number % 5 > 0
+        }),
+        ("a bad deploy of three replicas", 3, (sized(secs(10), secs(2)), 15 * MINUTE), |_| true),
+    ];
+    for (name, replicas, traffic, fails) in cases {
+        assert_eq!(dead_letters_after(for_two_hours(), replicas, traffic, fails).await, 0, "{name}");
+        assert_ne!(dead_letters_after(RetryPolicy::default(), replicas, traffic, fails).await, 0, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn the_keys_of_an_ordered_queue_outlast_an_outage() {
+    for (policy, dead_letters) in [(for_two_hours(), false), (RetryPolicy::default(), true)] {
+        let workload = Workload::like("postgres");
+        workload.memory.broker().convert_queue("work", Some(1)).await.unwrap();
+        (0..10).for_each(|key| workload.publish_with_key(&key.to_string(), 3));
+        let consumer = workload.consumer(|call| if call.at < secs(40) { down() } else { Ok(()) });
+        let _consumer = consumer.ordered_by_key().retry_policy(policy).start().unwrap();
+        workload.clock.advance(2 * MINUTE).await;
+        assert_eq!(workload.queue.acked() < 30, dead_letters, "{:?}", causes(&workload));
+    }
+}
+
+#[tokio::test]
+async fn each_of_100_bad_messages_gets_the_calls_of_its_policy() {
+    let workload = Workload::like("rabbitmq");
+    let _consumer = workload.consumer(|_| down()).retry_policy(for_two_hours()).start().unwrap();
+    workload.publish(100);
+    workload.clock.advance(2 * HOUR + 2 * MINUTE).await;
+    assert_eq!((workload.queue.dead_letters().len(), workload.calls()), (100, 100 * 19));
+}
+
+#[tokio::test]
+async fn other_tenants_do_not_wait_for_the_bad_messages_of_one() {
+    async fn longest_wait(policy: RetryPolicy) -> Duration {
+        let workload = Workload::like("rabbitmq");
+        let bad = sized(300, 3_000);
+        let consumer = workload.consumer(move |call| if call.number < bad { down() } else { Ok(()) });
+        let consumer = consumer.max_per_key(4, |message: &Message| message.key().map(|key| key.to_string()));
+        let _consumer: ConsumerHandle = consumer.retry_policy(policy).start().unwrap();
+        workload.publish_with_key("broken", bad);
+        workload.publish_with_key("healthy", 1);
+        let start = workload.clock.now();
+        workload.clock.until_idle().await;
+        while workload.queue.acked() == 0 {
+            workload.clock.advance(secs(1)).await;
+        }
+        workload.clock.now() - start
+    }
+    assert_eq!(longest_wait(for_two_hours()).await, Duration::ZERO);
+    assert_ne!(longest_wait(RetryPolicy::default()).await, Duration::ZERO);
+}
+
+#[tokio::test]
+async fn a_broken_replica_dead_letters_nothing_and_is_the_only_one_that_stalls() {
+    let workload = Workload::like("rabbitmq");
+    let start = |is_broken| {
+        let consumer = workload.consumer(move |_| if is_broken { down() } else { Ok(()) });
+        consumer.retry_policy(for_two_hours()).start().unwrap()
+    };
+    let replicas = [true, false, false].map(start);
+    workload.traffic(secs(2), 2 * MINUTE).await;
+    assert_eq!(
+        replicas.each_ref().map(|replica| crate::workload::stall(replica).is_some()),
+        [true, false, false]
+    );
+    workload.clock.advance(HOUR).await;
+    assert_eq!(workload.queue.acked(), 60);
+}
+
+/// The manual states this cost, and these two remedies.
+#[tokio::test]
+async fn an_outage_splits_batches_unless_they_are_postponed_or_a_circuit_opens() {
+    async fn inserts(error: HandlerError, breaker: Option<CircuitBreaker>) -> u32 {
+        let workload = Workload::like("postgres");
+        workload.publish(14 * 64);
+        let back_at = workload.clock.now() + secs(6);
+        let clock = workload.clock.clone();
+        let inserts = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&inserts);
+        let insert = move |_: Vec<Bytes>, _: BatchContext| {
+            let is_back = clock.now() >= back_at;
+            counted.fetch_add(is_back.into(), Ordering::Relaxed);
+            std::future::ready(if is_back { Ok(()) } else { Err(error.clone()) })
+        };
+        let consumer = BatchConsumer::with_codec(workload.queue.source(), Raw, insert).max_batch_size(64);
+        let _consumer = consumer.retry_policy(for_two_hours()).circuit_breaker(breaker).start().unwrap();
+        workload.clock.advance(5 * MINUTE).await;
+        assert_eq!(workload.queue.acked(), 14 * 64);
+        inserts.load(Ordering::Relaxed)
+    }
+    let failed = HandlerError::failed(ERROR);
+    assert_eq!(inserts(failed.clone(), None).await, 14 * 64);
+    assert_eq!(inserts(HandlerError::later(secs(5)), None).await, 14);
+    let with_breaker = inserts(failed, Some(CircuitBreaker::after_failures(3))).await;
+    assert!(with_breaker < 14 * 64 / 10, "{with_breaker}");
+}

@@ -1,0 +1,316 @@
+//! The log, the handle and the metrics agree on each kind of trouble.
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use windlass::clock::{Clock, ControlledClock};
+use windlass::consumer::{Progress, RetryPolicy, StallReason, Status, ThrottleReason, header_key};
+use windlass::handler::CircuitBreaker;
+use windlass::memory::MemoryBroker;
+use windlass::source::Nack;
+use windlass::{Context, HandlerError, Message, QueueConsumer, Router};
+
+use crate::bench::secs;
+use crate::workload::{ERROR, HOUR, MINUTE, Workload, down, endless, for_two_hours, stall};
+
+#[tokio::test]
+async fn a_job_that_keeps_failing_among_good_ones_is_named_at_growing_intervals() {
+    let workload = Workload::like("rabbitmq");
+    let consumer =
+        workload.consumer(|call| if call.number == 0 && call.attempt < 50 { down() } else { Ok(()) });
+    let consumer = consumer.retry_policy(endless()).start().unwrap();
+    let mut times = Vec::new();
+    for step in 1..=150 {
+        workload.traffic(secs(10), secs(10)).await;
+        times.resize(workload.warnings().len(), step * 10);
+        assert_eq!(stall(&consumer), None);
+    }
+    assert_eq!(workload.queue.acked(), 150);
+    let warnings = workload.warnings();
+    assert!(warnings.iter().all(|line| line.contains(r#"id="0""#) && line.contains(ERROR)), "{warnings:#?}");
+    let intervals = Vec::from_iter(times.windows(2).map(|pair| pair[1] - pair[0]));
+    assert!(times[0] <= 20 && intervals.len() >= 3 && intervals.is_sorted_by(|a, b| a < b), "{times:?}");
+}
+
+#[tokio::test]
+async fn a_message_that_has_failed_for_a_day_does_not_hide_the_next_one() {
+    let workload = Workload::like("postgres");
+    let _consumer = workload.consumer(|_| down()).retry_policy(endless()).start().unwrap();
+    workload.publish(1);
+    workload.clock.advance(crate::support::sized(2, 24) * HOUR).await;
+    workload.publish(1);
+    workload.clock.advance(MINUTE).await;
+    assert_eq!(workload.warnings_with(r#"id="1""#).len(), 1, "{:#?}", workload.warnings());
+}
+
+#[tokio::test]
+async fn one_or_two_bad_messages_on_a_quiet_queue_are_no_stall() {
+    for broker in ["rabbitmq", "sqs"] {
+        for (policy, messages) in [(for_two_hours(), 1), (endless(), 1), (endless(), 2)] {
+            let workload = Workload::like(broker);
+            let consumer = workload.consumer(|_| down()).retry_policy(policy).start().unwrap();
+            workload.publish(messages);
+            for _ in 0..60 {
+                workload.clock.advance(secs(20)).await;
+                assert_eq!(stall(&consumer), None, "{broker}");
+            }
+            let warnings = workload.warnings();
+            assert!(
+                !warnings.is_empty() && warnings.iter().all(|line| line.contains("keeps failing")),
+                "{warnings:#?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn calls_that_all_fail_are_a_stall_in_the_log_the_handle_and_the_gauge_until_one_succeeds() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let gauge = |value| {
+        let line = format!(r#"windlass_consumers_stalled{{queue="work",reason="suspected_outage"}} {value}"#);
+        recorder.handle().render().contains(&line)
+    };
+    let workload = Workload::like("rabbitmq");
+    let consumer = workload.consumer(|call| if call.at <= HOUR { down() } else { Ok(()) });
+    let policy =
+        RetryPolicy::delays([[secs(1), secs(4), secs(15), MINUTE].as_slice(), &[5 * MINUTE; 20]].concat());
+    let consumer = consumer.retry_policy(policy).circuit_breaker(None).start().unwrap();
+    workload.publish(10);
+    for _ in 0..60 {
+        workload.clock.advance(MINUTE).await;
+        let stall = stall(&consumer).unwrap();
+        assert!(
+            stall.reason == StallReason::SuspectedOutage && stall.detail.contains(ERROR) && gauge(1),
+            "{stall}"
+        );
+        consumer.liveness(secs(1)).unwrap();
+    }
+    let lines = workload.warnings_with("all calls fail");
+    assert!(matches!(&*lines, [line] if line.contains(ERROR)), "{lines:?}");
+    workload.clock.advance(2 * MINUTE).await;
+    assert!(
+        consumer.progress() == Progress::Idle && gauge(0) && workload.logs.count("no longer stalled") == 1
+    );
+}
+
+#[tokio::test]
+async fn a_stall_by_failures_ends_when_they_do_not_go_on() {
+    let workload = Workload::like("rabbitmq");
+    let consumer = workload.consumer(|_| down()).circuit_breaker(None).start().unwrap();
+    workload.traffic(secs(10), MINUTE).await;
+    assert!(stall(&consumer).is_some());
+    workload.clock.advance(2 * MINUTE).await;
+    assert_eq!((consumer.progress(), workload.logs.count("no longer stalled")), (Progress::Idle, 1));
+}
+
+#[tokio::test]
+async fn a_brief_fault_is_no_stall_although_another_replica_gets_the_retries() {
+    let workload = Workload::like("postgres");
+    workload.publish(10);
+    let policy = RetryPolicy::delays([secs(1), 10 * MINUTE]);
+    let consumer = workload.consumer(|_| down()).retry_policy(policy).start().unwrap();
+    workload.clock.advance(5 * MINUTE).await;
+    assert_eq!((consumer.progress(), workload.calls(), workload.warnings()), (Progress::Idle, 20, vec![]));
+}
+
+#[tokio::test]
+async fn calls_that_all_hang_until_their_timeout_are_a_stall() {
+    let workload = Workload::like("rabbitmq");
+    workload.publish(100);
+    let consumer = workload.slow_consumer(HOUR, |_| Ok(())).timeout(5 * MINUTE);
+    let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+    workload.clock.advance(5 * MINUTE).await;
+    assert_eq!(workload.warnings_with("timeout").len(), 1, "{:?}", workload.warnings());
+    workload.clock.advance(10 * MINUTE).await;
+    for _ in 0..20 {
+        workload.clock.advance(MINUTE).await;
+        assert!(stall(&consumer).unwrap().detail.contains("the last error is timeout"));
+    }
+}
+
+#[tokio::test]
+async fn a_failing_key_that_fills_the_prefetch_is_named_with_its_error() {
+    for (broker, workers) in [("rabbitmq", 1), ("kafka", 16)] {
+        let workload = Workload::like(broker);
+        workload.publish_with_key("account-7", 50);
+        workload.publish_with_key("account-8", 50);
+        let consumer = workload.consumer(|call| if call.number == 0 { down() } else { Ok(()) });
+        let consumer = consumer.max_concurrent(workers).max_prefetch(20).ordered_by_key();
+        let consumer = consumer.retry_policy(endless()).start().unwrap();
+        let names_both = |text: &str| text.contains("account-7") && text.contains(ERROR);
+        // This includes the time from which the default rule suspects an outage, and a release of the waiting messages.
+        for _ in 0..20 {
+            workload.clock.advance(MINUTE).await;
+            let stall = stall(&consumer).unwrap();
+            assert!(stall.reason == StallReason::KeysBusy && names_both(&stall.detail), "{broker}: {stall}");
+            let lines = workload.warnings_with("keys_busy");
+            assert!(matches!(&*lines, [line] if names_both(line)), "{broker}: {lines:#?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_key_from_a_function_is_named_too_and_other_keys_that_finish_end_the_stall() {
+    let workload = Workload::like("postgres");
+    let publish = |tenant: &str| workload.queue.publish(workload.message().with_header("tenant", tenant));
+    let consumer = workload.consumer(|call| if call.number == 0 { down() } else { Ok(()) });
+    let consumer = consumer.ordered_by(header_key("tenant")).retry_in_place();
+    let consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+    ["acme", "acme"].into_iter().for_each(publish);
+    workload.clock.advance(MINUTE).await;
+    assert!(stall(&consumer).unwrap().detail.contains(r#"the message "0" holds the key "acme""#));
+    publish("other");
+    workload.clock.advance(secs(10)).await;
+    assert_eq!(stall(&consumer), None);
+}
+
+#[tokio::test]
+async fn a_call_within_its_timeout_is_no_stall_and_the_warning_without_one_advises_it() {
+    for timeout in [Some(20 * MINUTE), None] {
+        let workload = Workload::like("rabbitmq");
+        workload.publish(10);
+        let consumer = workload.slow_consumer(10 * MINUTE, |_| Ok(()));
+        let consumer = if let Some(timeout) = timeout { consumer.timeout(timeout) } else { consumer };
+        let consumer = consumer.start().unwrap();
+        let mut stalled = 0;
+        for _ in 0..60 {
+            workload.clock.advance(MINUTE).await;
+            stalled += u32::from(stall(&consumer).is_some());
+        }
+        let warnings = workload.warnings();
+        assert_eq!((stalled, warnings.is_empty()), if timeout.is_some() { (0, true) } else { (54, false) });
+        assert!(warnings.iter().all(|line| line.contains("set a `timeout`")), "{warnings:#?}");
+        workload.clock.advance(2 * MINUTE).await;
+        assert!(consumer.liveness(MINUTE).is_err() && consumer.liveness(3 * MINUTE).is_ok());
+    }
+}
+
+#[tokio::test]
+async fn postponed_messages_are_isolated_without_a_warning_where_only_deliveries_are_counted() {
+    let workload = Workload::like("sqs");
+    workload.publish(50);
+    let later =
+        |call: crate::workload::Call| if call.at < HOUR { Err(HandlerError::later(MINUTE)) } else { Ok(()) };
+    let _replicas = [(); 3].map(|()| workload.consumer(later).start().unwrap());
+    workload.clock.advance(HOUR + 2 * MINUTE).await;
+    assert_eq!((workload.queue.acked(), workload.warnings()), (50, vec![]));
+    assert_ne!(workload.logs.count("INFO message=a message may be killing the process"), 0);
+}
+
+#[tokio::test]
+async fn a_consumer_is_running_again_when_its_queue_has_been_empty_after_an_outage() {
+    let workload = Workload::like("rabbitmq");
+    workload.publish(30);
+    let throttled = workload.consumer(|_| down()).start().unwrap();
+    workload.clock.advance(secs(10)).await;
+    assert_eq!(throttled.status(), Status::Throttled(ThrottleReason::SuspectedOutage));
+    throttled.pause().await;
+    let other = workload.consumer(|_| Ok(())).start().unwrap();
+    workload.clock.advance(MINUTE).await;
+    other.stop().await;
+    throttled.resume();
+    assert_eq!(throttled.status(), Status::Throttled(ThrottleReason::SuspectedOutage));
+    workload.clock.advance(2 * HOUR).await;
+    assert_eq!(workload.logs.count("no longer holds back"), 1, "{}", workload.logs.text());
+    assert_eq!((throttled.status(), throttled.progress()), (Status::Running, Progress::Idle));
+
+    // Nothing has shown that the service is back, so the next failures are still postponed.
+    workload.publish(10);
+    workload.clock.advance(secs(10)).await;
+    assert_eq!(throttled.status(), Status::Throttled(ThrottleReason::SuspectedOutage));
+    assert_eq!(workload.queue.dead_letters().len(), 0);
+}
+
+#[tokio::test]
+async fn the_warning_of_the_default_rule_names_the_error_and_the_ways_to_replace_the_rule() {
+    let names_all = |line: &String| {
+        [ERROR, "`RetryPolicy::for_up_to`", "`circuit_breaker`"].iter().all(|text| line.contains(text))
+    };
+    let workload = Workload::like("rabbitmq");
+    workload.publish(20);
+    let _consumer = workload.consumer(|_| down()).start().unwrap();
+    workload.clock.advance(secs(7)).await;
+    assert!(matches!(&*workload.warnings(), [line] if names_all(line)), "{:?}", workload.warnings());
+
+    let workload = Workload::like("rabbitmq");
+    (0..20).for_each(|_| workload.queue.publish(Message::new("null").with_kind("mail")));
+    let router = Router::new().route("mail", async |(): (), _: Context| down());
+    let _consumer = QueueConsumer::new(workload.queue.source(), router).start().unwrap();
+    workload.clock.advance(secs(7)).await;
+    assert!(matches!(&*workload.warnings(), [line] if names_all(line)), "{:?}", workload.warnings());
+}
+
+#[tokio::test]
+#[ignore = "started by the next test"]
+async fn child_with_20_failing_messages() {
+    let clock = ControlledClock::new().wait_for_handlers();
+    let orders = MemoryBroker::with_clock(clock.clone()).queue("orders");
+    (0..20).for_each(|order| orders.publish(order.to_string()));
+    let _consumer = QueueConsumer::new(orders.source(), async |_: u32, _: Context| down()).start().unwrap();
+    clock.advance(secs(7)).await;
+    assert_eq!(orders.dead_letters().len(), 0);
+}
+
+#[test]
+fn a_test_without_a_log_gets_a_hint_when_the_default_rule_holds_back_its_dead_letters() {
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    command.args(["warnings::child_with_20_failing_messages", "--exact", "--ignored", "--show-output"]);
+    let output = command.env_remove("RUST_TEST_NOCAPTURE").output().unwrap();
+    let captured = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{captured}");
+    for text in [ERROR, "\"orders\"", "`RetryPolicy::for_up_to`", "`circuit_breaker(None)`"] {
+        assert_eq!(captured.matches(text).count(), 1, "{captured}");
+    }
+}
+
+#[tokio::test]
+async fn a_circuit_that_stays_open_keeps_its_reason_and_names_its_error() {
+    let workload = Workload::like("rabbitmq");
+    workload.publish(100);
+    let consumer = workload.slow_consumer(secs(20), |_| down()).timeout(MINUTE).retry_policy(for_two_hours());
+    let consumer = consumer.circuit_breaker(CircuitBreaker::after_failures(3)).start().unwrap();
+    workload.clock.advance(MINUTE).await;
+    for _ in 0..100 {
+        workload.clock.advance(secs(7)).await;
+        let stall = stall(&consumer).unwrap();
+        assert!(stall.reason == StallReason::CircuitOpen && stall.detail.contains(ERROR), "{stall}");
+    }
+}
+
+#[tokio::test]
+async fn a_trouble_that_comes_and_goes_is_logged_late_if_it_then_lasts() {
+    let workload = Workload::like("postgres");
+    let (ready, readiness) = tokio::sync::watch::channel(true);
+    let _consumer = workload.consumer(|_| Ok(())).readiness(readiness).start().unwrap();
+    let start = workload.clock.now();
+    for is_ready in [false, true].repeat(50).into_iter().chain([false]) {
+        ready.send_replace(is_ready);
+        workload.clock.advance(secs(1)).await;
+    }
+    assert_eq!((workload.warnings().len(), workload.logs.count("no longer holds back")), (5, 5));
+    workload.clock.advance(start + 10 * MINUTE - workload.clock.now()).await;
+    assert_eq!(workload.warnings_with("not_ready").len(), 6);
+    workload.clock.advance(HOUR).await;
+    assert_eq!(workload.warnings().len(), 6);
+}
+
+#[tokio::test]
+async fn the_nacks_of_a_loop_log_a_dead_letter_and_a_message_that_keeps_failing() {
+    let workload = Workload::like("postgres");
+    workload.publish(1);
+    let mut deliveries = workload.queue.source().deliveries();
+    for _ in 0..5 {
+        let delivery = deliveries.try_next().await.unwrap().unwrap();
+        delivery.nack(Nack::retry_after(Duration::from_millis(1), "no_stock")).await.unwrap();
+        workload.clock.advance(secs(1)).await;
+    }
+    deliveries.try_next().await.unwrap().unwrap().nack(Nack::dead_letter("gave_up")).await.unwrap();
+    assert_eq!(workload.warnings_with("no_stock").len(), 1);
+    assert_eq!(
+        workload
+            .logs
+            .count(r#"WARN message=a message was dead-lettered queue="work" id="0" attempt=6 cause=gave_up"#),
+        1
+    );
+}
