@@ -11,9 +11,13 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::routing::get;
+use windlass::consumer::RetryPolicy;
 use windlass::handler::WithState;
 use windlass::source::Health;
 use windlass::{Broker, ConsumerHandle, Context, HandlerError, Queue, QueueConsumer};
+
+/// The time for which a failed message is retried.
+const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 pub(crate) const WEBHOOKS: Queue<Webhook> = Queue::new("webhooks");
 
@@ -54,6 +58,7 @@ pub(crate) async fn serve(
         .max_concurrent(32)
         .shared_limit(limit)
         .timeout(Duration::from_secs(10))
+        .retry_policy(RetryPolicy::for_up_to(DAY))
         .on_event(|event| println!("{event}"))
         .start()?;
     let watched = consumer.clone();

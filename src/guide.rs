@@ -21,6 +21,7 @@ macro_rules! page {
 }
 
 page!(architecture);
+page!(automatic);
 page!(batches);
 page!(concepts);
 page!(connecting);

@@ -32,5 +32,7 @@ async fn a_paid_order_is_shipped_after_its_delay_and_a_cancelled_one_never() {
     clock.advance(Duration::from_secs(60)).await;
     assert_eq!(Vec::from_iter(parcels.messages().iter().map(|parcel| parcel.body())), [r#""lamp""#]);
     assert_eq!(*orders.lock().await, HashMap::from([(1, "lamp".to_owned())]));
+    assert_eq!((consumer.stats().acked, consumer.stats().dead_lettered), (4, 0));
+    clock.advance(Duration::from_secs(25 * 3_600)).await;
     assert_eq!((consumer.stats().acked, consumer.stats().dead_lettered), (4, 1));
 }

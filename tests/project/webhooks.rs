@@ -114,14 +114,14 @@ async fn no_second_has_more_than_100_requests() {
 }
 
 #[tokio::test]
-async fn busy_receivers_cost_no_attempts_and_only_broken_ones_get_dead_letters() {
+async fn busy_receivers_cost_no_attempts_and_broken_ones_are_retried_unless_they_are_gone() {
     let busy = sized(6, 30);
     let broken = ["gone", "reset", "hanging"].map(|body| (body.to_owned(), body, 1));
     let service = Service::run(tenants(busy, "busy", 10).chain(broken), SECOND * 340).await;
-    assert_eq!((service.queue.acked(), service.queue.dead_letters().len()), (10 * busy as u64, 3));
+    assert_eq!((service.queue.acked(), service.queue.dead_letters().len()), (10 * busy as u64, 1));
     assert_eq!(
         ["gone", "reset", "hanging"].map(|name| service.requests(|tenant| tenant == name).len()),
-        [1, 4, 4]
+        [1, 5, 5]
     );
 }
 
