@@ -27,6 +27,9 @@ const MEMORY: Duration = Duration::from_secs(300);
 /// The time that failures must span. A single burst only leaves waiting retries.
 const FAILING_SPAN: Duration = Duration::from_secs(45);
 
+/// The number of different messages that must be failing. Fewer are bad messages, however often they are retried.
+const FAILING_MESSAGES: u64 = 3;
+
 /// The messages that have passed through a queue, over the last minute. Both rates are approximate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
@@ -246,7 +249,7 @@ impl Meter {
         })
     }
 
-    /// Goes back until the failures span enough time, and returns true if nearly nothing else has happened since.
+    /// Goes back until the failures span enough time and messages, and returns true if nearly nothing else has happened since.
     pub(super) fn is_failing(&self) -> bool {
         let Some(last) = self.0.back() else { return false };
         let steps = self.0.iter().zip(self.0.iter().skip(1)).rev();
@@ -257,7 +260,10 @@ impl Meter {
         failed
             .filter(|(_, after)| latest.at - after.at >= FAILING_SPAN)
             .map(|(before, _)| Traffic::between(before, last))
-            .find(|traffic| traffic.failures() >= 3)
+            // No counter says which messages have failed. But each is still in the queue, or is a dead letter.
+            .find(|traffic| {
+                traffic.failures().min(last.unfinished + traffic.dead_lettered) >= FAILING_MESSAGES
+            })
             .is_some_and(|traffic| traffic.is_mostly_failures())
     }
 }

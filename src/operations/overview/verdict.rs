@@ -87,6 +87,8 @@ pub enum StuckReason {
     /// Nothing was settled for the time of [`stuck_after`](super::Overview::stuck_after). The consumers are paused, or hang.
     NoProgress,
     /// For about a minute, nearly all calls have ended with a retry, a postponement or a dead letter.
+    ///
+    /// It takes at least three messages, so one bad message on a quiet queue does not count.
     Failing,
     /// The queue is an [outbox](crate::outbox), and its relay has failed to publish a message that is over a minute old.
     Unsent,

@@ -61,6 +61,29 @@ fn failures_show_without_a_counter_of_retries() {
 }
 
 #[test]
+fn the_retries_of_one_or_two_messages_are_no_failing_queue() {
+    let waiting = |count| Counts { in_flight: Some(0), delayed: Some(count), ..with_backlog(0) };
+    let counted = |time| Totals::new(time / 15, Retries::Counted(time / 15));
+    let uncounted = |time| Totals { published: Some(3), ..Totals::new(time / 15, Retries::Uncounted) };
+    let recent = |_| Totals::new(0, Retries::Last(Some(Duration::from_secs(3))));
+    for totals in [counted, uncounted, recent] {
+        for count in 1..=3 {
+            let found = verdicts(|time| (waiting(count), totals(time)));
+            assert_eq!(found.contains(&"failing"), count == 3, "{count}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn messages_that_fail_one_after_the_other_add_up() {
+    let read = |time: u64| {
+        let counts = Counts { in_flight: Some(0), dead_letters: Some(time / 60), ..with_backlog(0) };
+        (counts, Totals::new(time / 60 * 4, Retries::Counted(time / 60 * 3)))
+    };
+    assert_eq!(verdicts(read).last(), Some(&"failing"));
+}
+
+#[test]
 fn dead_letters_are_failures_and_their_redrive_is_none() {
     let with_dead = |count| Counts { dead_letters: Some(count), ..with_backlog(0) };
     assert_eq!(verdicts(|time| (with_dead(time), Totals::new(time, Retries::Counted(0)))), ["failing"]);
