@@ -4,6 +4,26 @@
 groups:
   - name: windlass-queues
     rules:
+      # A broker cannot tell a long job from a hung one, a postponement from a failure, or a rate limit from a stall. So
+      # some alerts ask the consumers, if these export metrics and report no fault. Consumer metrics have only the name of
+      # their queue, so a name that several brokers, groups or jobs share gets no such exception.
+      - record: windlass:queues_with_healthy_consumers
+        expr: |
+          group by (queue) (windlass_messages_total or windlass_consumers_stalled)
+            and count by (queue) (group by (job, system, queue, group) (windlass_queue_up)) == 1
+            unless on (queue) max_over_time(windlass_consumers_stalled{reason!~"rate_limit|paused"}[5m]) > 0
+
+      - record: windlass:rate_limited_queues
+        expr: |
+          windlass:queues_with_healthy_consumers
+            and on (queue) max_over_time(windlass_consumers_stalled{reason="rate_limit"}[5m]) > 0
+
+      - record: windlass:postponing_queues
+        expr: |
+          windlass:queues_with_healthy_consumers
+            and sum by (queue) (rate(windlass_messages_total{outcome="later"}[5m]))
+              > 0.9 * sum by (queue) (rate(windlass_messages_total[5m]))
+
       - alert: WindlassMetricsMissing
         expr: |
           max by (job, system) (max_over_time(windlass_broker_up[1h])) unless max by (job, system) (windlass_broker_up)
@@ -39,9 +59,19 @@ groups:
           description: Check that its service runs, and uses this queue and group.
 
       # Handlers hang, or nearly all calls fail. For jobs of more than 3 minutes, give `windlass metrics` a `--stuck-after`.
+      #
+      # Healthy consumers get 20 more minutes, counted from the verdict `no_ack`, which comes before `no_progress`. That time
+      # is limited, because a consumer with free workers may report no stall while a call hangs.
       - alert: WindlassQueueStuck
         expr: |
-          max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict=~"no_progress|failing"}[2m])) == 1
+          max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict="no_progress"}[2m])) == 1
+            unless on (queue) windlass:rate_limited_queues
+            unless on (queue) (
+              windlass:queues_with_healthy_consumers
+                and on (queue) max_over_time(windlass_queue_verdict{verdict="no_ack"}[20m]) == 1
+            )
+          or max by (job, system, queue, group) (max_over_time(windlass_queue_verdict{verdict="failing"}[2m])) == 1
+            unless on (queue) windlass:postponing_queues
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -70,11 +100,21 @@ groups:
         expr: |
           max by (job, system, queue, group) (windlass_queue_oldest_age_seconds) > 900
             unless max by (job, system, queue, group) (windlass_queue_verdict{verdict="storage"}) == 1
+            unless on (queue) windlass:rate_limited_queues
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: A message of {{ $labels.queue }} is unfinished after {{ $value | humanizeDuration }}
           description: Run `windlass status --watch {{ $labels.queue }}` to see if the backlog shrinks.
+
+      # Only PostgreSQL and SQLite report this age. It also counts postponed messages, so set it above your longest `later`.
+      - alert: WindlassMessageKeepsFailing
+        expr: max by (job, system, queue, group) (windlass_queue_oldest_retry_age_seconds) > 7200
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A message of {{ $labels.queue }} is still retried after {{ $value | humanizeDuration }}
+          description: Run `windlass messages list --delayed {{ $labels.queue }}` to see its error.
 
       # SQS and the quorum queues of RabbitMQ report no age, so this is their sign of consumers that cannot catch up.
       - alert: WindlassBacklogNotShrinking
@@ -108,12 +148,21 @@ groups:
   - name: windlass-consumers
     rules:
       - alert: WindlassConsumerStalled
-        expr: sum by (job, queue, reason) (windlass_consumers_stalled) > 0
+        expr: sum by (job, queue, reason) (windlass_consumers_stalled{reason!~"rate_limit|paused"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: A consumer of {{ $labels.queue }} makes no progress ({{ $labels.reason }})
           description: Its log has the details.
+
+      # The program has asked for the pause, but someone may have forgotten to end it.
+      - alert: WindlassConsumerStalled
+        expr: sum by (job, queue, reason) (windlass_consumers_stalled{reason="paused"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A consumer of {{ $labels.queue }} makes no progress ({{ $labels.reason }})
+          description: Its program has paused it. Resume it, unless that is intended.
 
       - alert: WindlassSettlementsFail
         expr: sum by (job, queue, kind) (rate(windlass_settle_errors_total[5m])) > 0

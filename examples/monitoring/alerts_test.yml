@@ -120,6 +120,140 @@ tests:
               summary: The backlog of behind keeps growing
               description: Its consumers are too slow, hang or fail.
 
+  - name: a long job gets more time only while its consumers export metrics and report no stall
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="long"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="long",verdict="no_ack"}'
+        values: _ 1 1 stale
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="long",verdict="no_progress"}'
+        values: _x3 1x37
+      - series: 'windlass_messages_total{job="shop",queue="long",outcome="done"}'
+        values: 7x40
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="stalled"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="stalled",verdict="no_ack"}'
+        values: _ 1 1 stale
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="stalled",verdict="no_progress"}'
+        values: _x3 1x37
+      - series: 'windlass_consumers_stalled{job="shop",queue="stalled",reason="workers_busy"}'
+        values: 1x40
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="vanished"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="vanished",verdict="no_ack"}'
+        values: _ 1 1 stale
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="vanished",verdict="no_progress"}'
+        values: _x3 1x37
+      - series: 'windlass_messages_total{job="shop",queue="vanished",outcome="done"}'
+        values: 7 7 stale
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="renamed"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="renamed",verdict="no_ack"}'
+        values: _ 1 1 stale
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="renamed",verdict="no_progress"}'
+        values: _x3 1x37
+      - series: 'windlass_messages_total{job="shop",queue="other_name",outcome="done"}'
+        values: 7x40
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: WindlassQueueStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: stalled}
+            exp_annotations:
+              summary: The consumers of stalled finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: vanished}
+            exp_annotations:
+              summary: The consumers of vanished finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: renamed}
+            exp_annotations:
+              summary: The consumers of renamed finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+      - eval_time: 29m
+        alertname: WindlassQueueStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: long}
+            exp_annotations:
+              summary: The consumers of long finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: stalled}
+            exp_annotations:
+              summary: The consumers of stalled finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: vanished}
+            exp_annotations:
+              summary: The consumers of vanished finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: renamed}
+            exp_annotations:
+              summary: The consumers of renamed finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+
+  - name: postponements are no outage, unless calls also fail
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="postponed"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="postponed",verdict="failing"}'
+        values: 1x40
+      - series: 'windlass_messages_total{job="shop",queue="postponed",outcome="later"}'
+        values: 0+50x40
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="mixed"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="mixed",verdict="failing"}'
+        values: 1x40
+      - series: 'windlass_messages_total{job="shop",queue="mixed",outcome="later"}'
+        values: 0+50x40
+      - series: 'windlass_messages_total{job="shop",queue="mixed",outcome="failed"}'
+        values: 0+30x40
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: WindlassQueueStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: mixed}
+            exp_annotations:
+              summary: The consumers of mixed finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+
+  - name: a rate limit excuses its own queue, but no other group
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="limited"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="limited",verdict="no_progress"}'
+        values: 1x40
+      - series: 'windlass_queue_oldest_age_seconds{job="windlass",system="redis",queue="limited"}'
+        values: 1000x40
+      - series: 'windlass_consumers_stalled{job="shop",queue="limited",reason="rate_limit"}'
+        values: 1x9 0 1x29
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="shared"}'
+        values: 1x40
+      - series: 'windlass_consumers_stalled{job="shop",queue="shared",reason="rate_limit"}'
+        values: 1x40
+      - series: 'windlass_queue_up{job="windlass",system="redis",queue="shared",group="audit"}'
+        values: 1x40
+      - series: 'windlass_queue_verdict{job="windlass",system="redis",queue="shared",group="audit",verdict="no_progress"}'
+        values: 1x40
+      - series: 'windlass_queue_oldest_age_seconds{job="windlass",system="redis",queue="shared",group="audit"}'
+        values: 1000x40
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: WindlassQueueStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: shared, group: audit}
+            exp_annotations:
+              summary: The consumers of shared finish no messages
+              description: Their handlers hang or fail. Their logs have the reason.
+      - eval_time: 20m
+        alertname: WindlassMessagesTooOld
+        exp_alerts:
+          - exp_labels: {severity: critical, job: windlass, system: redis, queue: shared, group: audit}
+            exp_annotations:
+              summary: A message of shared is unfinished after 16m 40s
+              description: Run `windlass status --watch shared` to see if the backlog shrinks.
+
   - name: a message gets too old
     interval: 1m
     input_series:
@@ -142,6 +276,29 @@ tests:
             exp_annotations:
               summary: A message of orders is unfinished after 25m 0s
               description: Run `windlass status --watch orders` to see if the backlog shrinks.
+
+  - name: a message that is retried for hours raises only a warning
+    interval: 1m
+    input_series:
+      - series: 'windlass_queue_oldest_retry_age_seconds{job="windlass",system="redis",queue="orders"}'
+        values: 0+60x180
+      # On some brokers, a retry has the age of its publish while it is ready or in flight.
+      - series: 'windlass_queue_oldest_age_seconds{job="windlass",system="redis",queue="orders"}'
+        values: 0x149 9000 9060 0x29
+    alert_rule_test:
+      - eval_time: 2h
+        alertname: WindlassMessageKeepsFailing
+        exp_alerts: []
+      - eval_time: 151m
+        alertname: WindlassMessagesTooOld
+        exp_alerts: []
+      - eval_time: 3h
+        alertname: WindlassMessageKeepsFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: windlass, system: redis, queue: orders}
+            exp_annotations:
+              summary: A message of orders is still retried after 3h 0m 0s
+              description: Run `windlass messages list --delayed orders` to see its error.
 
   - name: a large backlog is fine while it shrinks
     interval: 1m
@@ -221,6 +378,28 @@ tests:
       - eval_time: 11m
         alertname: WindlassConsumerStalled
         exp_alerts: []
+
+  - name: a rate limit raises no alert, and a pause only a warning
+    interval: 1m
+    input_series:
+      - series: 'windlass_consumers_stalled{job="shop",queue="limited",reason="rate_limit"}'
+        values: 1x10
+      - series: 'windlass_consumers_stalled{job="shop",queue="paused",reason="paused"}'
+        values: 1x10
+      - series: 'windlass_consumers_stalled{job="shop",queue="down",reason="suspected_outage"}'
+        values: 1x10
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: WindlassConsumerStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: shop, queue: down, reason: suspected_outage}
+            exp_annotations:
+              summary: A consumer of down makes no progress (suspected_outage)
+              description: Its log has the details.
+          - exp_labels: {severity: warning, job: shop, queue: paused, reason: paused}
+            exp_annotations:
+              summary: A consumer of paused makes no progress (paused)
+              description: Its program has paused it. Resume it, unless that is intended.
 
   - name: only settlements that keep failing raise an alert
     interval: 1m
