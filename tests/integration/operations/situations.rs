@@ -3,6 +3,7 @@
 mod alerts;
 mod scene;
 mod table;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -52,10 +52,27 @@ impl Recording {
                 ));
             }
         }
+        self.run(&format!("situations-{broker}"), checks).await;
+    }
+
+    /// Returns a check that no critical alert has ever fired for a queue.
+    pub(super) fn never_critical(&self, queue: &str) -> Value {
+        let alerts = format!(r#"ALERTS{{alertstate="firing", severity="critical", queue="{queue}"}}"#);
+        self.check(&format!("count_over_time({alerts}[1d])"), json!([]))
+    }
+
+    /// Returns a check that an alert has fired for a queue without a break in the last 40 minutes.
+    pub(super) fn keeps_firing(&self, queue: &str, alert: &str) -> Value {
+        let alerts = format!(r#"ALERTS{{alertstate="firing", alertname="{alert}", queue="{queue}"}}"#);
+        let query = format!("count(count_over_time({alerts}[40m]) >= 160)");
+        self.check(&query, json!([{ "labels": "{}", "value": 1 }]))
+    }
+
+    pub(super) async fn run(&self, name: &str, checks: Vec<Value>) {
         let series =
             self.series.iter().map(|(name, values)| json!({ "series": name, "values": values.join(" ") }));
         let test = json!({ "interval": "15s", "input_series": Value::from_iter(series), "promql_expr_test": checks });
-        let path = format!("{}/situations-{broker}.yml", env!("CARGO_TARGET_TMPDIR"));
+        let path = format!("{}/{name}.yml", env!("CARGO_TARGET_TMPDIR"));
         std::fs::write(
             &path,
             json!({ "rule_files": [RULES], "evaluation_interval": "15s", "tests": [test] }).to_string(),
@@ -68,7 +85,7 @@ impl Recording {
         let ended = bounded("promtool ends", ended).await.unwrap();
         assert!(
             ended.status.success(),
-            "{broker}: {}",
+            "{name}: {}",
             String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat())
         );
     }
