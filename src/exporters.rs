@@ -30,6 +30,15 @@ pub(crate) enum Gauge {
 
 /// Counts a consumer that enters or leaves the state of a gauge for this reason.
 pub(crate) fn count(gauge: Gauge, queue: &str, reason: &'static str, enters: bool) {
+    add(gauge, queue, reason, if enters { 1.0 } else { -1.0 });
+}
+
+/// Makes a gauge appear, with the value 0 if it is new.
+pub(crate) fn register(gauge: Gauge, queue: &str, reason: &'static str) {
+    add(gauge, queue, reason, 0.0);
+}
+
+fn add(gauge: Gauge, queue: &str, reason: &'static str, change: f64) {
     let (name, description) = match gauge {
         Gauge::HoldingBack => {
             ("windlass_consumers_holding_back", "consumers that are paused or throttled, by reason")
@@ -39,6 +48,6 @@ pub(crate) fn count(gauge: Gauge, queue: &str, reason: &'static str, enters: boo
     for_each_version!(|facade| {
         facade::describe_gauge!(name, description);
         let gauge = facade::gauge!(name, "queue" => queue.to_owned(), "reason" => reason);
-        if enters { gauge.increment(1) } else { gauge.decrement(1) }
+        gauge.increment(change);
     });
 }

@@ -62,6 +62,44 @@ impl WarningLimit {
     }
 }
 
+/// Decides when the beginning of a trouble is logged. If it comes and goes, its lines have a [`WarningLimit`]. If it then
+/// lasts, its line is only late, and never missing.
+#[derive(Default)]
+pub(crate) struct Alarm {
+    limit: WarningLimit,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Stage {
+    #[default]
+    Off,
+    /// The trouble has begun, and the limit allows its line at this time.
+    Waiting(Instant),
+    Logged,
+}
+
+impl Alarm {
+    /// Records that the trouble exists. Returns true if its line must be logged now, which happens once while it lasts.
+    pub(crate) fn raise(&mut self, now: Instant) -> bool {
+        if self.stage == Stage::Logged {
+            return false;
+        }
+        self.stage = self.limit.closed_until(now).map_or(Stage::Logged, Stage::Waiting);
+        self.stage == Stage::Logged && self.limit.admit(now).is_some()
+    }
+
+    /// Records that the trouble does not exist. Returns true if the log has its beginning, and so needs its end.
+    pub(crate) fn clear(&mut self) -> bool {
+        take(&mut self.stage) == Stage::Logged
+    }
+
+    /// Returns the time at which [`raise`](Self::raise) must be called again, if the line waits for its limit.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        if let Stage::Waiting(until) = self.stage { Some(until) } else { None }
+    }
+}
+
 /// Logs a line at `$level` within a [`WarningLimit`], and at `DEBUG` beyond it.
 macro_rules! limited_event {
     ($level:ident, $limit:expr, $now:expr, target: $target:expr, $($line:tt)+) => {

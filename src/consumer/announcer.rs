@@ -12,7 +12,8 @@ use super::watchdog::CONGESTED;
 use crate::clock::ControlledClock;
 use crate::error::Escaped;
 #[cfg(feature = "metrics")]
-use crate::exporters::{Gauge, count};
+use crate::exporters::{Gauge, count, register};
+use crate::handler::Routes;
 use crate::source::Cause;
 use crate::source::crashes::neighbours::explain_suspect_of;
 use crate::warnings::{WarningLimit, limited_warn};
@@ -46,6 +47,10 @@ fn reason_to_hold_back(status: Status) -> Option<StallReason> {
         Status::Throttled(ThrottleReason::SuspectMessage) => StallReason::SuspectMessage,
         Status::Running | Status::Stopping | Status::Stopped => return None,
     })
+}
+
+fn kind(routes: &Routes, route: usize) -> &str {
+    routes.kind(route).map_or("other", |kind| &**kind)
 }
 
 impl<'a> Announcer<'a> {
@@ -82,14 +87,13 @@ impl Announcer<'_> {
     fn announce_routes(&mut self, now: Instant) {
         let Some(routes) = &self.control.routes else { return };
         let queue = &*self.control.queue;
-        let kind = |route: usize| routes.kind(route).map_or("other", |kind| &**kind);
         let suspected = self.control.read(|state| state.scheduler.suspected_routes().to_vec());
         for &route in &suspected {
             if self.alarms.raise(Trouble::Route(route), now) {
                 let error = self.control.read(|state| state.watchdog.failures.last_error_of(route).cloned());
                 tracing::warn!(
                     queue,
-                    kind = kind(route),
+                    kind = kind(routes, route),
                     error = error.as_ref().map(|error| tracing::field::display(Escaped(error))),
                     "a route holds back: its messages fail in a row, so it starts 50 a second until one succeeds, and \
                      postpones the rest; {REPLACE_RULE}"
@@ -99,7 +103,7 @@ impl Announcer<'_> {
         }
         for &route in self.suspected.iter().filter(|route| !suspected.contains(route)) {
             if self.alarms.clear(Trouble::Route(route)) {
-                tracing::info!(queue, kind = kind(route), "a route no longer holds back");
+                tracing::info!(queue, kind = kind(routes, route), "a route no longer holds back");
             }
         }
         self.suspected = suspected;
@@ -120,13 +124,36 @@ impl Announcer<'_> {
         let begins_dead_lettering =
             self.alarms.raise_if(is_outage && view.is_dead_lettering, Trouble::DeadLettering, now);
         let Some(reason) = next else { return has_changed };
+        let waits_for_other_queue = self.announce_other_queue(reason, now);
         // Each route has its own lines.
-        let has_own_line = !(is_outage && self.control.routes.is_some());
-        let begins = has_own_line && self.alarms.raise(Trouble::HoldingBack(reason), now);
+        let has_own_line = !(waits_for_other_queue || is_outage && self.control.routes.is_some());
+        let begins = self.alarms.raise_if(has_own_line, Trouble::HoldingBack(reason), now);
         if begins || begins_dead_lettering {
-            self.log_holding_back(reason, view.is_dead_lettering);
+            self.log_holding_back(reason, view.is_dead_lettering, now);
         }
         has_changed
+    }
+
+    /// Names the queue of a suspect for which the consumer waits. Returns true if there is one.
+    fn announce_other_queue(&mut self, reason: StallReason, now: Instant) -> bool {
+        if reason != StallReason::SuspectMessage {
+            return false;
+        }
+        let Some(other) = self.control.read(|state| state.suspect_queue.clone()) else {
+            self.alarms.clear(Trouble::OtherQueue);
+            return false;
+        };
+        if self.alarms.raise(Trouble::OtherQueue, now) {
+            let queue = &*self.control.queue;
+            let explanation = explain_suspect_of(&other);
+            tracing::warn!(
+                queue,
+                reason = reason.name(),
+                "the consumer holds back: {}",
+                Escaped(explanation)
+            );
+        }
+        true
     }
 
     fn end_holding_back(&mut self, status: Status, now: Instant) {
@@ -134,29 +161,28 @@ impl Announcer<'_> {
         let queue = &*self.control.queue;
         #[cfg(feature = "metrics")]
         count(Gauge::HoldingBack, queue, reason.name(), false);
-        if self.alarms.clear(Trouble::HoldingBack(reason)) && status == Status::Running {
+        let was_logged =
+            self.alarms.clear(Trouble::HoldingBack(reason)) | self.alarms.clear(Trouble::OtherQueue);
+        if was_logged && status == Status::Running {
             let reason = reason.name();
             tracing::info!(queue, reason, lasted = ?(now - since), "the consumer no longer holds back");
         }
     }
 
-    fn log_holding_back(&self, reason: StallReason, is_dead_lettering: bool) {
-        let (suspect_queue, error) = self
-            .control
-            .read(|state| (state.suspect_queue.clone(), state.watchdog.failures.last_error().cloned()));
+    fn log_holding_back(&self, reason: StallReason, is_dead_lettering: bool, now: Instant) {
+        let error = self.control.read(|state| state.watchdog.failures.last_error(now).cloned());
         let error =
             error.filter(|_| matches!(reason, StallReason::SuspectedOutage | StallReason::CircuitOpen));
-        let explanation = match (reason, suspect_queue) {
-            (StallReason::SuspectedOutage, _) if is_dead_lettering => {
+        let explanation = match reason {
+            StallReason::SuspectedOutage if is_dead_lettering => {
                 "20 messages failed in a row, so it starts 50 a second until one succeeds; messages without retries or \
                  with their own attempts are being dead-lettered; set a `circuit_breaker` to stop the calls"
                     .to_owned()
             }
-            (StallReason::SuspectedOutage, _) => {
+            StallReason::SuspectedOutage => {
                 self.hint_at_outage(error.clone());
                 format!("20 messages failed in a row, so it starts 50 a second until one succeeds; {REPLACE_RULE}")
             }
-            (StallReason::SuspectMessage, Some(other)) => explain_suspect_of(&other),
             _ => reason.explanation().to_owned(),
         };
         let queue = &*self.control.queue;
@@ -206,6 +232,11 @@ impl Announcer<'_> {
         let progress = self.control.progress();
         let next = if let Progress::Stalled(stall) = &progress { Some(stall) } else { None };
         let queue = &*self.control.queue;
+        // Until its first long job has ended, only this tells the alerts that a consumer exists, and is not stalled.
+        #[cfg(feature = "metrics")]
+        if progress == Progress::Working {
+            register(Gauge::Stalled, queue, StallReason::WorkersBusy.name());
+        }
         // It has the reason of the status, whose line does not say that healthy routes wait, too.
         let is_congested = next.is_some_and(|stall| stall.detail == CONGESTED);
         if self.alarms.raise_if(is_congested, Trouble::Congestion, now) {

@@ -3,7 +3,6 @@
 use std::iter::repeat_n;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::select;
@@ -29,7 +28,6 @@ struct Ended {
 pub(super) struct Caller {
     pub(super) control: Arc<Control>,
     pub(super) handler: Box<dyn Callee>,
-    pub(super) timeout: Option<Duration>,
     pub(super) circuit_breaker: Option<CircuitBreaker>,
     pub(super) on_result: Option<OnResult>,
 }
@@ -78,7 +76,7 @@ impl Caller {
 
     /// Decodes and calls within the circuit breaker and the time limit. Adds a result for each context.
     async fn call(&self, contexts: &mut Batch<Context>, first: &Record, results: &mut Batch<Ended>) {
-        let (Control { clock, shutdown, .. }, count) = (&*self.control, contexts.len());
+        let (Control { clock, shutdown, rules, .. }, count) = (&*self.control, contexts.len());
         let admitted = match self.circuit_breaker.as_ref().map(|breaker| breaker.admit(&**clock)).transpose()
         {
             Ok(admitted) => admitted,
@@ -87,7 +85,7 @@ impl Caller {
         let mut failures = Vec::new();
         let call = self.handler.call(contexts, &mut failures);
         let result =
-            guarded(|| call.map(Ok), self.timeout, &**clock, || first.token(shutdown).cancel()).await;
+            guarded(|| call.map(Ok), rules.call_timeout, &**clock, || first.token(shutdown).cancel()).await;
         spread(result, count - failures.len(), results);
         for (place, error) in failures {
             results.insert(place, Ended { result: Err(error), is_handled: false });

@@ -1,6 +1,6 @@
 //! A failed call, as the log and the watchdog see it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::error::Chain;
 use crate::handler::HandlerError;
@@ -9,8 +9,8 @@ use crate::source::{Cause, Nack};
 /// The error of a call that leaves its message unfinished, or has used up its retries.
 pub(crate) struct CallFailure {
     pub(super) cause: Cause,
-    /// The time after which the call has timed out. It counts as failing from its start. Zero for any other error.
-    pub(super) hung_for: Duration,
+    /// The time after which the call has timed out. Zero for any other error.
+    hung_for: Duration,
 }
 
 impl CallFailure {
@@ -23,5 +23,10 @@ impl CallFailure {
         let hung_for =
             if let Some(HandlerError::Timeout { after }) = error { *after } else { Duration::ZERO };
         Self { cause, hung_for }
+    }
+
+    /// Returns the time from which a call that has ended `now` counts as failing. After a timeout, that is its start.
+    pub(super) fn began(&self, now: Instant) -> Instant {
+        now.checked_sub(self.hung_for).unwrap_or(now)
     }
 }

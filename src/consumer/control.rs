@@ -7,7 +7,7 @@
 //! user's other functions run without a lock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, watch};
@@ -53,7 +53,7 @@ pub(super) struct Control {
     /// Drops the handlers that still run after that.
     pub(super) interrupt: CancellationToken,
     pub(super) log: ResultLog,
-    pub(super) warnings: Warnings,
+    pub(super) warnings: WarningLimits,
     state: Mutex<State>,
     /// Wakes workers that have nothing to do.
     pub(super) idle: Notify,
@@ -65,7 +65,7 @@ pub(super) struct Control {
 
 /// The limits for the lines that one fault can cause for each message.
 #[derive(Default)]
-pub(super) struct Warnings {
+pub(super) struct WarningLimits {
     pub(super) key_panics: WarningLimit,
     pub(super) on_result_panics: WarningLimit,
     pub(super) on_event_panics: WarningLimit,
@@ -149,7 +149,6 @@ impl Control {
         source: Arc<dyn MessageSource>,
         (handler_name, routes): (Arc<str>, Option<Arc<Routes>>),
         rules: Rules,
-        timeout: Option<Duration>,
         retry_policy: RetryPolicy,
         readiness: Option<watch::Receiver<bool>>,
         breakers: Vec<CircuitBreaker>,
@@ -178,7 +177,7 @@ impl Control {
             worker_tasks: FxHashSet::default(),
             stats: Stats::default(),
             report: None,
-            watchdog: Watchdog::new(timeout, clock.now()),
+            watchdog: Watchdog::new(rules.call_timeout, clock.now()),
             suspect_queue: None,
             failure: None,
             has_stopped_when_idle: false,
@@ -193,7 +192,7 @@ impl Control {
             shutdown: CancellationToken::new(),
             interrupt: CancellationToken::new(),
             log: ResultLog::new(&*source),
-            warnings: Warnings::default(),
+            warnings: WarningLimits::default(),
             handler_name,
             routes,
             clock,

@@ -17,7 +17,6 @@ use super::outage::{RetryPosition, postponed};
 use super::output::OutputCheck;
 use super::scheduler::CallResult;
 use super::span::LOG;
-use super::watchdog::FailedCall;
 use crate::clock::after;
 use crate::error::{Escaped, panic_text};
 use crate::handler::{Direction, HandlerError, Outcome, Record};
@@ -160,6 +159,9 @@ pub(super) fn decide(
     let is_held_by_gate = matches!(error, HandlerError::CircuitOpen { .. })
         && control.circuit_opens_until().is_some()
         && is_default();
+    if is_open {
+        control.retry_policy.continue_retries(error, &mut decision.settlement);
+    }
     if is_held_by_gate {
         // Nothing starts until the circuit closes, which can be earlier than the error says.
         decision.settlement = Nack::requeue_now("circuit_open").into();
@@ -270,23 +272,15 @@ fn watch_failures(control: &Control, batch: &mut [Box<InFlight>], state: &mut St
     for in_flight in batch {
         // A handler whose delivery is lost fails because its token is cancelled.
         in_flight.decision.failure.take_if(|_| state.keeper.loss(in_flight.id).is_some());
-        let Decision { failure: Some(failure), settlement: Settlement::Nack(nack), began, .. } =
-            &in_flight.decision
+        let Decision { failure: Some(failure), settlement: Settlement::Nack(nack), .. } = &in_flight.decision
         else {
             continue;
         };
         if take(&mut is_first) {
-            let call = FailedCall {
-                message: &in_flight.message,
-                route: in_flight.place.route,
-                failure,
-                began: *began,
-                delay: nack.delay(),
-            };
-            state.watchdog.failures.note_failure(call, now);
+            state.watchdog.failures.note_failure(in_flight, failure, nack.delay(), now);
         }
         if control.rules.stays_in_place(in_flight) {
-            state.scheduler.note_failing_key(in_flight, &failure.cause, now);
+            state.scheduler.note_failing_key(in_flight, failure, now);
         }
     }
 }

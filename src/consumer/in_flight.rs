@@ -188,8 +188,8 @@ impl InFlight {
 impl Decision {
     /// Returns the failure of a message that will return, unless an outage explains it.
     pub(super) fn retried_failure(&self) -> Option<&CallFailure> {
-        let is_dead_letter = || matches!(self.settlement, Settlement::Nack(Nack::DeadLetter { .. }));
-        self.failure.as_deref().filter(|_| !self.is_postponed && !is_dead_letter())
+        let failure = self.failure.as_deref().filter(|_| !self.is_postponed)?;
+        (!matches!(self.settlement, Settlement::Nack(Nack::DeadLetter { .. }))).then_some(failure)
     }
 
     /// Returns the decision that holds if the consumer stops before anything else happens to the message.

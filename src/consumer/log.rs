@@ -29,7 +29,7 @@ impl ResultLog {
         Self {
             queue: source.queue_name().into(),
             clock: source.clock(),
-            failing: Mutex::default(),
+            failing: Mutex::new(FailingMessages::new(source.capabilities().exact_attempts)),
             failing_messages: WarningLimit::default(),
             failed_settlements: WarningLimit::default(),
         }
@@ -46,8 +46,8 @@ impl ResultLog {
         let queue = &*self.queue;
         let id = message.id();
         let attempt = message.attempt();
-        if attempt > 1 && matches!(settlement, Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) {
-            self.failing().forget(message);
+        if matches!(settlement, Settlement::Ack | Settlement::Nack(Nack::DeadLetter { .. })) {
+            self.forget(message);
         }
         match (result, settlement) {
             // The message is back in its queue, as intended. A lost connection does this to thousands, and has its own line.
@@ -75,10 +75,9 @@ impl ResultLog {
     }
 
     /// Records a failure after which the message returns. Warns if it keeps failing.
-    pub(crate) fn failed(&self, message: &Message, CallFailure { cause, hung_for }: &CallFailure) {
+    pub(crate) fn failed(&self, message: &Message, failure: &CallFailure) {
         let now = self.clock.now();
-        let since = now.checked_sub(*hung_for).unwrap_or(now);
-        if !self.failing().note_failure(message, since, now) {
+        if !self.failing().note_failure(message, failure.began(now), now) {
             return;
         }
         // If the limit omits this line, the next failure of the message tries again.
@@ -87,8 +86,16 @@ impl ResultLog {
         }
         limited_warn!(
             self.failing_messages, now, target: LOG, queue = &*self.queue, id = message.id(),
-            attempt = message.attempt(), cause = %Escaped(cause), "a message keeps failing, and will be retried"
+            attempt = message.attempt(), cause = %Escaped(&failure.cause), "a message keeps failing, and will be retried"
         );
+    }
+
+    /// Forgets the failures of a message that has left the queue.
+    #[inline]
+    pub(crate) fn forget(&self, message: &Message) {
+        if message.attempt() > 1 {
+            self.failing().forget(message);
+        }
     }
 
     fn failing(&self) -> MutexGuard<'_, FailingMessages> {

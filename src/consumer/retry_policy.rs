@@ -1,11 +1,11 @@
-mod limits;
 mod steps;
 
 use std::time::Duration;
 
 use crate::backoff::{Backoff, Pause, seed};
+use crate::handler::HandlerError;
 use crate::message::Message;
-use crate::source::{Capabilities, Cause, Nack};
+use crate::source::{Capabilities, Cause, Nack, Settlement};
 
 /// The delays between the attempts of a failed message. After the last attempt, it is dead-lettered.
 ///
@@ -41,8 +41,10 @@ impl RetryPolicy {
     /// hour has 16 retries, and a day has 62. The last delay is not shortened, and the time in the queue and in the handler
     /// does not count, so the dead letter can come later than `duration`.
     ///
-    /// With this policy, a consumer does not look for [outages](crate::guide::outages): it runs at full speed, and each
-    /// failure uses one attempt. If a dependency needs rest, add a [`circuit_breaker`](super::QueueConsumer::circuit_breaker).
+    /// With this policy, a consumer does not look for [outages](crate::guide::outages): failures do not slow it down,
+    /// and each one uses an attempt. A message whose [retries within a call](crate::handler::WithPolicies::retry) have failed
+    /// gets these retries, too. If a dependency needs rest, or BullMQ jobs set their own `attempts`, add a
+    /// [`circuit_breaker`](super::QueueConsumer::circuit_breaker).
     ///
     /// The policy counts attempts, and on SQS and NATS, [each delivery](crate::guide::concepts#attempts) is one. If a
     /// [limit of the broker](crate::guide::failures#limits-of-the-broker) would end the retries sooner, a consumer warns at its
@@ -106,6 +108,16 @@ impl RetryPolicy {
 
     pub(super) fn has_zero_delay(&self) -> bool {
         matches!(&self.0, Delays::List(delays) if delays.iter().any(Duration::is_zero))
+    }
+
+    /// Replaces the default dead letter after the retries within a call, if the program has asked for long retries. They
+    /// replace the rule for outages, which would otherwise protect such a message.
+    pub(crate) fn continue_retries(&self, error: &HandlerError, settlement: &mut Settlement) {
+        if let (HandlerError::RetryExhausted { .. }, Some(_), Settlement::Nack(Nack::DeadLetter { cause })) =
+            (error, self.duration(), &*settlement)
+        {
+            *settlement = Nack::retry(cause.clone()).into();
+        }
     }
 
     /// Sets the delay of a retry that has none, or turns it into a dead letter after the last attempt.

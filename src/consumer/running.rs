@@ -30,7 +30,6 @@ struct Entry {
     since: Instant,
     /// True for one message of each call.
     is_first: bool,
-    is_pinned: bool,
     /// The later delivery of the message that waits for this call.
     successor: Option<DeliveryId>,
 }
@@ -48,8 +47,6 @@ pub(super) struct RunningCall {
     pub(super) handler: Arc<str>,
     /// The first message of the call.
     pub(super) message: Message,
-    /// True for a retry in place, and for a suspect that runs alone.
-    pub(super) is_pinned: bool,
 }
 
 impl RunningCall {
@@ -75,7 +72,6 @@ impl Running {
             call,
             since: decision.began,
             is_first,
-            is_pinned: in_flight.place.is_pinned,
             successor: None,
         };
         in_flight.running_slot = Some(self.entries.insert(entry));
@@ -93,13 +89,11 @@ impl Running {
     /// Returns the calls, oldest first.
     pub(super) fn calls(&self, handler: impl Fn(usize) -> Arc<str>) -> Vec<RunningCall> {
         let firsts = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_first);
-        let mut calls =
-            Vec::from_iter(firsts.map(|Entry { message, since, route, is_pinned, .. }| RunningCall {
-                is_pinned: *is_pinned,
-                since: *since,
-                handler: handler(*route),
-                message: message.clone(),
-            }));
+        let mut calls = Vec::from_iter(firsts.map(|Entry { message, since, route, .. }| RunningCall {
+            since: *since,
+            handler: handler(*route),
+            message: message.clone(),
+        }));
         calls.sort_by_key(|call| call.since);
         calls
     }

@@ -34,13 +34,14 @@ use self::rate::Rate;
 use self::routes::RouteOutages;
 use self::sharing::{LONG_WAIT, Offer, Sharing};
 use self::turns::Turns;
+use super::call_failure::CallFailure;
 use super::in_flight::{InFlight, Turn};
 use super::outage::Outage;
 use super::progress::StallReason;
 use super::status::{PauseReason, Status, ThrottleReason};
 use crate::broker::Permits;
 use crate::clock::{after, earliest};
-use crate::source::Cause;
+
 use crate::source::crashes::Suspicion;
 
 /// The time between two checks whether waiting messages must return to the queue.
@@ -633,8 +634,8 @@ impl Scheduler {
     }
 
     /// Records that a message has failed, and keeps its key.
-    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, error: &Cause, now: Instant) {
-        self.backlog.note_failing_key(in_flight, error, now);
+    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, failure: &CallFailure, now: Instant) {
+        self.backlog.note_failing_key(in_flight, failure, now);
     }
 
     /// Lets a finished message wait for its next call. It keeps its key.

@@ -19,6 +19,7 @@ use super::log::warn_about_ignored_prefetch;
 use super::output::{is_left_to_on_result, warn_about_output};
 use super::probe::{self, Probed, ProbedConsumer};
 use super::reporter::Reporter;
+use super::retry_limits::{check_retries, check_retries_in_place};
 use super::retry_policy::RetryPolicy;
 use super::scheduler::{Order, RateLimit, Rules};
 use super::supervisor;
@@ -129,15 +130,8 @@ impl Settings {
         }
         self.breakers.extend(self.circuit_breaker.clone());
         let names = (self.handler_name, self.routes);
-        let control = Control::new(
-            self.source,
-            names,
-            rules,
-            self.timeout,
-            self.retry_policy,
-            self.readiness,
-            self.breakers,
-        );
+        let control =
+            Control::new(self.source, names, rules, self.retry_policy, self.readiness, self.breakers);
         let shared_limit = self.shared_limits.pop();
         control.update(|state, _| {
             state.scheduler.set_rate_limit(self.rate_limit);
@@ -149,7 +143,10 @@ impl Settings {
             max_concurrent = rules.concurrency, max_batch_size = (rules.batch_size > 1).then_some(rules.batch_size),
             retries, timeout = self.timeout.map(tracing::field::debug), "the consumer has started"
         );
-        control.retry_policy.warn_about_limits(&*control.source, rules.order == Order::ByKeyThroughRetries);
+        check_retries(&*control.source, &control.retry_policy);
+        if rules.order == Order::ByKeyThroughRetries {
+            check_retries_in_place(&*control.source, &control.retry_policy);
+        }
         if self.on_result.is_none() || !is_left_to_on_result(self.output) {
             warn_about_output(queue, self.output);
         }
@@ -158,7 +155,6 @@ impl Settings {
         let caller = Caller {
             control: Arc::clone(&control),
             handler: clocked::attach(&control, handler),
-            timeout: self.timeout,
             circuit_breaker: self.circuit_breaker,
             on_result: self.on_result,
         };
@@ -228,6 +224,7 @@ impl Settings {
             has_exact_attempts: capabilities.exact_attempts,
             has_engine: innermost(&*self.source).internals().is_some(),
             idle_timeout: self.idle_timeout,
+            call_timeout: self.timeout,
             watches_outages: self.watches_outages && self.retry_policy.duration().is_none(),
             limits_deliveries: self.limits_deliveries,
             routes: self.routes.as_ref().map_or(0, |routes| routes.count()),

@@ -119,7 +119,7 @@ async fn supervise(workers: Arc<Workers>, tasks: &mut Tasks) {
         }
         announcer.announce(view, is_check_due, now);
         // A program with a time limit has said how long a call may take.
-        if is_check_due && workers.caller.timeout.is_none() {
+        if is_check_due && control.rules.call_timeout.is_none() {
             announcer.announce_long_calls(now);
         }
         if replace(&mut concurrency, view.concurrency) != concurrency {

@@ -1,16 +1,14 @@
 //! Decides whether a consumer makes progress. Does no I/O, and takes the time as an argument.
 //!
 //! A consumer can stall in two ways. Either nothing ends, as when handlers hang. Or much happens that finishes no
-//! message: a run of [`Setbacks`], as when each message is requeued, a run of [`Failures`], or the retries of a
+//! message: a run of [`Setbacks`], as when each message is requeued, [`FailedCalls`], or the retries of a
 //! [`FailingKey`]. A router can also crawl, by [`Congestion`].
 
-mod failures;
+mod failed_calls;
 
 use std::time::{Duration, Instant};
 
-pub(super) use self::failures::FailedCall;
-
-use self::failures::Failures;
+use self::failed_calls::FailedCalls;
 use super::progress::{Progress, Stall, StallReason};
 use super::running::RunningCall;
 use super::scheduler::FailingKey;
@@ -41,7 +39,7 @@ pub(super) struct Watchdog {
     /// The time at which a call or a settlement last ended, or a release began.
     moved_at: Instant,
     setbacks: Option<Setbacks>,
-    pub(super) failures: Failures,
+    pub(super) failures: FailedCalls,
     congestion: Option<Congestion>,
     has_work: bool,
     next_check: Option<Instant>,
@@ -101,7 +99,7 @@ impl Watchdog {
             status_since: now,
             moved_at: now,
             setbacks: None,
-            failures: Failures::new(now),
+            failures: FailedCalls::new(now),
             congestion: None,
             has_work: false,
             next_check: None,
@@ -115,7 +113,7 @@ impl Watchdog {
         }
         self.setbacks.take_if(|setbacks| setbacks.until <= now);
         self.has_work = has_work || self.setbacks.is_some();
-        if self.next_check.is_none() && (self.has_work || self.failures.all_fail_since(now).is_some()) {
+        if self.next_check.is_none() && (self.has_work || self.failures.lasting_run(&[], now).is_some()) {
             self.next_check = Some(after(now, CHECK_INTERVAL));
         }
     }
@@ -191,7 +189,7 @@ impl Watchdog {
     }
 
     fn stall_by_pause(&self, reason: StallReason, now: Instant) -> Stall {
-        let error = self.last_error().filter(|_| reason == StallReason::CircuitOpen);
+        let error = self.last_error(now).filter(|_| reason == StallReason::CircuitOpen);
         stall(reason, error, self.status_since, now)
     }
 
@@ -204,7 +202,7 @@ impl Watchdog {
     fn stall_by_setbacks(&self, now: Instant) -> Option<Stall> {
         let Setbacks { reason, cause, since, .. } =
             self.setbacks.as_ref().filter(|run| is_long(run.since, now))?;
-        let error = self.last_error().filter(|_| *reason == StallReason::CircuitOpen);
+        let error = self.last_error(now).filter(|_| *reason == StallReason::CircuitOpen);
         Some(stall(*reason, error.or_else(|| Some(format!("the last cause is {cause}"))), *since, now))
     }
 
@@ -214,18 +212,23 @@ impl Watchdog {
     }
 
     fn stall_by_failures(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
-        let waiting_since = situation.calls.first().map_or(now, |call| call.since);
-        let since = self.failures.all_fail_since(waiting_since).filter(|since| is_long(*since, now))?;
+        let run = self.failures.lasting_run(situation.calls, now)?;
+        // Failures whose messages are all finished cannot become a stall by waiting.
+        let since = Some(run.streak.since).filter(|since| is_long(*since, now.min(run.due)))?;
         // The reason stays the same between the trials of a circuit breaker, or an alert for it would never fire.
         let reason =
             if situation.is_circuit_closed { StallReason::SuspectedOutage } else { StallReason::CircuitOpen };
-        Some(stall(reason, self.last_error(), since, now))
+        Some(stall(reason, self.last_error(now), since, now))
     }
 
     fn stall_by_failing_key(&self, situation: &Situation<'_>, now: Instant) -> Option<Stall> {
         let key = situation.failing_key?;
-        let since = key.since.max(self.failures.acked_at());
-        let has_other_work = situation.calls.iter().any(|call| !call.is_pinned && now < self.due(call));
+        let since = key.streak.since.max(self.failures.acked_at());
+        // A call from before the key's last failure belongs to another key.
+        let has_other_work = situation.calls.iter().any(|call| {
+            now < self.due(call)
+                && (call.since < key.streak.last_at || key.streak.is_outlasted_by(call.since, now))
+        });
         (is_long(since, now) && !has_other_work)
             .then(|| stall(StallReason::KeysBusy, Some(key.to_string()), since, now))
     }
@@ -264,8 +267,8 @@ impl Watchdog {
         format!("{}; {advice}", call.describe(now))
     }
 
-    fn last_error(&self) -> Option<String> {
-        self.failures.last_error().map(|error| format!("the last error is {error}"))
+    fn last_error(&self, now: Instant) -> Option<String> {
+        self.failures.last_error(now).map(|error| format!("the last error is {error}"))
     }
 }
 

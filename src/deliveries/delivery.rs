@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::tracker::Tracker;
 use crate::consumer::call_failure::CallFailure;
 use crate::consumer::output::warn_about_output;
+use crate::consumer::retry_limits::check_retries;
 use crate::consumer::{RetryPolicy, default_on_result};
 use crate::error::{BoxError, ErrorKind, Result};
 use crate::handler::HandlerError;
@@ -88,9 +89,14 @@ impl StreamDelivery {
     ) -> impl Future<Output = Result<Settlement>> + Send + use<T, E> {
         if !self.tracker.has_settled.swap(true, Ordering::Relaxed) {
             warn_about_output(self.tracker.source.queue_name(), type_name::<T>());
-            policy.warn_about_limits(&*self.tracker.source, false);
+            check_retries(&*self.tracker.source, policy);
         }
-        let settlement = match default_on_result(&result.map_err(HandlerError::from_owned)) {
+        let result = result.map_err(HandlerError::from_owned);
+        let mut settlement = default_on_result(&result);
+        if let Err(error) = &result {
+            policy.continue_retries(error, &mut settlement);
+        }
+        let settlement = match settlement {
             Settlement::Ack => Settlement::Ack,
             Settlement::Nack(nack @ Nack::RequeueNow { .. }) => {
                 self.tracker.pace_requeue(&self.message, nack).into()
@@ -114,6 +120,7 @@ impl StreamDelivery {
     ///
     /// Like [`MessageSource::ack`](crate::MessageSource::ack).
     pub async fn ack(self) -> Result<()> {
+        self.tracker.log.forget(&self.message);
         self.finish(&Settlement::Ack).await
     }
 

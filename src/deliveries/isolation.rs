@@ -20,6 +20,7 @@ pub(super) struct Isolation {
     tracker: Arc<Tracker>,
     neighbours: Neighbours,
     exclusions: WarningLimit,
+    failed_releases: WarningLimit,
     budget: IsolationBudget,
     /// The suspicion of the last message, and the start of its isolation.
     last: Option<(Suspicion, Instant)>,
@@ -35,6 +36,7 @@ impl Isolation {
             neighbours: Neighbours::join(tracker.source.queue_name().into(), tracker.source.clock()),
             tracker,
             exclusions: WarningLimit::default(),
+            failed_releases: WarningLimit::default(),
             budget: IsolationBudget::default(),
             last: None,
             set_aside: Vec::new(),
@@ -156,7 +158,10 @@ impl Isolation {
         };
         if let Err(error) = released {
             let queue = source.queue_name();
-            tracing::warn!(target: LOG, queue, error = %Escaped(Chain(&error)), "could not return prefetched messages");
+            limited_warn!(
+                self.failed_releases, self.now(), target: LOG, queue, error = %Escaped(Chain(&error)),
+                "could not return prefetched messages"
+            );
         }
     }
 

@@ -21,6 +21,7 @@ use crate::handler::{Decoder, HandlerError};
 use crate::queue::is_dead_letter_queue;
 use crate::source::crashes::{self, Suspicion};
 use crate::source::{Delivery, MessageSource, ReceiveGuard, Settlement, adapt_for_stream};
+use crate::warnings::{WarningLimit, limited_warn};
 
 /// The pause after an error.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -35,6 +36,7 @@ pub(super) struct Receiver {
     isolation: Isolation,
     /// The state of the service behind the codec.
     outage: Outage,
+    outages: WarningLimit,
     _receiving: Option<ReceiveGuard>,
 }
 
@@ -44,7 +46,14 @@ impl Receiver {
         let tracker = Tracker::new(source);
         let outage = Outage::Unsuspected { failures: 0 };
         let isolation = Isolation::new(Arc::clone(&tracker));
-        Self { tracker, rejecting: FuturesUnordered::new(), isolation, outage, _receiving: receiving }
+        Self {
+            tracker,
+            rejecting: FuturesUnordered::new(),
+            isolation,
+            outage,
+            outages: WarningLimit::default(),
+            _receiving: receiving,
+        }
     }
 
     /// Returns the next message that can be decoded, or an error that is not transient.
@@ -112,8 +121,8 @@ impl Receiver {
         let was_suspected = self.outage.next_start().is_some();
         let delay = is_transient.then(|| self.outage.fail(0, position, evidence, source.clock().now()));
         if !was_suspected && self.outage.next_start().is_some() {
-            tracing::warn!(
-                target: LOG, queue = source.queue_name(), cause = %Escaped(nack.cause()),
+            limited_warn!(
+                self.outages, source.clock().now(), target: LOG, queue = source.queue_name(), cause = %Escaped(nack.cause()),
                 "the codec has failed 20 times in a row, so the stream postpones messages until it succeeds"
             );
         }

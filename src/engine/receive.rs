@@ -14,6 +14,7 @@ use super::shared::{LOG, Locked, Shared};
 use super::state::{Phase, State};
 use crate::error::{ErrorKind, Result};
 use crate::source::Delivery;
+use crate::warnings::limited_warn;
 
 impl<D: Driver> Shared<D> {
     /// Waits until `deliver` takes something from the buffer. The caller has room for `wanted` messages.
@@ -119,8 +120,8 @@ impl<D: Driver> Shared<D> {
     /// Counts the caller as waiting, until it drops a [`Waiting`].
     fn begin_waiting(self: &Arc<Self>, state: &mut Locked<'_, D>, wanted: usize) {
         if self.gap()(state) {
-            tracing::warn!(
-                target: LOG, queue = self.driver.queue_name(),
+            limited_warn!(
+                state.recovery.lost_places, self.clock.now(), target: LOG, queue = self.driver.queue_name(),
                 "a prefetched message has lost its lease, so the later ones return to the queue; their order may change"
             );
             drop(self.start_release(state)); // wakes the caller at its end

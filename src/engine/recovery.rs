@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::backoff::Backoff;
 use crate::clock::after;
 use crate::error::{Error, ErrorKind};
-use crate::warnings::WarningLimit;
+use crate::warnings::{Alarm, WarningLimit};
 
 /// The delay before a dead letter is offered again to a queue that refused it.
 pub(super) const DEAD_LETTER_DELAY: Duration = Duration::from_secs(30);
@@ -46,8 +46,9 @@ pub(super) struct Fault {
 #[derive(Default)]
 pub(super) struct Recovery {
     faults: [Option<Fault>; Call::ALL.len()],
-    /// The limits for calls that fail and succeed in turn.
-    warnings: [WarningLimit; Call::ALL.len()],
+    alarms: [Alarm; Call::ALL.len()],
+    /// The limit for the warning that a lost lease returns later messages.
+    pub(super) lost_places: WarningLimit,
     /// The end of a pause, in which no message is fetched or received.
     pub(super) paused_until: Option<Instant>,
     /// The last time at which a retry began to wait in this process.
@@ -70,8 +71,12 @@ impl Recovery {
         self.fault(call).filter(|fault| now < after(fault.at, FAULT_LIMIT)).map(|fault| &fault.error)
     }
 
-    pub(super) fn warnings(&self, call: Call) -> &WarningLimit {
-        &self.warnings[call as usize]
+    /// Returns true if the failure that is about to be recorded must be logged: once for each run of failures.
+    pub(super) fn takes_warning(&mut self, call: Call, now: Instant) -> bool {
+        if self.recent_error(call, now).is_none() {
+            self.alarms[call as usize].clear();
+        }
+        self.alarms[call as usize].raise(now)
     }
 
     pub(super) fn succeed(&mut self, call: Call) {

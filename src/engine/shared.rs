@@ -27,7 +27,6 @@ use crate::clock::{Clock, after, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::queue::is_dead_letter_queue;
 use crate::source::{Blockage, Capabilities, KeySignals, ReadStats, Streams};
-use crate::warnings::limited_warn;
 
 /// The target of all logs of the engine.
 pub(super) const LOG: &str = "windlass::engine";
@@ -181,17 +180,14 @@ impl<D: Driver> Shared<D> {
     /// Records a failure, and logs the first one of its kind. Returns the time for the next try.
     pub(super) fn record(self: &Arc<Self>, state: &mut Locked<'_, D>, call: Call, error: &Error) -> Instant {
         let now = self.clock.now();
-        if state.recovery.recent_error(call, now).is_none() {
+        if state.recovery.takes_warning(call, now) {
             let text = match call {
                 Call::Fetch => "cannot receive messages; trying again",
                 Call::Settle => "cannot settle a message; it may be delivered again",
                 Call::DeadLetter => "cannot dead-letter a message; trying again in 30 s",
                 Call::Look => "the source cannot work; checking again",
             };
-            limited_warn!(
-                state.recovery.warnings(call), now, target: LOG, queue = self.driver.queue_name(),
-                error = %Escaped(Chain(error)), "{}", Escaped(&text)
-            );
+            tracing::warn!(target: LOG, queue = self.driver.queue_name(), error = %Escaped(Chain(error)), "{}", Escaped(&text));
         }
         if is_unreachable(error) {
             state.looks.lose()

@@ -9,6 +9,7 @@ use super::guard::{caught, guarded};
 use super::{CircuitBreaker, Context, Handler, HandlerError, InnerHandler};
 use crate::backoff::{Backoff, seed};
 use crate::error::BoxError;
+use crate::warnings::{WarningLimit, limited_error};
 
 type Check<T> = Box<dyn Fn(&T) -> Result<(), BoxError> + Send + Sync>;
 
@@ -64,6 +65,7 @@ pub struct WithPolicies<H, T> {
     timeout: Option<Duration>,
     name: Arc<str>,
     on_event: Vec<Observer<CallEvent>>,
+    on_event_panics: WarningLimit,
 }
 
 struct Retry<T> {
@@ -79,6 +81,7 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         Self {
             name: handler.handler_name().into(),
             on_event: Vec::new(),
+            on_event_panics: WarningLimit::default(),
             handler,
             input: None,
             output: None,
@@ -207,8 +210,8 @@ impl<H, T: 'static> WithPolicies<H, T> {
     /// Repeats a failed call. `attempts` includes the first call, so 3 means up to two repetitions. Default: 1.
     ///
     /// The message stays in flight in the meantime. If the last attempt fails, a consumer dead-letters the message at
-    /// once. So use this for faults of a few moments, and the [`RetryPolicy`](crate::consumer::RetryPolicy) of the
-    /// consumer for longer ones.
+    /// once, unless it has [`RetryPolicy::for_up_to`](crate::consumer::RetryPolicy::for_up_to). So use this for faults of a
+    /// few moments, and the retry policy of the consumer for longer ones.
     pub fn retry(mut self, attempts: u32, backoff: Backoff) -> Self
     where
         T: Clone,
@@ -257,6 +260,7 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
         let mut observed = (!self.on_event.is_empty()).then(|| Observed {
             name: &self.name,
             observers: &self.on_event,
+            panics: &self.on_event_panics,
             context: &context,
             began: context.clock().now(),
             outcome: Outcome::Interrupted,
@@ -286,6 +290,7 @@ impl<H: Handler<T>, T: Send + 'static> Handler<T> for WithPolicies<H, T> {
 struct Observed<'a> {
     name: &'a Arc<str>,
     observers: &'a [Observer<CallEvent>],
+    panics: &'a WarningLimit,
     context: &'a Context,
     began: Instant,
     outcome: Outcome,
@@ -297,7 +302,10 @@ impl Drop for Observed<'_> {
         let (record, time) = (Arc::clone(context.record()), (began, context.clock().now()));
         let event = CallEvent::new(Arc::clone(name), context.message(), record, self.outcome.clone(), time);
         if !emit(observers, &event) {
-            tracing::error!(handler = &**name, "an `on_event` function panicked");
+            limited_error!(
+                self.panics, context.clock().now(), target: module_path!(), handler = &**name,
+                "an `on_event` function panicked"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use tower::Service;
 use tower::buffer::error::{Closed, ServiceError};
@@ -10,6 +10,7 @@ use tower::timeout::error::Elapsed;
 use super::failure::{boxed, chain};
 use super::{Context, Failure, Handler, HandlerError};
 use crate::error::{BoxError, Chain, Escaped};
+use crate::warnings::{WarningLimit, limited_error};
 
 /// Returns a handler that calls a `tower::Service` with the payload.
 ///
@@ -56,7 +57,9 @@ where
     T: Send + 'static,
     R: Send + 'static,
 {
+    let errors = Arc::new(WarningLimit::default());
     move |payload: T, context: Context| {
+        let errors = Arc::clone(&errors);
         let (mut service, clock) = (service.clone(), Arc::clone(context.clock()));
         let (request, started) = (request(payload, context), clock.now());
         async move {
@@ -64,26 +67,28 @@ where
                 poll_fn(|cx| service.poll_ready(cx)).await?;
                 service.call(request).await
             };
-            called.await.map_err(|error| classify(boxed(error), clock.now() - started))
+            called.await.map_err(|error| classify(boxed(error), started, clock.now(), &errors))
         }
     }
 }
 
-fn classify(error: BoxError, elapsed: Duration) -> HandlerError {
+fn classify(error: BoxError, started: Instant, now: Instant, errors: &WarningLimit) -> HandlerError {
     for link in chain(&*error) {
         // The service chose this error. A timeout among its causes is that of a client, not of this service.
         if link.is::<HandlerError>() || link.is::<Failure>() {
             break;
         }
         if link.is::<Elapsed>() {
-            return HandlerError::Timeout { after: elapsed };
+            return HandlerError::Timeout { after: now - started };
         }
         if link.is::<Overloaded>() {
             return HandlerError::BackpressureReject;
         }
         if link.is::<Closed>() || link.is::<ServiceError>() {
             // The buffer returns this error to every later call, so no message is to blame.
-            tracing::error!(error = %Escaped(Chain(&*error)), "the tower buffer has ended");
+            limited_error!(
+                errors, now, target: module_path!(), error = %Escaped(Chain(&*error)), "the tower buffer has ended"
+            );
             return HandlerError::NotRunning;
         }
     }

@@ -1,5 +1,6 @@
 //! Recognizes a message when it is delivered again, with a bounded memory.
 
+use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
 use std::mem::take;
@@ -21,6 +22,12 @@ impl Message {
             _ if self.has_stored_id() && !self.has_invented_id() => FxBuildHasher.hash_one(self.id()),
             body => FxBuildHasher.hash_one((body.len(), &body[..body.len().min(256)])),
         }
+    }
+
+    /// Returns a message with the [fingerprint](Self::fingerprint) of its retries. The copy of a message without an id keeps
+    /// the id of the delivery that it replaces.
+    pub(crate) fn as_retried(&self) -> Cow<'_, Self> {
+        if self.has_stored_id() { Cow::Borrowed(self) } else { Cow::Owned(self.as_sent()) }
     }
 
     /// Returns a hash that identifies the message. It includes the body, because publishers may use an id twice.

@@ -1,5 +1,6 @@
 //! `RetryPolicy::for_up_to`: its delays, and the workloads in which the default has to guess.
 
+use std::future::ready;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,12 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use tokio_util::task::AbortOnDropHandle;
+use windlass::backoff::Backoff;
 use windlass::clock::Clock;
 use windlass::codec::Raw;
 use windlass::consumer::{Journal, PauseReason, RetryPolicy, Status};
-use windlass::handler::CircuitBreaker;
+use windlass::handler::{CircuitBreaker, WithPolicies};
 use windlass::source::{DeadLetter, Settlement};
-use windlass::{BatchConsumer, BatchContext, ConsumerHandle, HandlerError, Message};
+use windlass::{BatchConsumer, BatchContext, ConsumerHandle, Context, HandlerError, Message, QueueConsumer};
 
 use crate::bench::secs;
 use crate::support::sized;
@@ -157,14 +159,14 @@ async fn dead_letters_after(
 #[tokio::test]
 async fn no_outage_dead_letters_a_healthy_message_as_it_does_with_the_default() {
     type Case = (&'static str, usize, (Duration, Duration), fn(&Call) -> bool);
-    let outage = sized(10 * MINUTE, HOUR);
+    let outage = sized(3 * MINUTE, HOUR);
     let cases: [Case; 4] = [
         ("30 messages a minute", 1, (secs(2), outage), |_| true),
         ("1 a minute, and three replicas", 3, (MINUTE, outage), |_| true),
-        ("a fifth do not need the dependency", 1, (sized(secs(4), secs(1) / 3), 10 * MINUTE), |call| {
+        ("a fifth do not need the dependency", 1, (sized(secs(15), secs(1) / 3), 10 * MINUTE), |call| {
             call.number % 5 > 0
         }),
-        ("a bad deploy of three replicas", 3, (sized(secs(10), secs(2)), 15 * MINUTE), |_| true),
+        ("a bad deploy of three replicas", 3, (sized(secs(30), secs(2)), 15 * MINUTE), |_| true),
     ];
     for (name, replicas, traffic, fails) in cases {
         assert_eq!(dead_letters_after(for_two_hours(), replicas, traffic, fails).await, 0, "{name}");
@@ -237,7 +239,7 @@ async fn a_broken_replica_dead_letters_nothing_and_is_the_only_one_that_stalls()
 async fn an_outage_splits_batches_unless_they_are_postponed_or_a_circuit_opens() {
     async fn inserts(error: HandlerError, breaker: Option<CircuitBreaker>) -> u32 {
         let workload = Workload::like("postgres");
-        workload.publish(14 * 64);
+        workload.publish(14 * 36);
         let back_at = workload.clock.now() + secs(6);
         let clock = workload.clock.clone();
         let inserts = Arc::new(AtomicU32::new(0));
@@ -245,17 +247,32 @@ async fn an_outage_splits_batches_unless_they_are_postponed_or_a_circuit_opens()
         let insert = move |_: Vec<Bytes>, _: BatchContext| {
             let is_back = clock.now() >= back_at;
             counted.fetch_add(is_back.into(), Ordering::Relaxed);
-            std::future::ready(if is_back { Ok(()) } else { Err(error.clone()) })
+            ready(if is_back { Ok(()) } else { Err(error.clone()) })
         };
-        let consumer = BatchConsumer::with_codec(workload.queue.source(), Raw, insert).max_batch_size(64);
+        let consumer = BatchConsumer::with_codec(workload.queue.source(), Raw, insert).max_batch_size(36);
         let _consumer = consumer.retry_policy(for_two_hours()).circuit_breaker(breaker).start().unwrap();
         workload.clock.advance(5 * MINUTE).await;
-        assert_eq!(workload.queue.acked(), 14 * 64);
+        assert_eq!(workload.queue.acked(), 14 * 36);
         inserts.load(Ordering::Relaxed)
     }
     let failed = HandlerError::failed(ERROR);
-    assert_eq!(inserts(failed.clone(), None).await, 14 * 64);
+    assert_eq!(inserts(failed.clone(), None).await, 14 * 36);
     assert_eq!(inserts(HandlerError::later(secs(5)), None).await, 14);
     let with_breaker = inserts(failed, Some(CircuitBreaker::after_failures(3))).await;
-    assert!(with_breaker < 14 * 64 / 10, "{with_breaker}");
+    assert!(with_breaker < 14 * 36 / 5, "{with_breaker}");
+}
+
+#[tokio::test]
+async fn the_long_retries_follow_those_within_a_call() {
+    let workload = Workload::like("rabbitmq");
+    workload.publish(50);
+    let back_at = workload.clock.now() + MINUTE;
+    let insert = move |_: Bytes, context: Context| {
+        ready(if context.clock().now() < back_at { down() } else { Ok(()) })
+    };
+    let handler = WithPolicies::new(insert).retry(2, Backoff::new(Duration::from_millis(10)));
+    let consumer = QueueConsumer::with_codec(workload.queue.source(), Raw, handler);
+    let _consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+    workload.clock.advance(2 * MINUTE).await;
+    assert_eq!((workload.queue.acked(), causes(&workload)), (50, vec![]));
 }

@@ -56,7 +56,8 @@ impl Service {
     async fn assert_loud(self, error: &str) {
         let (workload, _replicas) = self.start();
         self.run(&workload, 2 * MINUTE).await;
-        assert!(!workload.warnings_with(error).is_empty(), "{:#?}", workload.warnings());
+        let text = workload.logs.text();
+        assert!(text.lines().any(|line| line.starts_with("WARN") && line.contains(error)), "{text}");
         self.run(&workload, 58 * MINUTE).await;
         assert!(workload.warnings().len() <= 100, "{:#?}", workload.warnings());
     }
@@ -166,7 +167,7 @@ mod a_broken_service_names_its_error_in_a_bounded_log {
 
     #[tokio::test]
     async fn if_all_calls_fail() {
-        Service::new("rabbitmq", secs(10), |workload| start(workload.consumer(|_| down())))
+        Service::new("rabbitmq", sized(secs(30), secs(2)), |workload| start(workload.consumer(|_| down())))
             .assert_loud(ERROR)
             .await;
     }

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::TryStreamExt;
 use windlass::clock::{Clock, ControlledClock};
+use windlass::codec::Raw;
 use windlass::consumer::{Progress, RetryPolicy, StallReason, Status, ThrottleReason, header_key};
 use windlass::handler::CircuitBreaker;
-use windlass::memory::MemoryBroker;
+use windlass::memory::{MemoryBroker, Operation};
 use windlass::source::Nack;
-use windlass::{Context, HandlerError, Message, QueueConsumer, Router};
+use windlass::{Context, Error, ErrorKind, HandlerError, Message, QueueConsumer, Router};
 
 use crate::bench::secs;
 use crate::workload::{ERROR, HOUR, MINUTE, Workload, down, endless, for_two_hours, stall};
@@ -313,4 +315,87 @@ async fn the_nacks_of_a_loop_log_a_dead_letter_and_a_message_that_keeps_failing(
             .count(r#"WARN message=a message was dead-lettered queue="work" id="0" attempt=6 cause=gave_up"#),
         1
     );
+}
+
+#[tokio::test]
+async fn long_jobs_that_run_well_after_a_fault_are_no_stall() {
+    for (is_ordered, outage) in [(false, 2 * MINUTE), (true, 2 * MINUTE), (true, secs(1))] {
+        let workload = Workload::like("postgres");
+        workload.publish_with_key("account-7", 20);
+        let back_at = workload.clock.now() + outage;
+        let job = move |_: Bytes, context: Context| async move {
+            if context.clock().now() < back_at {
+                return down();
+            }
+            context.clock().sleep(10 * MINUTE).await;
+            Ok(())
+        };
+        let consumer = QueueConsumer::with_codec(workload.queue.source(), Raw, job).max_concurrent(4);
+        let consumer = if is_ordered { consumer.ordered_by_key() } else { consumer }.timeout(20 * MINUTE);
+        let consumer = consumer.retry_policy(RetryPolicy::delays([secs(5); 50])).start().unwrap();
+        workload.clock.advance(outage).await;
+        assert_eq!(stall(&consumer).is_some(), outage > MINUTE);
+        for _ in 0..15 {
+            workload.clock.advance(MINUTE).await;
+            assert_eq!(stall(&consumer), None, "{is_ordered}, {outage:?}");
+        }
+        assert_eq!(workload.warnings().is_empty(), outage < MINUTE, "{:?}", workload.warnings());
+    }
+}
+
+#[tokio::test]
+async fn failures_that_have_ended_as_dead_letters_become_no_stall_afterwards() {
+    let workload = Workload::like("postgres");
+    let _consumer = workload.consumer(|_| down()).start().unwrap();
+    workload.traffic(secs(10), secs(30)).await;
+    workload.clock.advance(5 * MINUTE).await;
+    assert_eq!((workload.queue.dead_letters().len(), workload.warnings()), (3, vec![]));
+}
+
+#[tokio::test]
+async fn the_first_failure_of_a_message_that_other_replicas_have_postponed_is_no_warning() {
+    let workload = Workload::like("sqs");
+    workload.publish(1);
+    for _ in 0..8 {
+        let replica = workload.consumer(|_| Err(HandlerError::later(MINUTE))).start().unwrap();
+        workload.clock.advance(secs(30)).await;
+        replica.stop().await;
+        workload.clock.advance(secs(30)).await;
+    }
+    let consumer = workload.consumer(|call| if call.at < 9 * MINUTE { down() } else { Ok(()) });
+    let _consumer = consumer.retry_policy(for_two_hours()).start().unwrap();
+    workload.clock.advance(10 * MINUTE).await;
+    assert_eq!((workload.logs.count("attempt=9 delay=300s"), workload.queue.acked()), (1, 1));
+    assert_eq!(workload.warnings(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_lasting_fault_of_the_broker_is_logged_although_brief_ones_have_used_up_the_limit() {
+    let workload = Workload::like("postgres");
+    let fail = |text| {
+        workload
+            .queue
+            .fail_next(Operation::Receive, Error::new(ErrorKind::Refused, "receive").with_message(text))
+    };
+    let _consumer = workload.consumer(|_| Ok(())).start().unwrap();
+    for _ in 0..10 {
+        fail("brief");
+        workload.traffic(secs(1), secs(2)).await;
+    }
+    (0..1_000).for_each(|_| fail("lasting"));
+    workload.traffic(MINUTE, 11 * MINUTE).await;
+    let lines = workload.warnings_with("cannot receive messages");
+    assert!(lines.len() == 6 && lines[5].contains("lasting"), "{lines:#?}");
+}
+
+#[tokio::test]
+async fn a_consumer_exports_that_it_is_not_stalled_during_its_first_long_job() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let workload = Workload::like("postgres");
+    workload.publish(1);
+    let _consumer = workload.slow_consumer(10 * MINUTE, |_| Ok(())).timeout(20 * MINUTE).start().unwrap();
+    workload.clock.advance(MINUTE).await;
+    let page = recorder.handle().render();
+    assert!(page.contains(r#"windlass_consumers_stalled{queue="work",reason="workers_busy"} 0"#), "{page}");
 }

@@ -3,7 +3,6 @@
 //! A few quick retries are normal. After that, the warnings about a message come at growing intervals, which leaves room in
 //! the limit of its consumer for other messages.
 
-use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use crate::clock::after;
@@ -17,8 +16,10 @@ const ATTEMPTS: u32 = 5;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The messages that have failed in this process, and may fail again.
-#[derive(Default)]
-pub(super) struct FailingMessages(RecentMessages<History>);
+pub(super) struct FailingMessages {
+    recent: RecentMessages<History>,
+    has_exact_attempts: bool,
+}
 
 #[derive(Clone, Copy, Default)]
 struct History {
@@ -27,31 +28,34 @@ struct History {
     next_warning: Option<Instant>,
 }
 
-/// Returns the message as its retry will arrive. A copy keeps the id of the delivery that it replaces.
-fn as_retried(message: &Message) -> Cow<'_, Message> {
-    if message.has_stored_id() { Cow::Borrowed(message) } else { Cow::Owned(message.as_sent()) }
-}
-
 impl FailingMessages {
+    pub(super) fn new(has_exact_attempts: bool) -> Self {
+        Self { recent: RecentMessages::default(), has_exact_attempts }
+    }
+
     /// Records a failure that began at `since`. Returns true if a warning is due.
     pub(super) fn note_failure(&mut self, message: &Message, since: Instant, now: Instant) -> bool {
-        let history = self.0.update(&as_retried(message), |history| {
+        let mut has_failed_here = false;
+        let history = self.recent.update(&message.as_retried(), |history| {
+            has_failed_here = history.failing_since.is_some();
             history.failing_since.get_or_insert(since);
         });
-        match history.next_warning {
-            Some(due) => due <= now,
-            None => message.attempt() >= ATTEMPTS || history.age(now) >= PATIENCE,
+        if let Some(due) = history.next_warning {
+            return due <= now;
         }
+        // If each delivery counts, postponements can explain any high attempt.
+        let is_late_attempt = message.attempt() > ATTEMPTS && (self.has_exact_attempts || has_failed_here);
+        message.attempt() == ATTEMPTS || is_late_attempt || history.age(now) >= PATIENCE
     }
 
     pub(super) fn note_warning(&mut self, message: &Message, now: Instant) {
-        self.0.update(&as_retried(message), |history| {
+        self.recent.update(&message.as_retried(), |history| {
             history.next_warning = Some(after(now, history.age(now).max(PATIENCE)));
         });
     }
 
     pub(super) fn forget(&mut self, message: &Message) {
-        self.0.remove(&as_retried(message));
+        self.recent.remove(&message.as_retried());
     }
 }
 

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use rustc_hash::FxHashMap;
 
 use super::failing_key::FailingKey;
+use crate::consumer::call_failure::CallFailure;
 use crate::consumer::in_flight::{InFlight, Place, Turn};
-use crate::source::Cause;
+use crate::consumer::streak::Streak;
 use crate::source::crashes::Suspicion;
 
 type Queue = VecDeque<Box<InFlight>>;
@@ -234,10 +235,12 @@ impl Backlog {
     }
 
     /// Records that a message has failed, and keeps its key.
-    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, error: &Cause, now: Instant) {
+    pub(super) fn note_failing_key(&mut self, in_flight: &InFlight, failure: &CallFailure, now: Instant) {
         let Some(line) = in_flight.place.key.and_then(|key| self.lines.get_mut(&key)) else { return };
-        let since = line.failing.as_ref().map_or(now, |earlier| earlier.since);
-        line.failing = Some(Box::new(FailingKey::new(in_flight, error, since)));
+        let mut streak =
+            line.failing.as_ref().map_or(Streak::new(failure.began(now)), |earlier| earlier.streak);
+        streak.extend(in_flight.decision.began, now);
+        line.failing = Some(Box::new(FailingKey::new(in_flight, &failure.cause, streak)));
     }
 
     /// Returns the failing key for which most messages wait, and their number.

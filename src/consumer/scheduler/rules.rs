@@ -28,6 +28,8 @@ pub(crate) struct Rules {
     pub(in crate::consumer) has_engine: bool,
     /// The time of `stop_when_idle`.
     pub(in crate::consumer) idle_timeout: Option<Duration>,
+    /// The `timeout` for each call.
+    pub(in crate::consumer) call_timeout: Option<Duration>,
     pub(crate) watches_outages: bool,
     /// True if a message is dead-lettered after too many deliveries without a settlement.
     pub(crate) limits_deliveries: bool,

@@ -25,6 +25,7 @@ const RULES: Rules = Rules {
     has_exact_attempts: true,
     has_engine: true,
     idle_timeout: None,
+    call_timeout: None,
     watches_outages: true,
     limits_deliveries: true,
     routes: 0,

@@ -17,6 +17,7 @@ use super::LOG;
 use crate::clock::{Clock, tracked, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result, catch_async};
 use crate::source::MessageSource;
+use crate::warnings::{WarningLimit, limited_warn};
 
 /// The time limit for a settlement that nobody awaits.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -29,11 +30,17 @@ pub(super) struct Settlements {
     queue: Arc<str>,
     clock: Arc<dyn Clock>,
     open: TaskTracker,
+    warnings: Arc<WarningLimit>,
 }
 
 impl Settlements {
     pub(super) fn new(source: &dyn MessageSource) -> Self {
-        Self { queue: source.queue_name().into(), clock: source.clock(), open: TaskTracker::new() }
+        Self {
+            queue: source.queue_name().into(),
+            clock: source.clock(),
+            open: TaskTracker::new(),
+            warnings: Arc::default(),
+        }
     }
 
     pub(super) fn complete(&self, settling: Settling) -> Completing {
@@ -66,7 +73,10 @@ impl Settlements {
         };
         // A stale message has returned by itself.
         for error in errors.iter().filter(|error| error.kind() != ErrorKind::Stale) {
-            tracing::warn!(target: LOG, queue = &*self.queue, error = %Escaped(Chain(error)), "a settlement failed");
+            limited_warn!(
+                self.warnings, self.clock.now(), target: LOG, queue = &*self.queue, error = %Escaped(Chain(error)),
+                "a settlement failed"
+            );
         }
     }
 }

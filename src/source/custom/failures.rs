@@ -10,6 +10,7 @@ use crate::backoff::Backoff;
 use crate::clock::{Clock, after};
 use crate::error::{Chain, Error, Escaped, Result};
 use crate::source::{Health, MessageSource};
+use crate::warnings::{WarningLimit, limited_warn};
 
 const PAUSES: Backoff =
     Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
@@ -19,6 +20,7 @@ pub(super) struct Failures {
     queue: String,
     clock: Arc<dyn Clock>,
     last_pause: Mutex<Option<Pause>>,
+    warnings: WarningLimit,
 }
 
 struct Pause {
@@ -30,7 +32,12 @@ struct Pause {
 
 impl Failures {
     pub(super) fn new(source: &dyn MessageSource) -> Self {
-        Self { queue: source.queue_name().into(), clock: source.clock(), last_pause: Mutex::default() }
+        Self {
+            queue: source.queue_name().into(),
+            clock: source.clock(),
+            last_pause: Mutex::default(),
+            warnings: WarningLimit::default(),
+        }
     }
 
     /// Receives after the current pause.
@@ -67,8 +74,8 @@ impl Failures {
         *last = Some(Pause { number, end: after(now, PAUSES.delay(number, 0)), error: error.clone() });
         drop(last);
         if number.is_power_of_two() {
-            tracing::warn!(
-                target: LOG, queue = self.queue, in_a_row = number, error = %Escaped(Chain(error)),
+            limited_warn!(
+                self.warnings, now, target: LOG, queue = self.queue, in_a_row = number, error = %Escaped(Chain(error)),
                 "the source could not receive, and is called again after a pause"
             );
         }

@@ -1,0 +1,140 @@
+//! Tells failures that stall a consumer from a bad message, and from a brief fault. Does no I/O.
+
+use std::time::{Duration, Instant};
+
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
+
+use crate::clock::after;
+use crate::consumer::call_failure::CallFailure;
+use crate::consumer::in_flight::InFlight;
+use crate::consumer::running::RunningCall;
+use crate::consumer::streak::Streak;
+use crate::message::Message;
+use crate::source::Cause;
+
+/// The number of different messages that must fail.
+const MESSAGES: usize = 3;
+
+/// The number of failed calls, or else their total duration. A replica sees only its share of the calls, so a few quick
+/// failures in a row happen to each service with occasional errors.
+const CALLS: u32 = 10;
+const WASTED: Duration = Duration::from_secs(30);
+
+/// The time between the first failure and the last one. Another replica may take the retries after a brief fault, and
+/// this one then sees no success.
+const SPAN: Duration = Duration::from_secs(15);
+
+/// The time for which failures count as going on, after the last retry was due.
+const MEMORY: Duration = Duration::from_secs(90);
+
+/// The failed calls of a consumer.
+pub(in crate::consumer) struct FailedCalls {
+    /// The time of the last ack, or else of the start.
+    acked_at: Instant,
+    run: Option<Run>,
+    /// The last error of each route. A consumer without a router has one route.
+    errors: FxHashMap<usize, Cause>,
+    /// The route and the time of the last failure.
+    last: Option<(usize, Instant)>,
+}
+
+/// The failures since the last ack.
+pub(super) struct Run {
+    pub(super) streak: Streak,
+    /// The time at which the last of the failed messages returns, or was dead-lettered.
+    pub(super) due: Instant,
+    calls: u32,
+    wasted: Duration,
+    /// The fingerprints of the first [`MESSAGES`] different messages.
+    messages: SmallVec<[u64; MESSAGES]>,
+}
+
+impl Run {
+    fn new(since: Instant) -> Self {
+        Self {
+            streak: Streak::new(since),
+            due: since,
+            calls: 0,
+            wasted: Duration::ZERO,
+            messages: SmallVec::new(),
+        }
+    }
+
+    fn add(&mut self, message: &Message) {
+        if self.messages.len() < MESSAGES {
+            let fingerprint = message.as_retried().fingerprint();
+            if !self.messages.contains(&fingerprint) {
+                self.messages.push(fingerprint);
+            }
+        }
+    }
+
+    fn is_telling(&self) -> bool {
+        self.messages.len() == MESSAGES
+            && (self.calls >= CALLS || self.wasted >= WASTED)
+            && after(self.streak.since, SPAN) <= self.streak.last_at
+    }
+
+    /// Returns true if a call that begins at this time continues the run.
+    fn covers(&self, began: Instant) -> bool {
+        began < after(self.due, MEMORY)
+    }
+}
+
+impl FailedCalls {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { acked_at: now, run: None, errors: FxHashMap::default(), last: None }
+    }
+
+    #[inline]
+    pub(in crate::consumer) fn note_ack(&mut self, now: Instant) {
+        self.acked_at = now;
+        self.run = None;
+    }
+
+    /// Records a call, whose message returns after `delay`. For a batch, pass its first failed message, because one bad
+    /// message can fail it all.
+    pub(in crate::consumer) fn note_failure(
+        &mut self,
+        InFlight { message, place, decision, .. }: &InFlight,
+        failure: &CallFailure,
+        delay: Duration,
+        now: Instant,
+    ) {
+        self.errors.insert(place.route, failure.cause.clone());
+        self.last = Some((place.route, now));
+        self.run.take_if(|run| !run.covers(decision.began));
+        let since = failure.began(now).max(self.acked_at);
+        let run = self.run.get_or_insert_with(|| Run::new(since));
+        run.streak.extend(decision.began, now);
+        run.due = run.due.max(after(now, delay));
+        run.calls = run.calls.saturating_add(1);
+        run.wasted = run.wasted.saturating_add(run.streak.last_took);
+        run.add(message);
+    }
+
+    pub(super) fn acked_at(&self) -> Instant {
+        self.acked_at
+    }
+
+    /// Returns the last error, unless the consumer has recovered from it long ago.
+    pub(in crate::consumer) fn last_error(&self, now: Instant) -> Option<&Cause> {
+        let (route, _) = self.last.filter(|(_, at)| self.run.is_some() || now < after(*at, MEMORY))?;
+        self.last_error_of(route)
+    }
+
+    pub(in crate::consumer) fn last_error_of(&self, route: usize) -> Option<&Cause> {
+        self.errors.get(&route)
+    }
+
+    /// Returns the failures if several messages keep failing, and none is acked. `calls` has the oldest first.
+    #[inline]
+    pub(super) fn lasting_run(&self, calls: &[RunningCall], now: Instant) -> Option<&Run> {
+        let run = self.run.as_ref().filter(|run| run.is_telling())?;
+        // A call that hangs until its timeout must not look like the end of the failures.
+        let goes_on = run.covers(calls.first().map_or(now, |call| call.since));
+        let has_recovered = calls.iter().any(|call| run.streak.is_outlasted_by(call.since, now));
+        (goes_on && !has_recovered).then_some(run)
+    }
+}
