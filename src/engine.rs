@@ -34,6 +34,7 @@ pub mod json;
 mod key_watch;
 mod keys;
 mod lease;
+pub(crate) mod log;
 mod look;
 mod looks;
 mod pace;

@@ -11,6 +11,7 @@ use super::batches::Lane;
 use super::buffer::{Claim, Held};
 use super::delayed::Delay;
 use super::driver::{Action, CALL_LIMIT, Driver};
+use super::log;
 use super::recovery::{Call, DEAD_LETTER_DELAY, PAUSES, is_unreachable};
 use super::reply::{Reply, Results, first_error};
 use super::shared::{LOG, Locked, Shared};
@@ -184,12 +185,28 @@ impl<D: Driver> Shared<D> {
             let started = self.clock.now();
             let mut results = self.carry_out(&actions, after(started, CALL_LIMIT)).await;
             took = self.clock.now().saturating_duration_since(started);
+            self.log_own_dead_letters(&actions, &pending, &results);
             self.with(|state| {
                 self.follow_up(state, actions.into_iter().zip(&pending), &mut results, started)
             });
             gathered.reserve(results.len());
             for (Pending { reply, .. }, result) in pending.into_iter().zip(results) {
                 self.reply(reply, result, &mut gathered);
+            }
+        }
+    }
+
+    /// Warns about the dead letters that the engine has moved by itself: unreadable messages, and those whose first move
+    /// has failed. A consumer or a stream warns about those for which it gets the result.
+    fn log_own_dead_letters(
+        &self,
+        actions: &[(D::Token, Action)],
+        pending: &[Pending],
+        results: &[Result<()>],
+    ) {
+        for (((_, action), pending), result) in actions.iter().zip(pending).zip(results) {
+            if let (Action::DeadLetter(letter), Reply::Unwanted, Ok(())) = (action, &pending.reply, result) {
+                log::moved(self.driver.queue_name(), letter);
             }
         }
     }

@@ -76,6 +76,14 @@ impl DeadLetter {
         })
     }
 
+    /// Returns these fields of the record on `letter`. A publisher can have set the mark without a record.
+    pub(crate) fn attempts_and_cause(letter: &Message) -> (u32, Cause) {
+        match Self::of(letter) {
+            Some(record) => (record.attempts, record.cause),
+            None => (letter.attempt(), Cause::new("unknown")),
+        }
+    }
+
     /// Returns a copy of `message` with this record in its headers.
     #[must_use]
     pub fn write_to(&self, message: &Message) -> Message {

@@ -30,6 +30,12 @@ impl Logs {
     pub fn count(&self, text: &str) -> usize {
         self.text().lines().filter(|line| line.contains(text)).count()
     }
+
+    /// Returns the fields of each warning that a message was dead-lettered.
+    pub fn dead_letters(&self) -> Vec<String> {
+        let start = "WARN message=a message was dead-lettered ";
+        self.text().lines().filter_map(|line| line.strip_prefix(start)).map(str::to_owned).collect()
+    }
 }
 
 impl<S: Subscriber> Layer<S> for Logs {

@@ -15,7 +15,7 @@ use windlass::{Broker, ErrorKind, Message};
 use crate::foreign::connect_plain;
 use crate::foreign::{assert_fails, table, text};
 use crate::support::rabbit::{Node, Options, QueueType, Raw};
-use crate::support::{Direction, Proxy, bounded, receive, until, until_some};
+use crate::support::{Direction, Logs, Proxy, bounded, log_to, receive, until, until_some};
 use crate::url;
 
 async fn broker_with(queue: &str) -> (&'static Node, Broker) {
@@ -202,6 +202,8 @@ async fn too_many_connections_are_not_a_missing_queue() {
 /// The client cannot read arrays of maps.
 #[tokio::test]
 async fn an_unreadable_message_is_dead_lettered() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
     let (node, broker) = broker_with("unreadable").await;
     let table = Value::Map([(Value::from("a"), Value::from(1))].into_iter().collect());
     let body = Value::Array(Array(vec![table.clone(), table]));
@@ -220,6 +222,9 @@ async fn an_unreadable_message_is_dead_lettered() {
     assert!(!letter.body.is_empty());
     let cause = letter.header("x-opt-header-windlass-cause");
     assert_eq!(cause, Some(&AMQPValue::LongString("unreadable".into())));
+    source.close().await.unwrap();
+    let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+    assert!(warning.contains("attempt=1 cause=unreadable: "), "{warning}");
 }
 
 /// The broker takes a message back if it is not settled within `consumer_timeout`, which is 30 minutes by default.
