@@ -10,7 +10,7 @@ use windlass::source::DeadLetter;
 use windlass::sqlite::{SCHEMA, claim};
 use windlass::{Context, HandlerError, QueueConsumer};
 
-use crate::support::{bounded, receive, until};
+use crate::support::{Logs, bounded, log_to, receive, until};
 use crate::{File, ids, set_up};
 
 const ACK: &str = "INSERT INTO windlass_ack VALUES (?1)";
@@ -75,6 +75,36 @@ async fn values_of_any_type_arrive_also_from_a_database_in_utf_16() {
     until("the bad one is dead-lettered", async || ids(&broker, "orders.dlq").await == ["bad"]).await;
     let letter = DeadLetter::of(&broker.browse("orders.dlq", 1).await.unwrap()[0]).unwrap();
     assert!(letter.cause.to_string().contains("invalid_properties"));
+}
+
+#[tokio::test]
+async fn a_kind_outside_the_headers_is_dead_lettered_with_a_warning() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (file, broker) = set_up().await;
+    file.execute(
+        r#"INSERT INTO windlass_publish (queue, body, id, properties) VALUES ('orders', 'a', 'a', '{"kind": "a"}')"#,
+    );
+    broker.publish("orders", "b").await.unwrap();
+    let source = broker.source("orders").await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    source.close().await.unwrap();
+    assert_eq!(ids(&broker, "orders.dlq").await, ["a"]);
+    let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+    assert!(
+        warning.starts_with(r#"queue="orders" id="a" attempt=1 cause=invalid_properties: "#),
+        "{warning}"
+    );
+}
+
+#[tokio::test]
+async fn the_statement_of_the_guide_sets_a_kind() {
+    let (file, broker) = set_up().await;
+    let mut guide = include_str!("../../docs/brokers/sqlite.md").lines();
+    let insert = guide.find(|line| line.starts_with("INSERT") && line.contains("windlass-kind")).unwrap();
+    file.connect().execute(insert, ("orders", "lamp")).unwrap();
+    let message = receive(&broker.source("orders").await.unwrap()).await.message;
+    assert_eq!((message.kind(), &message.body()[..]), (Some("order.created"), &b"lamp"[..]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

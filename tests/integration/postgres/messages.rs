@@ -5,7 +5,7 @@ use std::time::Duration;
 use windlass::source::{Cause, DeadLetter, Nack};
 use windlass::{ErrorKind, Message};
 
-use crate::support::{receive, until, until_some};
+use crate::support::{Logs, log_to, receive, until, until_some};
 use crate::{connect, set_up, shared_server, start_server, url};
 
 #[tokio::test]
@@ -38,6 +38,34 @@ async fn a_row_with_invalid_properties_is_dead_lettered() {
         until_some("the message is dead-lettered", async || broker.browse(&letters, 1).await.unwrap().pop())
             .await;
     assert_eq!(DeadLetter::of(&letter).unwrap().cause.code(), "invalid_properties");
+}
+
+#[tokio::test]
+async fn a_kind_outside_the_headers_is_dead_lettered_with_a_warning() {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (broker, client, queue) = set_up("misplaced").await;
+    let publish = r#"SELECT windlass.publish($1, 'a', id => 'a', properties => '{"kind": "a"}')"#;
+    client.execute(publish, &[&queue]).await.unwrap();
+    broker.publish(&queue, "b").await.unwrap();
+    let source = broker.source(&queue).await.unwrap();
+    source.ack(receive(&source).await.receipt).await.unwrap();
+    source.close().await.unwrap();
+    assert_eq!(broker.stats(&format!("{queue}.dlq")).await.unwrap().ready, 1);
+    let [warning] = &logs.dead_letters()[..] else { panic!("{}", logs.text()) };
+    let fields = format!(r#"queue="{queue}" id="a" attempt=1 cause=invalid_properties: "#);
+    assert!(warning.starts_with(&fields) && warning.contains("`kind` is unknown"), "{warning}");
+}
+
+#[tokio::test]
+async fn the_statement_of_the_guide_sets_a_kind() {
+    let (broker, client, queue) = set_up("kind").await;
+    let blocks = include_str!("../../../docs/brokers/postgres.md").split("```");
+    let publish =
+        blocks.filter_map(|block| block.strip_prefix("sql\n")).find(|sql| sql.contains("windlass-kind"));
+    client.batch_execute(&publish.unwrap().replace("'orders'", &format!("'{queue}'"))).await.unwrap();
+    let message = receive(&broker.source(&queue).await.unwrap()).await.message;
+    assert_eq!((message.kind(), &message.body()[..]), (Some("order.created"), &br#"{"item": "lamp"}"#[..]));
 }
 
 #[tokio::test]
