@@ -14,7 +14,7 @@ use super::retries::next_delay;
 use super::{BATCH, LOG, scripts};
 use crate::clock::LONGEST_WAIT;
 use crate::drivers::redis_client::lua::milliseconds;
-use crate::engine::Action;
+use crate::engine::{Action, log};
 use crate::error::Result;
 use crate::source::{Cause, DeadLetter};
 
@@ -31,12 +31,14 @@ impl Step {
     fn of(job: &Job, action: &Action) -> Self {
         // After a failed dead-lettering, the engine asks for a retry with the dead letter. Both take the same step.
         let letter = match action {
-            Action::DeadLetter(letter) => DeadLetter::of(letter),
-            Action::Retry { message, .. } => DeadLetter::pending(message).as_ref().and_then(DeadLetter::of),
+            Action::DeadLetter(letter) => Some(DeadLetter::attempts_and_cause(letter)),
+            Action::Retry { message, .. } => {
+                DeadLetter::pending(message).as_ref().map(DeadLetter::attempts_and_cause)
+            }
             _ => None,
         };
         match (action, letter) {
-            (_, Some(DeadLetter { cause, attempts, .. })) => Self::Fail { attempts, cause },
+            (_, Some((attempts, cause))) => Self::Fail { attempts, cause },
             (Action::Retry { message, delay }, _) => Self::Retry {
                 attempts: message.attempt() - 1,
                 delay: *delay,
@@ -116,13 +118,18 @@ async fn settle_part(
     let steps: Vec<_> = part.iter().map(|(job, action)| (job, Step::of(job, action))).collect();
     let replies = run(queue, keep_completed, &steps).await?;
     let (mut results, mut blocked, mut places) = (Vec::with_capacity(part.len()), Vec::new(), Vec::new());
-    for ((job, _), reply) in part.iter().zip(&replies) {
+    for (((job, action), (_, step)), reply) in part.iter().zip(&steps).zip(&replies) {
         if let Some(step) = Step::for_blocked_parent(job, reply) {
             blocked.push((job, step));
             places.push(results.len());
             results.push(Ok(()));
         } else {
-            results.push(queue.outcome("settle", reply));
+            let result = queue.outcome("settle", reply);
+            // The engine and the consumer see only a retry.
+            if let (Action::Retry { message, .. }, Step::Fail { .. }, Ok(())) = (action, step, &result) {
+                log::moved(&queue.name, message);
+            }
+            results.push(result);
         }
     }
     if blocked.is_empty() {
@@ -131,8 +138,8 @@ async fn settle_part(
     // The other jobs are settled, so an error concerns only these.
     match run(queue, keep_completed, &blocked).await {
         Ok(replies) => {
-            for ((at, (job, _)), reply) in places.into_iter().zip(&blocked).zip(replies) {
-                results[at] = queue.outcome("settle", &reply).inspect(|()| report_blocked(queue, job));
+            for ((at, (job, step)), reply) in places.into_iter().zip(&blocked).zip(replies) {
+                results[at] = queue.outcome("settle", &reply).inspect(|()| report_blocked(queue, job, step));
             }
         }
         Err(error) => places.into_iter().for_each(|at| results[at] = Err(error.clone())),
@@ -140,8 +147,11 @@ async fn settle_part(
     Ok(results)
 }
 
-fn report_blocked(queue: &Queue, job: &Job) {
+fn report_blocked(queue: &Queue, job: &Job, step: &Step) {
     let (queue, id) = (&queue.name, job.id());
+    if let Step::Fail { attempts, cause } = step {
+        return log::dead_lettered(queue, id, *attempts, cause);
+    }
     tracing::warn!(target: LOG, queue, id, "an acked job has failed, because a child is unfinished or has failed");
 }
 

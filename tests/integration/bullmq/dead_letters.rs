@@ -8,7 +8,7 @@ use windlass::dead_letters::DeadLetters;
 use windlass::source::{Cause, DeadLetter, Nack};
 use windlass::{Context, HandlerError, Message, QueueConsumer};
 
-use crate::support::{receive, until};
+use crate::support::{Logs, log_to, receive, until};
 use crate::{Shop, ack_next, counts, plain, run, with_queue};
 
 with_both_versions!(
@@ -178,4 +178,60 @@ async fn a_redriven_parent_waits_until_its_failed_child_is_redriven_or_purged() 
     ack_next(&parents).await;
     ack_next(&parents).await;
     assert_eq!(shop.node.run("return redis.zcard('bull:reports:completed')").await, 2);
+}
+
+/// Runs commands that add the job `a`, and acks what a source delivers until that job has failed. Returns the fields of
+/// the warnings about dead letters.
+async fn warnings_after(commands: &[&str]) -> Vec<String> {
+    let logs = Logs::default();
+    let _guard = log_to(logs.clone());
+    let (server, broker) = with_queue().await;
+    let redis = plain(&server).await;
+    for command in ["HSET bull:orders:a name job data {}"].iter().chain(commands) {
+        run::<()>(&redis, command).await;
+    }
+    run::<()>(&redis, "LPUSH bull:orders:wait a").await;
+    let source = broker.source("orders").await.unwrap();
+    let ack_all = async {
+        loop {
+            ack_next(&source).await;
+        }
+    };
+    tokio::select! {
+        () = until("the job has failed", async || run::<u64>(&redis, "ZCARD bull:orders:failed").await == 1) => {}
+        () = ack_all => {}
+    }
+    source.close().await.unwrap();
+    logs.dead_letters()
+}
+
+#[tokio::test]
+async fn a_job_that_bullmq_has_marked_to_fail_gets_one_warning() {
+    let warnings = warnings_after(&["HSET bull:orders:a defa stalled"]).await;
+    assert_eq!(warnings, [r#"queue="orders" id="a" attempt=1 cause=failed: stalled"#]);
+}
+
+#[tokio::test]
+async fn an_acked_parent_that_a_child_has_failed_gets_one_warning() {
+    let warnings = warnings_after(&["ZADD bull:orders:a:unsuccessful 0 bull:orders:child"]).await;
+    let cause = "failed: job a cannot complete, because a child is unfinished or has failed";
+    assert_eq!(warnings, [format!(r#"queue="orders" id="a" attempt=1 cause={cause}"#)]);
+}
+
+/// The first try detaches the job from its parent, and then meets a key of the wrong type.
+#[tokio::test]
+async fn a_job_that_fails_at_the_second_try_gets_one_warning() {
+    let warnings = warnings_after(&[
+        r#"HSET bull:orders:a defa stalled parentKey bull:orders:p parent {"fpof":true}"#,
+        "SADD bull:orders:p:dependencies bull:orders:a",
+        "SET bull:orders:p:unsuccessful x",
+    ])
+    .await;
+    assert_eq!(warnings, [r#"queue="orders" id="a" attempt=1 cause=failed: stalled"#]);
+}
+
+#[tokio::test]
+async fn a_marked_job_without_a_cause_fails_with_one_warning() {
+    let mark = r#"HSET bull:orders:a windlass:properties {"headers":{"windlass-dead-letter-pending":true}}"#;
+    assert_eq!(warnings_after(&[mark]).await, [r#"queue="orders" id="a" attempt=1 cause=unknown"#]);
 }
